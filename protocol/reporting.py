@@ -5,7 +5,7 @@ from __future__ import annotations
 from .control import Report
 from .core import Core
 from .heads import Heads
-from .messages import Head
+from .messages import GENESIS, Head
 from .quorum import missing as below_quorum
 from .records import State
 from .reports import Reports
@@ -21,8 +21,8 @@ TRAINS: tuple[State, ...] = ("training", "waiting", "starting")
 FIRST = 3
 """Candidates that are reported to."""
 PATIENCE = 12
-"""Silences for which a peer looks for the state that its disk has lost before it says what may be done; times four each
-time that it says so again."""
+"""Silences for which a peer looks for the state that it lacks before it says what may be done; times four each time that
+it says so again."""
 
 
 class Reporting:
@@ -45,7 +45,7 @@ class Reporting:
         self.soon = Wakeup()
         """To be set when something has changed that others should know."""
         self._lacking: float | None = None
-        """Since when the state is missing that the disk has lost; None while it is not."""
+        """Since when the state is missing that it has had, or has been shown; None while it is not."""
         self._patience = PATIENCE * core.silence
 
     async def run(self) -> None:
@@ -108,7 +108,7 @@ class Reporting:
             quorum, here = self._manifest.round.quorum, self._here()
             missing = below_quorum(here, quorum) if here < quorum else ""
             if self._heads.owes():
-                missing = f"for {self._lost()}, which this disk has lost, from somebody who has it"
+                missing = f"for {self._lacked()}, from somebody who has it"
         if report.leased:
             self._core.set_state("training", missing)
         elif since > self._silence:
@@ -123,9 +123,12 @@ class Reporting:
             here = min(here, len(self._reports.live()))
         return here
 
-    def _lost(self) -> str:
+    def _lacked(self) -> str:
         owed = self._heads.owed
-        return f"the state of round {owed.round}" if owed != LOST else "the state"
+        if owed == GENESIS:
+            return f"the state of round {self._heads.missed.round}, which it could not fetch"
+        what = f"the state of round {owed.round}" if owed != LOST else "the state"
+        return f"{what}, which this disk has lost"
 
     def _say_what_is_lacking(self, now: float) -> None:
         """Who has seen a head never starts from θ₀, and waits for ever where nobody has it any more; then people must
@@ -142,8 +145,8 @@ class Reporting:
         )
         self._events(
             "warning",
-            message=f"nobody has {self._lost()}, which this disk has lost: none of the {heard} peers that this one "
-            f"hears, for {now - self._lacking:.0f} s. It takes part in nothing until somebody who has that state, or a "
+            message=f"nobody has {self._lacked()}: none of the {heard} peers that this one hears, "
+            f"for {now - self._lacking:.0f} s. It takes part in nothing until somebody who has that state, or a "
             "better one, is there: start every peer that may have it. If all have lost it, the run can only begin "
             "again: stop all peers, delete the folder store/ in the state folder of each, and start them",
         )

@@ -200,11 +200,6 @@ class Timing:
     def held_up(self) -> None:
         """This process did not run for a while: nothing that is counted in time has gone on meanwhile."""
         self.quorum_since = None
-        self.followed()
-
-    def followed(self) -> None:
-        """A verified way to others' head could not be followed to its end: the patience with which this peer waits
-        before it goes on by itself, or begins the run, counts anew, however long that took."""
         self.in_company()
         if self._elsewhere_since is not None:
             self._elsewhere_since = self._transport.now()

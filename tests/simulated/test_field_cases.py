@@ -28,10 +28,49 @@ def run(swarm: Swarm, seconds: float) -> None:
     assert swarm.violations == []
 
 
+@pytest.mark.parametrize(("quorum", "joiners"), [(1, "b"), (2, "b"), (2, "bc")])
+@pytest.mark.parametrize("away", [40.0, 400.0])
+def test_the_version_never_goes_back_to_0_when_the_donor_dies(away: float, quorum: int, joiners: str) -> None:
+    """All but A come back with empty disks; A dies as the first of them sets out for its head, and returns."""
+    swarm = Swarm(manifest(budget={"rounds": 10**6}, round={"quorum": quorum}))
+    for name in ("a", *joiners):
+        swarm.add(name)
+    loop = swarm.network.loop
+    known: list[dict[str, Any]] = []
+
+    def wipe() -> None:
+        for name in joiners:
+            swarm.crash(name)
+            swarm.disks[name] = small.MemoryDisk()
+            swarm.restart(name)
+        swarm.hooks.append(strike)
+
+    def strike(name: str, event: str, fields: dict[str, Any]) -> None:
+        if not known and event == "state" and fields["state"] == "joining" and swarm.life(name).peer._heads.ahead:
+            known.append(swarm.named("commit")[-1][2])
+            loop.kernel_at(loop.time(), swarm.crash, "a")
+            loop.kernel_at(loop.time() + away, swarm.restart, "a")
+            # Without any state they wait for the run that they have seen, which the bound does not count.
+            swarm.network.faults.append(Fault(30.0, loop.time() + away, frozenset(joiners)))
+
+    loop.kernel_at(30.0, wipe)
+    run(swarm, 110.0 + away)
+    (before,) = known
+    assert before["outer_step"] >= 5
+    for name in ("a", *joiners):
+        again = [fields["round"] for at, who, fields in swarm.named("digest") if who == name and at > 30]
+        assert min(again) >= before["round"]
+        assert all(first <= second for first, second in pairwise(again))
+    went_on(swarm, before)
+    told = [fields["message"] for _, _, fields in swarm.named("warning")]
+    assert any("cannot catch up yet" in message for message in told)
+    lacked = f"nobody has the state of round {before['round']}, which it could not fetch"
+    assert away < 100 or any(lacked in message for message in told), told
+
+
 @pytest.mark.parametrize("quorum", [1, 2])
-@pytest.mark.parametrize("moment", [0.05, 1.0])
-def test_the_version_never_goes_back_to_0_when_the_donor_dies(moment: float, quorum: int) -> None:
-    """Two peers; B comes back with an empty disk; A dies while B is catching up, and returns."""
+def test_nothing_is_lost_when_the_donor_dies_before_a_joiner_has_heard_of_it(quorum: int) -> None:
+    """To B that is a new run, and with a quorum of one it begins it; what it commits alone weighs nothing."""
     swarm = Swarm(manifest(budget={"rounds": 10**6}, round={"quorum": quorum}))
     swarm.add("a")
     swarm.add("b")
@@ -40,37 +79,40 @@ def test_the_version_never_goes_back_to_0_when_the_donor_dies(moment: float, quo
 
     def strike() -> None:
         known.append(swarm.named("commit")[-1][2])
+        swarm.crash("a")
         swarm.crash("b")
         swarm.disks["b"] = small.MemoryDisk()
         swarm.restart("b")
-        loop.kernel_at(loop.time() + moment, swarm.crash, "a")
-        loop.kernel_at(loop.time() + moment + 40, swarm.restart, "a")
-        # Without any state B waits for the run that it has read of, which the bound does not count.
-        swarm.network.faults.append(Fault(loop.time(), loop.time() + moment + 40, frozenset("b")))
+        loop.kernel_at(70.0, swarm.restart, "a")
+        swarm.network.faults.append(Fault(30.0, 70.0, frozenset("b")))
 
     loop.kernel_at(30.0, strike)
     run(swarm, 150.0)
-    (before,) = known
-    assert before["outer_step"] >= 5
-    heads = set(swarm.heads().values())
-    assert len(heads) == 1
-    chain = [commit.body for commit in swarm.chain(bytes.fromhex(heads.pop()))]
+    went_on(swarm, *known)
+
+
+def went_on(swarm: Swarm, before: dict[str, Any]) -> None:
+    """All are at the end of one chain, well above the commit of this event."""
+    chain = [commit.body for commit in swarm.chain(swarm.best_head().id)]
+    assert set(swarm.heads().values()) <= {small.hash_of(body).hex() for body in chain[-2:]}, "one may be on its way"
     assert before["id"] in {small.hash_of(body).hex() for body in chain}, "what had been committed is still there"
     assert chain[-1].outer_step > before["outer_step"] + 5, "and the run goes on"
-    # A, which had it all, never was below it; nor was B, once it had caught up.
-    for name in "ab":
-        again = [fields["round"] for at, who, fields in swarm.named("digest") if who == name and at > 100]
-        assert min(again) >= before["round"]
-        assert all(first <= second for first, second in pairwise(again))
 
 
-def test_a_joiner_takes_part_though_the_state_takes_ten_rounds_to_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rounds of 3 s, and a link over which the state alone takes 30 s, while commits go on that half fill it."""
+@pytest.mark.parametrize(
+    ("codec", "steps", "longest", "within"),
+    # With int4 following alone takes more than half of that link, so the gap closes by about a half with every turn.
+    [("sparse", 27, 3.0, 25), ("int4", 34, 4.0, 60)],
+)
+def test_a_joiner_takes_part_though_the_state_takes_ten_rounds_to_come(
+    codec: str, steps: int, longest: float, within: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rounds of ``longest`` seconds, and a link over which the state alone takes 30 s, while commits go on."""
     parameters, chunk = 24_000, 4096
     monkeypatch.setattr(small, "PARAMETERS", parameters)
     monkeypatch.setattr(small, "CHUNK", chunk)
-    rules = {"inner_steps": 34, "first_lease": 272, "max_lease": 1088}
-    swarm = Swarm(manifest(round=rules, codec={"name": "int4"}, budget={"rounds": 10**6}))
+    rules = {"inner_steps": steps, "first_lease": 8 * steps, "max_lease": 32 * steps}
+    swarm = Swarm(manifest(round=rules, codec={"name": codec}, budget={"rounds": 10**6}))
     for name in ("p0", "p1"):
         swarm.add(name)
     loop = swarm.network.loop
@@ -80,13 +122,12 @@ def test_a_joiner_takes_part_though_the_state_takes_ten_rounds_to_come(monkeypat
     commits = [fields for _, name, fields in swarm.named("commit") if name == "p0"]
     times = [at for at, name, _ in swarm.named("commit") if name == "p0" and at < 60]
     period = (times[-1] - times[3]) / (len(times) - 4)
-    assert period < 4
+    assert period <= longest
     joined = [fields["round"] for fields in commits if fields["contributors"].get("sim-late", 0) > 0]
     began = max(fields["round"] for at, _, fields in swarm.named("commit") if at < 60)
     assert joined, "it never took part"
     print(f"period {period:.1f} s, took part {joined[0] - began} rounds after its start")
-    # Following alone takes more than half of that link, so the gap closes by about a half with every turn.
-    assert joined[0] - began <= 60
+    assert joined[0] - began <= within
 
 
 @pytest.mark.parametrize("checkpoint_every", [10, 14])
