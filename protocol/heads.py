@@ -37,7 +37,7 @@ class Heads:
         """The best head that this peer ever had; below it, it takes part in nothing."""
         self.missed = GENESIS
         """The last head to which it had a verified way and did not get. The run has begun, then: with no head of its
-        own it takes part in nothing. Any head will do, and a restart forgets this, for the way may have been made up."""
+        own it takes part in nothing. Any head will do, and a restart forgets this: the way may have been made up."""
         self.better_since: float | None = None
         """When a better head than the own was first known."""
         self.looking: asyncio.Task[None] | None = None

@@ -21,8 +21,8 @@ TRAINS: tuple[State, ...] = ("training", "waiting", "starting")
 FIRST = 3
 """Candidates that are reported to."""
 PATIENCE = 12
-"""Silences for which a peer looks for the state that it lacks before it says what may be done; times four each time that
-it says so again."""
+"""Silences for which a peer looks for the state that it lacks before it says what may be done; times four each time
+that it says so again."""
 
 
 class Reporting:

@@ -2,7 +2,7 @@
 
 Runs the very protocol code on the virtual clock while peers crash, freeze, lose their links or their disks and come
 back, checks the design's invariants, and says what the churn cost. Exit code 1, and the command that replays it, when
-one is violated.
+one is violated; 2 for a mistake in the command, 130 after Ctrl-C.
 """
 
 from __future__ import annotations
@@ -15,26 +15,31 @@ import math
 import multiprocessing
 import random
 import shlex
+import signal
 import sys
 import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from bench._options import above_zero, at_least, output
 from blake3 import blake3
 
 from atoll import protocol
+from atoll.early import INTERRUPTED
 from atoll.node.worker import die_with_parent
 from atoll.protocol.disk import replace_file
+from atoll.protocol.errors import ManifestError
 from atoll.protocol.lowrank import largest_rank
-from atoll.protocol.manifest import rounds_in_flight
+from atoll.protocol.manifest import Manifest, rounds_in_flight
 from atoll.protocol.overlap import Merge
 
+from .commands import add_faults, run_command
 from .simulated import sizes
 from .simulated.accounts import SAMPLE_EVERY, Accounts
 from .simulated.faults import KINDS, NAMED, Chaos
@@ -48,6 +53,8 @@ STEP_TOKENS = 40
 """Of the simulated islands."""
 CALM = 6
 """Rounds without faults at the end, within which all must be together again and have contributed."""
+DRAWN = {"quorum": 2, "silence": 5.0, "latency": 0.03, "every": None, "back": None}
+"""Options that ``--vary`` draws from the seed, and their defaults without it."""
 
 
 @dataclass
@@ -119,7 +126,7 @@ def draw(args: argparse.Namespace, seed: int) -> dict[str, Any]:
     if args.vary:
         rng = random.Random(f"settings {seed}")
         settings |= {
-            "quorum": rng.randint(1, settings["peers"] // 2), "silence": rng.choice([2.0, 5.0, 5.0, 5.0, 8.0]),
+            "quorum": rng.randint(1, max(settings["peers"] // 2, 1)), "silence": rng.choice([2.0, 5.0, 5.0, 5.0, 8.0]),
             "codec": rng.choice(["float32", "float32", "int8", "sparse"]),
             "latency": rng.choice([0.005, 0.03, 0.1]), "uneven": rng.choice([1.0, 1.5, 4.0]),
             "grace": rng.choice([0.0, 0.25, 0.5]), "jitter": rng.choice([0.0, 0.5, 1.0]),
@@ -145,6 +152,7 @@ def draw(args: argparse.Namespace, seed: int) -> dict[str, Any]:
             settings["by"] = "steps"  # the others are refused
         settings["every"] *= round_seconds(settings) / length  # as many faults in a round
         settings["computing"] *= random.Random(f"computing {seed}").choice([0.0, 0.1, 1.0])
+    settings["quorum"] = min(settings["quorum"], settings["peers"], args.max_group)
     if args.stale and not (args.stale == "shorten" and several_in_flight(settings)):
         settings["stale"] = args.stale
     if settings["every"] is None:
@@ -195,12 +203,16 @@ def several_in_flight(settings: dict[str, Any]) -> bool:
     return rounds_in_flight(settings["overlap"], settings["fragments"], settings["inner_steps"]) > 1
 
 
-def build(
-    settings: dict[str, Any], max_group: int, seed: int, parameters: int = PARAMETERS, links: Sizes | None = None
-) -> Swarm:
+def computing_seconds(settings: dict[str, Any]) -> float:
+    """What a piece of work beside the event loop takes at most."""
+    return float(settings["computing"] / 100 * settings["silence"])
+
+
+def manifest_of(settings: dict[str, Any], max_group: int, seed: int, parameters: int) -> Manifest:
+    """Of the run of a seed. Raises ManifestError where the settings contradict one another."""
     steps, peers = settings["inner_steps"], settings["peers"]
     rules = {
-        "inner_steps": steps, "quorum": min(settings["quorum"], peers), "max_group": max_group,
+        "inner_steps": steps, "quorum": settings["quorum"], "max_group": max_group,
         "silence": settings["silence"], "first_lease": 8 * steps, "max_lease": 32 * steps, "weight_cap": 10**6,
         "grace": settings["grace"] if settings["by"] == "steps" else 0.0, "overlap": settings["overlap"],
         "merge": settings["merge"], "fragments": settings["fragments"], "by": settings["by"],
@@ -225,19 +237,21 @@ def build(
         codec["rank"] = largest_rank([(size // width, width) for (size,), width in zip(tensors, widths, strict=True)])
         if seed % 2 and not several_in_flight(settings):
             codec |= {"window": 3, "kept": 0.8}
-    run = manifest(
-        parameters=parameters, round=rules, state=state, codec=codec, budget={"rounds": 10**6},
-    )  # fmt: skip
+    return manifest(parameters=parameters, round=rules, state=state, codec=codec, budget={"rounds": 10**6})
+
+
+def build(run: Manifest, settings: dict[str, Any], seed: int, links: Sizes | None) -> Swarm:
+    """The swarm of a seed, with all its peers."""
     swarm = Swarm(
         run, seed=seed, latency=settings["latency"], jitter=settings["jitter"], bandwidth=settings["bandwidth"],
         log=False, keep_every=settings["keep"], donors=links.donors if links is not None else None,
         window=links.window if links is not None else None,
     )  # fmt: skip
     if settings["computing"]:
-        pace, most = random.Random(f"pace {seed}"), settings["computing"] / 100 * settings["silence"]
+        pace, most = random.Random(f"pace {seed}"), computing_seconds(settings)
         swarm.network.offload_seconds = lambda *_: pace.uniform(0.0, most)
     rng = random.Random(f"speeds {seed}")
-    for index in range(peers):
+    for index in range(settings["peers"]):
         name = f"p{index}"
         swarm.steps = {**swarm.steps, name: settings["step_time"] * rng.uniform(1, settings["uneven"])}
         link = {"upload": links.bandwidths[index], "download": links.bandwidths[index]} if links is not None else {}
@@ -270,7 +284,7 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
     """Let the swarm of a seed live, and judge it."""
     seed, settings = result.seed, result.settings
     peers, length = settings["peers"], settings["inner_steps"] * settings["step_time"]
-    swarm = build(settings, max(args.max_group, 1), seed, args.params, links)
+    swarm = build(manifest_of(settings, args.max_group, seed, args.params), settings, seed, links)
     seconds = args.rounds * round_seconds(settings) if args.rounds else args.hours * 3600
     seconds = SAMPLE_EVERY * math.ceil(seconds / SAMPLE_EVERY)  # else the accounts end before the last look
     result.peers, result.seconds, result.violations = peers, seconds, swarm.violations
@@ -281,8 +295,7 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
             down=max(peers // 2, 1), kinds=tuple(args.faults), split=(3 * length, 15 * length),
         )  # fmt: skip
     inner = length * max(settings["uneven"], 1.0) * (1 + settings["grace"])
-    most = settings["computing"] / 100 * settings["silence"]
-    accounts = Accounts(swarm, chaos, inner, fetching=links is not None, computing=most)
+    accounts = Accounts(swarm, chaos, inner, fetching=links is not None, computing=computing_seconds(settings))
     quiet = CALM * inner + 5 * (7 * settings["silence"])
     if links is not None:
         # As many as may be gone at once fetch the state at once, of the same donors.
@@ -376,8 +389,9 @@ def conclude(result: Result, accounts: Accounts, seconds: float, used: int, pend
     result.lone = sum(len(commit.body.seal.members) == 1 for commit in swarm.commits.values())
     result.outer_steps = max((commit.body.outer_step for commit in swarm.commits.values()), default=0)
     result.rosters = len(accounts.seals)
-    result.void = sum(bool(roster) for _, roster in accounts.voids)
-    result.unsealed = len(accounts.voids) - result.void
+    voids = [roster for at, roster in accounts.voids if at < swarm.leaving_since]
+    result.void = sum(map(bool, voids))
+    result.unsealed = len(voids) - result.void
     result.resyncs = accounts.resyncs.total()
     result.forks = [len(fork) for fork in forks]
     gaps = accounts.gaps(seconds)
@@ -417,58 +431,57 @@ def span(text: str) -> tuple[int, int]:
 
 
 def numbers(text: str) -> list[int]:
-    """``A..B,C,…`` as numbers."""
-    return [seed for part in text.split(",") for low, high in [span(part)] for seed in range(low, high + 1)]
-
-
-def kinds(text: str) -> list[str]:
-    """``A,B,…`` as kinds of fault; ``all`` stands for those that strike by default."""
-    return [kind for word in text.split(",") if word for kind in (KINDS if word == "all" else [word])]
+    """``A..B,C,…`` as numbers, each once."""
+    return list(dict.fromkeys(seed for low, high in map(span, text.split(",")) for seed in range(low, high + 1)))
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="python -m tests.churn", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--peers", type=span, default=(8, 8), metavar="N|A..B", help="by seed in turn, when a range")
-    parser.add_argument("--hours", type=float, default=0.5, help="virtual hours")
-    parser.add_argument("--rounds", type=int, help="instead of hours: about as long as so many rounds take")
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--seeds", type=numbers, metavar="A..B,C", help="many seeds, instead of --seed")
-    parser.add_argument(
-        "--faults", type=kinds, default=list(KINDS),
-        help=f"comma-separated kinds, empty for none: {','.join(KINDS)} (or all, for these); and, only when named: "
-        f"{','.join(NAMED)}",
+        prog="python -m tests.churn", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,  # replay knows options by their whole names
     )  # fmt: skip
+    parser.add_argument("--peers", type=span, default=(8, 8), metavar="N|A..B", help="by seed in turn, when a range")
+    length = parser.add_mutually_exclusive_group()
+    length.add_argument("--hours", type=above_zero, default=0.5, help="virtual hours")
+    length.add_argument("--rounds", type=at_least(1), help="instead of hours: about as long as so many rounds take")
+    seeds = parser.add_mutually_exclusive_group()
+    seeds.add_argument("--seed", type=int, default=0)
+    seeds.add_argument("--seeds", type=numbers, metavar="A..B,C", help="many seeds, instead of --seed")
+    add_faults(parser, KINDS, NAMED)
     parser.add_argument(
-        "--every", type=float, help="mean seconds between two faults [default: one in 20 rounds for each peer]"
+        "--every", type=above_zero, help="mean seconds between two faults [default: one in 20 rounds for each peer]"
     )
-    parser.add_argument("--back", type=float, help="mean seconds until a fault is undone [default: two rounds]")
-    parser.add_argument("--inner-steps", type=int, default=20)
     parser.add_argument(
-        "--overlap", type=int, default=0, help="inner steps made while a round is in flight; with --vary up to so many"
+        "--back", type=at_least(0, float), help="mean seconds until a fault is undone [default: two rounds]"
+    )
+    parser.add_argument("--inner-steps", type=at_least(1), default=20)
+    parser.add_argument(
+        "--overlap",
+        type=at_least(0),
+        default=0,
+        help="inner steps made while a round is in flight; with --vary up to so many",
     )
     parser.add_argument("--merge", choices=[str(rule) for rule in Merge], default="carry", help="what becomes of them")
-    parser.add_argument("--fragments", type=int, default=1, help="that the model is cut into")
-    parser.add_argument("--step-time", type=float, default=1.0, help="virtual seconds of an inner step")
+    parser.add_argument("--fragments", type=at_least(1), default=1, help="that the model is cut into")
+    parser.add_argument("--step-time", type=above_zero, default=1.0, help="virtual seconds of an inner step")
     parser.add_argument(
-        "--keep", type=float,
+        "--keep", type=at_least(0, float),
         help="seconds between two savings of uncommitted inner steps, 0 for never [default: a quarter of a round's]",
     )  # fmt: skip
-    parser.add_argument("--quorum", type=int, default=2)
-    parser.add_argument("--max-group", type=int, default=64)
-    parser.add_argument("--silence", type=float, default=5.0, help="T, seconds")
-    parser.add_argument("--latency", type=float, default=0.03, help="seconds one way")
+    parser.add_argument("--quorum", type=at_least(1))
+    parser.add_argument("--max-group", type=at_least(1), default=64)
+    parser.add_argument("--silence", type=above_zero, help="T, seconds")
+    parser.add_argument("--latency", type=at_least(0, float), help="seconds one way")
     parser.add_argument(
-        "--bandwidth", type=float, default=float("inf"), help="bytes per second, up and down, of each peer"
+        "--bandwidth", type=above_zero, default=float("inf"), help="bytes per second, up and down, of each peer"
     )
     parser.add_argument(
-        "--computing", type=float, default=0.0, metavar="N",
+        "--computing", type=at_least(0, float), default=0.0, metavar="N",
         help="percent of T that each piece of work beside the event loop takes at most; with --vary less, by the seed",
     )  # fmt: skip
     parser.add_argument("--stale", choices=["keep", "shorten", "drop"],
                         help="what becomes of what has missed rounds, whatever --vary draws")  # fmt: skip
-    parser.add_argument("--params", type=int, default=PARAMETERS, help="parameters of the model")
+    parser.add_argument("--params", type=at_least(1), default=PARAMETERS, help="parameters of the model")
     parser.add_argument(
         "--averaging", type=span, metavar="N|A..B",
         help="percent of the inner steps that averaging takes over the slowest links, by the seed; sets the bandwidth",
@@ -477,22 +490,31 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--vary", action="store_true", help="draw quorum, T, latency, speeds, NAT and the faults' pace from the seed"
     )
     parser.add_argument(
-        "--json", type=Path, metavar="FILE",
+        "--json", type=output, metavar="FILE",
         help="write the results here, a line a seed; with --seeds, those that are there already are not run again, if "
         "the code was the same",
     )  # fmt: skip
-    parser.add_argument("--jobs", type=int, default=1, metavar="N", help="processes that share the seeds [1]")
+    parser.add_argument("--jobs", type=at_least(1), default=1, metavar="N", help="processes that share the seeds [1]")
     args = parser.parse_args(arguments)
     if args.averaging is not None and (args.averaging[0] < 1 or args.params < LEAST_PARAMS):
         parser.error(
             f"--averaging is 1 % or more, of a model of {LEAST_PARAMS} --params or more: of a smaller one, links carry "
             "words about rounds more than parameters"
         )
-    if args.jobs < 1:
-        parser.error("--jobs is 1 or more")
-    unknown = [kind for kind in args.faults if kind not in (*KINDS, *NAMED)]
-    if unknown:
-        parser.error(f"unknown kinds of fault: {', '.join(unknown)}; known: {', '.join((*KINDS, *NAMED))}")
+    if args.peers[0] < 1:
+        parser.error("--peers is 1 or more")
+    if args.quorum is not None and args.quorum > min(args.peers[0], args.max_group):
+        parser.error(f"--quorum {args.quorum} is more than --peers or --max-group: no round could be made")
+    for name, default in DRAWN.items():
+        if getattr(args, name) is None:
+            setattr(args, name, default)
+        elif args.vary:
+            parser.error(f"--vary draws --{name} from the seed; leave one of them out")
+    for seed in args.seeds or [args.seed]:
+        try:
+            manifest_of(draw(args, seed), args.max_group, seed, args.params)
+        except ManifestError as error:
+            parser.error(f"with seed {seed} these options make no run: {error}")
     return args
 
 
@@ -509,13 +531,14 @@ def code() -> str:
     return hasher.hexdigest()[:12]
 
 
-def results(args: argparse.Namespace, seeds: Sequence[int]) -> Iterator[Result]:
+def results(args: argparse.Namespace, seeds: Sequence[int]) -> Generator[Result]:
     """Of each seed, as they come; of fewer, where a process that runs them is killed."""
     if args.jobs == 1 or len(seeds) < 2:
         yield from (simulate(args, seed) for seed in seeds)
         return
     # Begun anew, not forked: numerical libraries may have threads here.
     context = multiprocessing.get_context("spawn")
+    others = set(multiprocessing.active_children())
     pool = ProcessPoolExecutor(min(args.jobs, len(seeds)), mp_context=context, initializer=begin_worker)
     try:
         for future in as_completed([pool.submit(simulate, args, seed) for seed in seeds]):
@@ -523,7 +546,60 @@ def results(args: argparse.Namespace, seeds: Sequence[int]) -> Iterator[Result]:
     except BrokenProcessPool:
         pass  # main says which seeds are missing
     finally:
+        for worker in set(multiprocessing.active_children()) - others:
+            worker.kill()  # the pool would wait for the seeds that it has handed out, minutes each with 64 peers
         pool.shutdown(cancel_futures=True)
+
+
+def read_rows(path: Path) -> list[dict[str, Any]]:
+    """The results in a file, without a last one that was cut off while it was written.
+
+    Raises ValueError when it holds anything else."""
+    *lines, last = path.read_text().split("\n")
+    rows = [json.loads(line) for line in lines]
+    try:
+        rows.append(json.loads(last))
+    except ValueError:
+        if not last.startswith('{"seed": '[: len(last)]):
+            raise
+    if not all(isinstance(row, dict) and "replay" in row for row in rows):
+        raise ValueError("a line is of no seed")
+    return rows
+
+
+def take_up(path: Path, wanted: set[str] | None, version: str) -> list[dict[str, Any]]:
+    """Make a file ready to be added to; the rows in it that the ``wanted`` commands gave with this version of the code.
+
+    wanted: None where the file is to hold one run alone. Raises ValueError, with what to do, rather than lose anything.
+    """
+    try:
+        lines = read_rows(path) if path.is_file() else []
+    except ValueError as error:
+        raise ValueError(f"{path} holds something else than results ({error}); name another file") from None
+    if wanted is None or not lines:
+        if len(lines) > 1:
+            raise ValueError(f"{path} holds several runs, and --seed writes one alone; add to them with --seeds")
+        path.write_text("")
+        return []
+    kept = [row for row in lines if row["replay"] not in wanted or row.get("code") == version]
+    rows = [row for row in kept if row["replay"] in wanted]
+    print(f"{len(rows)} of {len(wanted)} seeds are in {path} already", flush=True)
+    if len(kept) < len(lines):
+        print(f"{len(lines) - len(kept)} rows there are of other code, and replaced", flush=True)
+    replace_file(path, "".join(json.dumps(row) + "\n" for row in kept).encode())
+    return rows
+
+
+def tell(result: Result, path: Path | None) -> None:
+    """Add what a seed came to to the file, and print it."""
+    if path is not None:
+        with path.open("a") as file:
+            file.write(json.dumps(plain(asdict(result)), allow_nan=False) + "\n")
+    print(describe(result), flush=True)
+    for violation in result.violations[:10]:
+        print(f"  VIOLATED: {violation}")
+    if result.violations:
+        print(f"  replay: {result.replay}", flush=True)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -533,33 +609,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
     seeds, version = args.seeds or [args.seed], code()
     rows: list[dict[str, Any]] = []
     if args.json is not None:
-        if args.seeds and args.json.exists():
-            wanted = {replay(given, seed) for seed in seeds}
-            lines = [json.loads(line) for line in args.json.read_text().splitlines()]
-            there = [row for row in lines if row["replay"] in wanted]
-            rows = [row for row in there if row.get("code") == version]
-            print(f"{len(rows)} of {len(seeds)} seeds are in {args.json} already", flush=True)
-            if len(there) > len(rows):
-                print(f"{len(there) - len(rows)} rows there are of other code, and replaced", flush=True)
-                kept = [row for row in lines if row["replay"] not in wanted or row.get("code") == version]
-                replace_file(args.json, "".join(json.dumps(row) + "\n" for row in kept).encode())
-        elif args.json.exists() and len(args.json.read_text().splitlines()) > 1:
-            print(f"{args.json} holds several runs, and --seed writes one alone; add it with --seeds {args.seed}")
+        try:
+            rows = take_up(args.json, {replay(given, seed) for seed in seeds} if args.seeds else None, version)
+        except ValueError as error:
+            print(error, file=sys.stderr)
             return 2
-        else:
-            args.json.write_text("")
     done = {row["seed"] for row in rows}
-    for result in results(args, [seed for seed in seeds if seed not in done]):
-        result.replay, result.code = replay(given, result.seed), version
-        rows.append(asdict(result))
-        print(describe(result), flush=True)
-        for violation in result.violations[:10]:
-            print(f"  VIOLATED: {violation}")
-        if result.violations:
-            print(f"  replay: {result.replay}", flush=True)
-        if args.json is not None:
-            with args.json.open("a") as file:
-                file.write(json.dumps(plain(asdict(result)), allow_nan=False) + "\n")
+    try:
+        with closing(results(args, [seed for seed in seeds if seed not in done])) as coming:
+            for result in coming:
+                result.replay, result.code = replay(given, result.seed), version
+                rows.append(asdict(result))
+                tell(result, args.json)
+    except KeyboardInterrupt:
+        again = "; the same command goes on with the others" if args.json is not None and args.seeds else ""
+        print(f"interrupted after {len(rows)} of {len(seeds)} seeds{again}")
+        return INTERRUPTED
     bad = sorted(row["seed"] for row in rows if row["violations"])
     if len(rows) > 1:
         mean = sum(row["goodput"] for row in rows) / len(rows)
@@ -591,6 +656,7 @@ def replay(given: list[str], seed: int) -> str:
 def begin_worker() -> None:
     """In each process that shares the seeds: it ends with this one, however that ends."""
     die_with_parent()
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
     collect_rarely()
 
 
@@ -602,4 +668,4 @@ def collect_rarely() -> None:
 
 if __name__ == "__main__":
     collect_rarely()
-    sys.exit(main())
+    run_command(main)

@@ -15,13 +15,13 @@ import asyncio
 import itertools
 import json
 import statistics
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from bench._options import output
+from bench._options import above_zero, at_least, output
 
+from .commands import run_command
 from .simulated.island import SimulatedIsland
 from .simulated.swarm import Swarm, manifest
 
@@ -202,10 +202,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.kills", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--peers", type=int, nargs="+", default=[3, 4, 8])
-    parser.add_argument("--moments", type=int, default=5, help="in each phase")
-    parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--silence", type=float, default=5.0, help="T, seconds")
+    parser.add_argument("--peers", type=at_least(3), nargs="+", default=[3, 4, 8])
+    parser.add_argument("--moments", type=at_least(1), default=5, help="in each phase")
+    parser.add_argument("--seeds", type=at_least(1), default=3)
+    parser.add_argument("--silence", type=above_zero, default=5.0, help="T, seconds")
     parser.add_argument("--json", type=output, metavar="FILE", help="write every death here too, as a list of rows")
     args = parser.parse_args(arguments)
     deaths: list[Death] = []
@@ -235,4 +235,4 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import shlex
 import shutil
 import statistics
@@ -24,13 +25,14 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from bench._options import output
+from bench._options import above_zero, at_least, output
 
 from atoll.node.contributions import FOLDER
 from atoll.node.run_defaults import new_manifest
 from atoll.protocol.identity import Ed25519Signer
 from atoll.protocol.manifest import Manifest
 
+from ..commands import add_faults, run_command
 from ..means import Means
 from ..real import leaks
 from ..real.harness import OWNER, TooLate, place, text_folder, until
@@ -309,38 +311,40 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m tests.chaos", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--minutes", type=float, default=5.0)
+    parser.add_argument("--minutes", type=above_zero, default=5.0)
     parser.add_argument("--nodes", type=int, default=5)
-    parser.add_argument("--every", type=float, default=20.0, help="mean seconds between two faults [20]")
+    parser.add_argument("--every", type=above_zero, default=20.0, help="mean seconds between two faults [20]")
     parser.add_argument(
-        "--back", type=float, default=10.0, help="mean seconds until who was killed is started again [10]"
+        "--back", type=at_least(0, float), default=10.0, help="mean seconds until who was killed is started again [10]"
     )
-    parser.add_argument("--down", type=int, help="nodes that may be out at once [a minority]")
+    parser.add_argument("--down", type=at_least(1), help="nodes that may be out at once [a minority]")
     parser.add_argument("--seed", type=int, default=0)
+    add_faults(parser, list(KINDS), list(NAMED))
+    parser.add_argument("--inner-steps", type=at_least(1), default=150, help="H [150]")
     parser.add_argument(
-        "--faults", type=lambda text: [kind for kind in text.split(",") if kind], default=list(KINDS),
-        help=f"comma-separated kinds, empty for none: {','.join(KINDS)}; and, only when named: {','.join(NAMED)}",
-    )  # fmt: skip
-    parser.add_argument("--inner-steps", type=int, default=150, help="H [150]")
-    parser.add_argument("--overlap", type=int, default=0, help="inner steps that are done with a round in flight [0]")
-    parser.add_argument("--silence", type=float, default=3.0, help="T in seconds [3]")
-    parser.add_argument("--begin", type=float, default=240.0, metavar="SECONDS",
+        "--overlap", type=at_least(0), default=0, help="inner steps that are done with a round in flight [0]"
+    )
+    parser.add_argument("--silence", type=above_zero, default=3.0, help="T in seconds [3]")
+    parser.add_argument("--begin", type=above_zero, default=240.0, metavar="SECONDS",
                         help="within which all nodes must have contributed once [240]")  # fmt: skip
-    parser.add_argument("--calm", type=float, default=120.0, metavar="SECONDS",
+    parser.add_argument("--calm", type=above_zero, default=120.0, metavar="SECONDS",
                         help="without faults at the end, within which all must be back at one head, and then a "
                         "newcomer must have contributed [120]")  # fmt: skip
-    parser.add_argument("--core", type=int, help="keep all trainers to this one core")
+    parser.add_argument(
+        "--core",
+        type=int,
+        choices=sorted(os.sched_getaffinity(0)),
+        metavar="N",
+        help="keep all trainers to this one core",
+    )
     parser.add_argument("--loopback", action="store_true", help="no network namespaces: relays in user space")
-    parser.add_argument("--baseline", type=float, default=0.0, metavar="MINUTES",
+    parser.add_argument("--baseline", type=at_least(0, float), default=0.0, metavar="MINUTES",
                         help="first run as long without faults, and compare the losses at equal tokens")  # fmt: skip
     parser.add_argument("--against", type=earlier, metavar="FILE",
                         help="compare the losses with an earlier run without faults: its --json")  # fmt: skip
     parser.add_argument("--json", type=output, metavar="FILE", help="write the result here too")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep state folders, logs and commits here")
     args = parser.parse_args(arguments)
-    unknown = [kind for kind in args.faults if kind not in (*KINDS, *NAMED)]
-    if unknown:
-        parser.error(f"unknown kinds of fault: {', '.join(unknown)}; known: {', '.join((*KINDS, *NAMED))}")
     if args.baseline and args.against is not None:
         parser.error("--baseline and --against both name the run to compare with; leave one out")
     if args.nodes < 3:
@@ -385,4 +389,4 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

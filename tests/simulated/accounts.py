@@ -111,8 +111,8 @@ class Accounts:
     def _take(self, now: float, name: str, event: str, fields: dict[str, object]) -> None:
         if event == "state":
             joins = fields["state"] == "joining"
-            _note(self.fetches, name, now, fields["state"] == "leaving" or (self.fetching and joins))
-            _note(self.joins, name, now, joins)
+            _track(self.fetches, name, now, fields["state"] == "leaving" or (self.fetching and joins))
+            _track(self.joins, name, now, joins)
         if event == "void":
             roster = str(fields["roster"])
             if (what := roster or str(fields["call"])) not in self._void:
@@ -481,7 +481,7 @@ class Accounts:
         return [f"{name} contributed nothing after {since:.1f} s" for name in self.swarm.hosts if name not in inside]
 
 
-def _note(found: list[Fault], name: str, now: float, begins: bool) -> None:
+def _track(found: list[Fault], name: str, now: float, begins: bool) -> None:
     """A peer begins what ``found`` tells of, or does something else now."""
     last = next((i for i in reversed(range(len(found))) if name in found[i].victims), None)
     if last is not None and found[last].until == float("inf"):

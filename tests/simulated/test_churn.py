@@ -7,6 +7,8 @@ import json
 import os
 import shlex
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -162,11 +164,77 @@ def test_the_command_that_replays_a_seed_is_one_whatever_its_arguments_are(
     assert len(file.read_text().splitlines()) == 2
 
 
-def test_an_unknown_fault_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize(
+    ("given", "word"),
+    [
+        ("--faults crash,flood", "unknown kinds of fault: flood"),
+        ("--peers 0", "1 or more"),
+        ("--every -1", "more than 0"),
+        ("--hours 0", "more than 0"),
+        ("--rounds 0", "1 is the least"),
+        ("--peers 2..9 --quorum 3", "no round could be made"),
+        ("--vary --silence 1", "--vary draws --silence"),
+        ("--seed 5 --seeds 1", "not allowed with"),
+        ("--overlap 100", "make no run"),
+        ("--json .", "is a folder"),
+    ],
+)
+def test_a_mistake_in_the_command_is_no_violation(given: str, word: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as end:
-        churn.main(["--faults", "crash,flood"])
+        churn.main(given.split())
     assert end.value.code == 2
-    assert "unknown kinds of fault: flood" in capsys.readouterr().err
+    assert word in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("given", ["--peers 1", "--peers 8 --max-group 2"])
+def test_the_quorum_that_is_drawn_can_be_had(given: str) -> None:
+    args = churn.parse([*given.split(), "--vary", "--seeds", "1..20,5"])
+    assert len(args.seeds) == 20
+    assert max(churn.draw(args, seed)["quorum"] for seed in args.seeds) == min(args.peers[0], args.max_group)
+
+
+def test_a_line_that_was_cut_off_is_run_again(tmp_path: Path) -> None:
+    file = tmp_path / "seeds.jsonl"
+    command = [*SHORT, "--seeds", "1..2", "--json", str(file)]
+    assert churn.main(command) == 0
+    first, second = file.read_text().splitlines(keepends=True)
+    for length in range(len(second) - 1):
+        file.write_text(first + second[:length])
+        assert churn.read_rows(file) == [json.loads(first)]
+    assert churn.main(command) == 0
+    assert [json.loads(line)["seed"] for line in file.read_text().splitlines()] == [1, 2]
+
+
+@pytest.mark.parametrize("seeds", ["--seed", "--seeds"])
+@pytest.mark.parametrize("content", [b'{"precious": 1}', b'{"seed": 1}', b"notes\n", b"[1]\n", b"\xff"])
+def test_a_file_of_something_else_is_left_alone(
+    content: bytes, seeds: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "other"
+    file.write_bytes(content)
+    assert churn.main([*SHORT, seeds, "1", "--json", str(file)]) == 2
+    assert "name another file" in capsys.readouterr().err
+    assert file.read_bytes() == content
+
+
+@pytest.mark.parametrize(("jobs", "number"), [("1", signal.SIGTERM), ("2", signal.SIGINT)])
+def test_told_to_end_it_waits_for_no_seed(jobs: str, number: int, tmp_path: Path) -> None:
+    """Seed 0 has one peer, and is done at once; the others have hundreds, and would take many minutes."""
+    file = tmp_path / "seeds.jsonl"
+    given = ["--peers", "1..500", "--hours", "1", "--faults", "", "--seeds", "0,200..203", "--jobs", jobs]
+    with subprocess.Popen(
+        [sys.executable, "-m", "tests.churn", *given, "--json", str(file)], cwd=Path(__file__).parents[2], text=True,
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
+    ) as process:  # fmt: skip
+        try:
+            assert process.stdout.readline().startswith("seed 0")
+            os.killpg(process.pid, number)
+            said, _ = process.communicate(timeout=60)
+        finally:
+            process.kill()
+    assert process.returncode == 130
+    assert "interrupted after 1 of 5 seeds" in said
+    assert [row["seed"] for row in churn.read_rows(file)] == [0]
 
 
 def test_averaging_takes_the_share_that_it_is_given_and_who_has_lost_all_comes_back_for_all_that() -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 from collections.abc import Sequence
 
 from bench._options import output
 
+from ..commands import run_command
 from . import failed_rounds, gather, payload, short_lived
 
 KINDS = {"gather": gather, "short-lived": short_lived, "failed-rounds": failed_rounds, "payload": payload}
@@ -32,4 +32,4 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from bench._options import above_zero, at_least
 
 from atoll.protocol.disk import MemoryDisk
 from atoll.protocol.hivemind_transport import HivemindTransport
@@ -32,15 +33,17 @@ from .people import resident
 
 CHUNK = 65536
 GROWTH = 1.05
+LEAST = 120
+"""Failed rounds; with fewer, the looks at memory after warming up and those at the end are in part the same."""
 WARM = 0.2
 """Share of the rounds after which memory should not grow any more."""
 
 
 def options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--rounds", type=int, default=500)
-    parser.add_argument("--mbit", type=float, default=50.0)
-    parser.add_argument("--parameters", type=int, default=200_000)
-    parser.add_argument("--silence", type=float, default=0.4, help="T in seconds")
+    parser.add_argument("--rounds", type=at_least(LEAST), default=500)
+    parser.add_argument("--mbit", type=above_zero, default=50.0)
+    parser.add_argument("--parameters", type=at_least(1), default=200_000)
+    parser.add_argument("--silence", type=above_zero, default=0.4, help="T in seconds")
     parser.add_argument("--seed", type=int, default=0)
 
 

@@ -9,14 +9,16 @@ import time
 from pathlib import Path
 from typing import Any
 
+from bench._options import at_least
+
 from .people import Person, small
 
 LIMIT = 30.0
 
 
 def options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--repeat", type=int, default=50)
-    parser.add_argument("--peers", type=int, default=4)
+    parser.add_argument("--repeat", type=at_least(1), default=50)
+    parser.add_argument("--peers", type=at_least(2), default=4)
 
 
 def run(args: argparse.Namespace) -> dict[str, Any]:
@@ -31,8 +33,8 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
             print(f"{number}: {'too late' if took is None else f'{took:.2f} s'}", flush=True)
     good = sorted(took for took in times if took is not None)
     return {
-        "repeats": args.repeat, "peers": args.peers, "median_s": good[len(good) // 2], "max_s": good[-1],
-        "violations": failed,
+        "repeats": args.repeat, "peers": args.peers, "median_s": good[len(good) // 2] if good else None,
+        "max_s": max(good, default=None), "violations": failed,
     }  # fmt: skip
 
 

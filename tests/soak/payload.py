@@ -9,6 +9,8 @@ import time
 from pathlib import Path
 from typing import Any
 
+from bench._options import above_zero, at_least
+
 from atoll.protocol.control import Control, Ping
 from atoll.protocol.messenger import Messenger
 from atoll.protocol.transport import PeerId, Stream
@@ -22,9 +24,9 @@ MISSING = 3
 
 
 def options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--mbit", type=float, default=10.0)
-    parser.add_argument("--megabytes", type=int, default=200)
-    parser.add_argument("--silence", type=float, default=5.0, help="T in seconds")
+    parser.add_argument("--mbit", type=above_zero, default=10.0)
+    parser.add_argument("--megabytes", type=at_least(1), default=200)
+    parser.add_argument("--silence", type=above_zero, default=5.0, help="T in seconds")
 
 
 def late(name: str, sent: int, delays: list[float], silence: float) -> list[str]:

@@ -10,14 +10,16 @@ import time
 from pathlib import Path
 from typing import Any
 
+from bench._options import at_least
+
 from .people import Person, resident, small
 
 LIMIT = 30.0
 
 
 def options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--peers", type=int, default=1000)
-    parser.add_argument("--at-once", type=int, default=8)
+    parser.add_argument("--peers", type=at_least(1), default=1000)
+    parser.add_argument("--at-once", type=at_least(1), default=8)
     parser.add_argument("--seed", type=int, default=0)
 
 

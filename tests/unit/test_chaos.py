@@ -80,9 +80,12 @@ def test_the_command_that_repeats_a_run_is_one_whatever_its_arguments_are() -> N
         ("--against {}/bare.json", "with losses"),
         ("--against {}/good.json --baseline 5", "leave one out"),
         ("--json {}/none/result.json", "there is no folder"),
+        ("--every 0", "more than 0"),
+        ("--core 9999", "invalid choice"),
+        ("--faults all,flood", "unknown kinds of fault: flood;"),
     ],
 )
-def test_files_are_looked_at_before_a_long_run(
+def test_files_and_options_are_looked_at_before_a_long_run(
     given: str, word: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     good = {"curve": [[4096, 5.5]], "violations": []}

@@ -1,0 +1,42 @@
+"""What the commands that strike swarms have in common: how faults are named, and how they end when told to."""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+from collections.abc import Callable, Sequence
+from typing import NoReturn
+
+from atoll.early import INTERRUPTED
+from atoll.protocol.errors import ManifestError
+
+
+def add_faults(parser: argparse.ArgumentParser, usual: Sequence[str], named: Sequence[str]) -> None:
+    """The option ``--faults``. usual: kinds that strike by default; named: those that do only when they are named."""
+
+    def kinds(text: str) -> list[str]:
+        found = [kind for word in text.split(",") if word for kind in (usual if word == "all" else [word])]
+        if unknown := [kind for kind in found if kind not in (*usual, *named)]:
+            known = ", ".join((*usual, *named))
+            raise argparse.ArgumentTypeError(f"unknown kinds of fault: {', '.join(unknown)}; known: {known}")
+        return found
+
+    parser.add_argument(
+        "--faults", type=kinds, default=list(usual),
+        help=f"comma-separated kinds, empty for none: {','.join(usual)} (or all, for these); and, only when named: "
+        f"{','.join(named)}",
+    )  # fmt: skip
+
+
+def run_command(main: Callable[[], int]) -> NoReturn:
+    """End the process with the exit code of ``main``. After SIGTERM it cleans up as after Ctrl-C, and options that make
+    no manifest are told without a traceback."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit(INTERRUPTED)
+    except ManifestError as error:
+        print(f"these options make no run: {error}", file=sys.stderr)
+        sys.exit(2)
