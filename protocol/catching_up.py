@@ -183,7 +183,6 @@ class CatchingUp:
                 self._events("warning", message=f"cannot catch up yet: {error}")
             self._waits = waits
             if error.fault is not Fault.HOSTILE:
-                self._heads.miss(plan.head)
                 self._timing.in_company()
             if error.fault is Fault.LOCAL:
                 await asyncio.sleep(self._silence)

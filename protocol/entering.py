@@ -65,7 +65,7 @@ class EnteringCalls:
 
     def called(self, peer: PeerId, call: Call) -> None:
         """A call has come: answer it, or note that it is to be entered."""
-        if self._island is None or self._core.stopping or self._heads.owes():
+        if self._island is None or self._core.stopping:
             return
         answer = self._answer_to(peer, call) if not self._core.lacks else Answer.REFUSE
         if answer is Answer.WAIT:
@@ -83,6 +83,8 @@ class EnteringCalls:
             self._heads.learn(peer, call.base)
             self._messenger.post(peer, Refuse(call.call, self._core.head))
             return
+        if self._heads.owes():
+            return  # not refused: who is at this head and answers would count for the quorum
         invitation = Invitation(peer, call)
         if (peer, call.call) in self._entered:
             return

@@ -35,9 +35,6 @@ class Heads:
         been given another chance since they last gave one."""
         self.owed = GENESIS
         """The best head that this peer ever had; below it, it takes part in nothing."""
-        self.missed = GENESIS
-        """The last head to which it had a verified way and did not get. The run has begun, then: with no head of its
-        own it takes part in nothing. Any head will do, and a restart forgets this: the way may have been made up."""
         self.better_since: float | None = None
         """When a better head than the own was first known."""
         self.looking: asyncio.Task[None] | None = None
@@ -127,18 +124,16 @@ class Heads:
         self._mute.pop(peer, None)
 
     def owes(self) -> bool:
-        """Whether this peer has had a better head than its own is now, or has none and knows that there is one."""
-        if self.missed != GENESIS and self._core.head == GENESIS:
+        """Whether this peer has had a better head than its own is now, or stands at θ₀ and knows that the run does not.
+
+        For the latter any outer step will do, and a restart forgets it: what it was shown may have been made up."""
+        if self._core.fetcher.shown.outer_step and not self._core.head.outer_step:
             return True
         return self.owed != GENESIS and self._store.prefers(self.owed, self._core.head)
 
     def owe(self, head: Head) -> None:
         """This peer has had that head, and its state is lost here."""
         self.owed = head
-
-    def miss(self, head: Head) -> None:
-        """A verified way to that head could not be followed, and nothing on it was found false."""
-        self.missed = head
 
     def look(self, task: asyncio.Task[None]) -> None:
         """A task has begun to look into the better heads."""

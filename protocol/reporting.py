@@ -126,7 +126,7 @@ class Reporting:
     def _lacked(self) -> str:
         owed = self._heads.owed
         if owed == GENESIS:
-            return f"the state of round {self._heads.missed.round}, which it could not fetch"
+            return f"the state of round {self._core.fetcher.shown.round}, which it could not fetch"
         what = f"the state of round {owed.round}" if owed != LOST else "the state"
         return f"{what}, which this disk has lost"
 
@@ -143,10 +143,13 @@ class Reporting:
         heard = sum(
             self._messenger.silent_for(peer, float("-inf")) <= self._silence for peer in self._core.directory.known
         )
+        anew = "stop all peers, delete the folder store/ in the state folder of each, and start them"
+        if self._heads.owed == GENESIS:
+            anew = "restart the peers that say this"
         self._events(
             "warning",
             message=f"nobody has {self._lacked()}: none of the {heard} peers that this one hears, "
             f"for {now - self._lacking:.0f} s. It takes part in nothing until somebody who has that state, or a "
             "better one, is there: start every peer that may have it. If all have lost it, the run can only begin "
-            "again: stop all peers, delete the folder store/ in the state folder of each, and start them",
+            f"again: {anew}",
         )

@@ -473,7 +473,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--silence", type=above_zero, help="T, seconds")
     parser.add_argument("--latency", type=at_least(0, float), help="seconds one way")
     parser.add_argument(
-        "--bandwidth", type=above_zero, default=float("inf"), help="bytes per second, up and down, of each peer"
+        "--bandwidth",
+        type=above_zero,
+        default=float("inf"),
+        help="bytes per second, up and down, of each peer [no limit]",
     )
     parser.add_argument(
         "--computing", type=at_least(0, float), default=0.0, metavar="N",
@@ -513,7 +516,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     for seed in args.seeds or [args.seed]:
         try:
             manifest_of(draw(args, seed), args.max_group, seed, args.params)
-        except ManifestError as error:
+        except (ManifestError, ValueError) as error:
             parser.error(f"with seed {seed} these options make no run: {error}")
     return args
 

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import math
-from itertools import pairwise
 from typing import Any
 
 import pytest
 
+from atoll.protocol.control import Control, Refuse
+from atoll.protocol.fetch import Fetcher
 from atoll.protocol.messages import encode
 from atoll.protocol.transfer import Limits
 
 from . import swarm as small
 from .bound import Fault
 from .swarm import Swarm, manifest
+from .test_hostile import _rewrite
 
 
 def run(swarm: Swarm, seconds: float) -> None:
@@ -29,43 +31,65 @@ def run(swarm: Swarm, seconds: float) -> None:
 
 
 @pytest.mark.parametrize(("quorum", "joiners"), [(1, "b"), (2, "b"), (2, "bc")])
-@pytest.mark.parametrize("away", [40.0, 400.0])
-def test_the_version_never_goes_back_to_0_when_the_donor_dies(away: float, quorum: int, joiners: str) -> None:
-    """All but A come back with empty disks; A dies as the first of them sets out for its head, and returns."""
+@pytest.mark.parametrize(
+    ("at", "fetching"), [(40.0, "_start"), (40.0, "download"), (12.0, "chunks")], ids=["hashes", "state", "replay"]
+)
+def test_the_version_never_goes_back_to_0_when_the_donor_dies(
+    at: float, fetching: str, quorum: int, joiners: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All but A come back with empty disks; A dies as the first of them asks for more than its log, and returns long
+    after its record has expired."""
+    away = 200.0
     swarm = Swarm(manifest(budget={"rounds": 10**6}, round={"quorum": quorum}))
     for name in ("a", *joiners):
         swarm.add(name)
     loop = swarm.network.loop
     known: list[dict[str, Any]] = []
+    fetch = getattr(Fetcher, fetching)
 
     def wipe() -> None:
         for name in joiners:
             swarm.crash(name)
             swarm.disks[name] = small.MemoryDisk()
             swarm.restart(name)
-        swarm.hooks.append(strike)
+        monkeypatch.setattr(Fetcher, fetching, strike)
 
-    def strike(name: str, event: str, fields: dict[str, Any]) -> None:
-        if not known and event == "state" and fields["state"] == "joining" and swarm.life(name).peer._heads.ahead:
+    async def strike(*arguments: Any) -> Any:
+        if not known:
             known.append(swarm.named("commit")[-1][2])
             loop.kernel_at(loop.time(), swarm.crash, "a")
             loop.kernel_at(loop.time() + away, swarm.restart, "a")
             # Without any state they wait for the run that they have seen, which the bound does not count.
-            swarm.network.faults.append(Fault(30.0, loop.time() + away, frozenset(joiners)))
+            swarm.network.faults.append(Fault(at, loop.time() + away, frozenset(joiners)))
+        return await fetch(*arguments)
 
-    loop.kernel_at(30.0, wipe)
-    run(swarm, 110.0 + away)
+    loop.kernel_at(at, wipe)
+    run(swarm, at + away + 40)
     (before,) = known
-    assert before["outer_step"] >= 5
-    for name in ("a", *joiners):
-        again = [fields["round"] for at, who, fields in swarm.named("digest") if who == name and at > 30]
-        assert min(again) >= before["round"]
-        assert all(first <= second for first, second in pairwise(again))
+    assert before["outer_step"] >= 3
+    assert [when for when in swarm.commit_times() if at + 1 < when < at + away] == []
     went_on(swarm, before)
     told = [fields["message"] for _, _, fields in swarm.named("warning")]
-    assert any("cannot catch up yet" in message for message in told)
-    lacked = f"nobody has the state of round {before['round']}, which it could not fetch"
-    assert away < 100 or any(lacked in message for message in told), told
+    assert any("which it could not fetch" in message and "delete" not in message for message in told), told
+
+
+def test_who_waits_for_the_state_answers_calls_as_anybody_who_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    swarm = Swarm(manifest(budget={"rounds": 10**6}))
+    swarm.add("a")
+    swarm.add("b")
+    swarm.ignored.add("late")
+    said: list[Control] = []
+    monkeypatch.setattr(Fetcher, "download", lambda *_: asyncio.Event().wait())
+
+    def listen() -> None:
+        peer = swarm.life("late").peer
+        assert peer._heads.owes()
+        _rewrite(peer, lambda message: said.append(message) or [message])
+
+    swarm.network.loop.kernel_at(40.0, swarm.add, "late")
+    swarm.network.loop.kernel_at(45.0, listen)
+    run(swarm, 60.0)
+    assert any(isinstance(message, Refuse) for message in said)
 
 
 @pytest.mark.parametrize("quorum", [1, 2])
