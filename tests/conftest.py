@@ -47,8 +47,10 @@ def _folder(item: pytest.Item) -> str:
         return ""
 
 
-def pytest_collection_finish() -> None:
-    """What is there by now stays to the end: to look through it again whenever a test collects costs it a twentieth."""
+@pytest.fixture(scope="module", autouse=True)
+def frozen_heap() -> None:
+    """What outlives a module's tests stays to the end, and is not looked through again. Every simulated run ends with
+    a collection, which would take some tenths of a second once numba has compiled in this process."""
     gc.collect()
     gc.freeze()
 
