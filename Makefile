@@ -70,14 +70,19 @@ CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.node
 churn: $(STAMP) ## simulated swarms under every kind of fault, a fixed set of seeds, half a minute on two cores
 	$(CHURN) --peers 3..8 --rounds 25 --step-time 0.5 --vary --seeds 1..12
 	$(CHURN) --peers 4..8 --rounds 25 --step-time 0.5 --vary --overlap 20 --fragments 4 --seeds 1..8
+	$(CHURN) --peers 6..8 --rounds 25 --step-time 0.5 --vary --computing 2 --max-group 4 --stale shorten \
+	    --faults all,hang,lost-disk --seeds 1..4
 	$(CHURN) --peers 8 --rounds 40 --faults crash,power,freeze --seed 1
 	$(CHURN) --peers 32 --rounds 4 --step-time 2 --every 15 --back 20 --seed 3
 
 # seeds that once found something (docs/churn.md)
-FOUND = 5024,6045,6046,20085,22149,23372,42271,42842,43335,60089
+FOUND = 5024,6045,6046,20085,22149,23372,25082,25263,42271,42639,42842,43335,60089
 .PHONY: found
 found: $(STAMP) ## the same with the seeds that once found something, and with transfers that take their time
 	$(CHURN) --peers 8..12 --rounds 100 --step-time 0.5 --vary --seeds $(FOUND)
+	$(CHURN) --peers 8..12 --rounds 100 --step-time 0.5 --vary --computing 2 --seeds 80073,80361
+	$(CHURN) --peers 4..8 --rounds 25 --step-time 0.5 --vary --computing 30 --overlap 20 --fragments 3 --seeds 112,115,163
+	$(CHURN) --peers 8 --rounds 70 --inner-steps 150 --step-time 0.1 --max-group 2 --stale shorten --faults '' --seed 0
 	$(CHURN) --peers 4..6 --rounds 15 --inner-steps 10 --step-time 1 --vary --params 32768 \
 	    --averaging 10..50 --faults all,lost-disk --seeds 4,9,20,29
 

@@ -106,6 +106,9 @@ def new(
         typer.Option(metavar="N", help="Tokens of all peers together, or seconds, from round to round.", min=0),
     ] = None,
     quorum: Annotated[int | None, typer.Option(help="Peers that make a round.", show_default="2")] = None,
+    max_group: Annotated[
+        int | None, typer.Option(help="Most peers in a round: as many as may come, up to 256.", show_default="16")
+    ] = None,
     average: Annotated[Average | None, typer.Option(help="How contributions become one.", show_default="mean")] = None,
     weights: Annotated[
         Weights | None, typer.Option(help="What a contribution weighs in the average.", show_default="tokens")
@@ -157,6 +160,7 @@ def new(
         by=by.value if by is not None else None,
         every=every,
         quorum=quorum,
+        max_group=max_group,
         average=average.value if average is not None else None,
         weights=weights.value if weights is not None else None,
         codec=codec.value,

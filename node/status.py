@@ -44,6 +44,9 @@ LIVE = ("training", "averaging", "waiting")
 BEGINS = "the run begins when they are; a node takes up to a minute to start"
 """What it means that a run without a commit is below its quorum."""
 
+CROWDED = "it takes too many outer steps, and may diverge; it needs fewer nodes, or a greater round.max_group"
+"""What it means that more peers train than a run is made for."""
+
 COLUMNS: Mapping[str, Literal["left", "right"]] = {
     "name": "left", "peer": "left", "state": "left", "outer step": "right", "head": "left", "step time": "right",
     "tokens since start": "right", "version": "left", "seen": "right",
@@ -73,6 +76,8 @@ class Snapshot:
     """That anchor as it travels."""
     quorum: int | None = None
     """Peers that a round needs; None where nobody gave the manifest."""
+    capacity: int | None = None
+    """Peers that the run's outer steps are made for: ``round.max_group`` × ``outer.period``; None likewise."""
     admitted: frozenset[str] | None = None
     """Those of the peers that the manifest admits; None where nobody gave it."""
     over: bool = False
@@ -111,6 +116,7 @@ class Snapshot:
             "run_id": self.address.run_id.hex(),
             "best": _head(best),
             "quorum": self.quorum,
+            "capacity": self.capacity,
             "live": self.live(now),
             "below_quorum": self.below_quorum(now),
             "lone_commits": self.lone,
@@ -278,6 +284,7 @@ class RunClient:
         anchor, sealed = self._newest(snapshot.records, PeerId(manifest.owner))
         return replace(
             snapshot, anchor=anchor, sealed=sealed, quorum=manifest.round.quorum,
+            capacity=manifest.round.max_group * manifest.outer.period,
             admitted=frozenset(record.peer for record in snapshot.records if manifest.admits(PeerId(record.peer))),
             over=best.outer_step >= manifest.outer_steps,
             lone=await self._lone.up_to(best, snapshot.records, timeout),
@@ -421,11 +428,13 @@ def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:
 
 
 def shortcomings(snapshot: Snapshot, now: float) -> list[str]:
-    """That a run makes no rounds, or that its head is of one peer alone, and what it means; a line for each."""
+    """That a run makes no rounds, has too many peers, or a head of one alone, and what it means; a line for each."""
     lines = []
     if snapshot.quorum is not None and snapshot.below_quorum(now):
         means = BELOW_QUORUM if snapshot.best.height else BEGINS
         lines.append(f"{missing(snapshot.live(now), snapshot.quorum)}: {means}")
+    if snapshot.capacity is not None and not snapshot.over and snapshot.live(now) > snapshot.capacity:
+        lines.append(f"{snapshot.live(now)} peers train in a run for {snapshot.capacity}: {CROWDED}")
     if snapshot.lone:
         lines.append(f"{in_a_row(snapshot.lone)} of one peer alone: {ALONE}")
     return lines

@@ -218,7 +218,9 @@ class RoundSection(_Section):
         description="H falls with the estimated rank (codec.window), in proportion, down to this; 0: H is inner_steps",
     )  # fmt: skip
     quorum: int = Field(ge=1, le=MAX_MEMBERS, description="peers that must be ready before a group is called")
-    max_group: int = Field(ge=1, le=MAX_MEMBERS, description="largest averaging group")
+    max_group: int = Field(
+        ge=1, le=MAX_MEMBERS, description="largest averaging group; with more nodes than this the model may diverge"
+    )
     silence: float = Field(ge=0.1, le=120, description="seconds of silence that count as death (T)")
     grace: float = Field(
         ge=0, le=1, description="wait for late peers, as a share of the time that the inner steps take"

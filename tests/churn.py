@@ -237,7 +237,10 @@ def manifest_of(settings: dict[str, Any], max_group: int, seed: int, parameters:
         codec["rank"] = largest_rank([(size // width, width) for (size,), width in zip(tensors, widths, strict=True)])
         if seed % 2 and not several_in_flight(settings):
             codec |= {"window": 3, "kept": 0.8}
-    return manifest(parameters=parameters, round=rules, state=state, codec=codec, budget={"rounds": 10**6})
+    # As organisers are told to: with a whole Nesterov step for each of several groups the parameters diverge.
+    groups = math.ceil(peers / max_group)
+    outer = {"optimizer": "delayed-nesterov", "period": groups} if groups > 1 else {}
+    return manifest(parameters=parameters, round=rules, outer=outer, state=state, codec=codec, budget={"rounds": 10**6})
 
 
 def build(run: Manifest, settings: dict[str, Any], seed: int, links: Sizes | None) -> Swarm:

@@ -63,5 +63,6 @@ def test_the_status_of_a_run_does_not_depend_on_who_asks(tmp_path: Path) -> None
             assert done.returncode == 0, done.stderr
             found = json.loads(done.stdout)
             assert (found["live"], found["below_quorum"]) == (2, False), done.stderr
+            assert found["capacity"] == swarm.manifest.round.max_group
             assert all(abs(peer["age"]) < 30 for peer in found["peers"])
             assert f"{abs(ahead)} s {'ahead of' if ahead > 0 else 'behind'} those" in done.stderr

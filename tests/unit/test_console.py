@@ -25,7 +25,7 @@ from atoll.node.console import (
     describe_use,
 )
 from atoll.node.options import LogStyle
-from atoll.node.status import BEGINS, Snapshot, _local_lines, render
+from atoll.node.status import BEGINS, CROWDED, Snapshot, _local_lines, render
 from atoll.protocol.address import RunAddress
 from atoll.protocol.anchor import Anchor
 from atoll.protocol.identity import Ed25519Signer
@@ -337,6 +337,18 @@ def test_status_says_that_the_run_is_below_its_quorum() -> None:
         text, found = told(other)
         assert "a round needs" not in text
         assert found["below_quorum"] is below
+
+
+def test_status_says_that_more_peers_train_than_the_run_is_made_for() -> None:
+    shown = snapshot()
+    shown = replace(
+        shown, records=(*shown.records, msgspec.structs.replace(shown.records[0], peer="other")), capacity=1
+    )
+    text, found = told(shown)
+    assert f"2 peers train in a run for 1: {CROWDED}" in text
+    assert found["capacity"] == 1
+    for other in (replace(shown, capacity=2), replace(shown, capacity=None), replace(shown, over=True)):
+        assert CROWDED not in told(other)[0]
 
 
 def test_status_says_that_the_head_is_of_one_peer_alone() -> None:

@@ -68,7 +68,7 @@ def test_sparse_has_error_feedback_in_place_of_outer_momentum(corpus: Path) -> N
 def test_defaults_are_derived(corpus: Path) -> None:
     manifest = new_manifest(
         "small", data=corpus, model=SMALL, optimizer="adamw", lr=0.001, batch=3, inner_steps=10, codec="float16",
-        rounds=7, seed=5, round={"max_group": 9},
+        rounds=7, seed=5, max_group=9,
     )  # fmt: skip
     tables = verify(manifest)
     assert tables.model.seed == 5
