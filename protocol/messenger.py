@@ -212,11 +212,12 @@ class Messenger:
 
     async def _send(self, peer: PeerId, link: _Link) -> None:
         """Drain one peer's queue; ends when there was nothing to send for a while."""
+        again = False
         try:
             while True:
                 link.wake.clear()
                 while link.queue:
-                    data = link.queue[0]
+                    data, began = link.queue[0], self._transport.now()
                     try:
                         if link.stream is None:
                             link.stream = await self._transport.open(peer, PROTOCOL, timeout=self._silence)
@@ -228,6 +229,10 @@ class Messenger:
                         await asyncio.sleep(self._silence / 5)
                         continue
                     except PeerUnreachable:
+                        # Who has spoken meanwhile, from behind NAT, has made a way that this attempt did not know of.
+                        again = not again and self.heard(peer) > began
+                        if again:
+                            continue
                         self._failed[peer] = self._transport.now()
                         link.queue.clear()
                         self._lost()
@@ -245,6 +250,7 @@ class Messenger:
                         self._lost()
                         continue
                     self._failed.pop(peer, None)
+                    again = False
                     if link.queue and link.queue[0] is data:
                         link.queue.popleft()
                 link.used = False

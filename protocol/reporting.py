@@ -47,6 +47,8 @@ class Reporting:
         self._lacking: float | None = None
         """Since when the state is missing that it has had, or has been shown; None while it is not."""
         self._patience = PATIENCE * core.silence
+        self._idle_since: float | None = None
+        """Since when it has had no samples, whatever others have committed meanwhile; None while it has some."""
 
     async def run(self) -> None:
         """Tell the first candidate how far this peer is, every two seconds and whenever it matters; the next two, who
@@ -68,6 +70,7 @@ class Reporting:
             report = self._reports.own()
             now = self._transport.now()
             self._succession.ready_since = (self._succession.ready_since or now) if report.ready else None
+            self._idle_since = None if report.leased else (self._idle_since or now)
             self._timing.note_readiness(report)
             self._say_what_is_lacking(now)
             self._say_whether_it_trains(report)
@@ -92,7 +95,9 @@ class Reporting:
         """Whether this peer has had nothing to train on for so long that it seems that nobody knows of it. Who comes
         back from a partition may have been told by its messages then that all who could lead are out of reach, and
         report to others, who do not lead, until somebody writes to it."""
-        return not report.leased and not report.ready and now - self._core.base_since > 2 * self._silence
+        if self._idle_since is None or report.ready:
+            return False
+        return now - min(self._idle_since, self._core.base_since) > 2 * self._silence
 
     def _say_that_it_waits(self) -> None:
         """The island cannot train, for nobody knows how long: a state that others expect nothing of."""

@@ -1,0 +1,58 @@
+"""Who could take part is not left out of round after round because words do not get to where they belong."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from atoll.protocol.control import Control, Release, Report
+from atoll.protocol.messenger import Messenger
+from atoll.protocol.transport import PeerId
+
+from .swarm import Swarm, manifest
+from .test_hostile import _rewrite
+
+
+def test_what_waits_for_a_dial_goes_over_the_connection_that_came_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Seed 81675: a call was dropped with a dial of a peer behind NAT, which had got through itself by then."""
+    swarm = Swarm(manifest(budget={"rounds": 10**6}))
+    swarm.add("open")
+    swarm.add("hidden", reachable=False)
+    message, heard, start = Release(bytes(16)), list[Control](), Messenger.start
+
+    async def dial_first(self: Messenger) -> None:
+        if self._transport.peer_id == "sim-open":
+            self.post(PeerId("sim-hidden"), message)
+        else:
+            handler = self._handler
+            self._handler = lambda peer, said: heard.append(said) or handler(peer, said)
+            asyncio.get_running_loop().call_later(0.5, self.post, PeerId("sim-open"), message)
+        await start(self)
+
+    monkeypatch.setattr(Messenger, "start", dial_first)
+    swarm.network.run(asyncio.sleep(10))
+    assert message in heard
+
+
+def test_who_has_no_samples_tells_everybody_however_often_others_commit() -> None:
+    """Seed 80980: each new head began its 2T anew, so it kept to the few that it had met again after a partition."""
+    swarm = Swarm(manifest(budget={"rounds": 10**6}, round={"stale": "drop"}))  # so it has nothing to bring either
+    for number in range(6):
+        swarm.add(f"p{number}")
+    swarm.ignored.add("p0")
+    told: list[int] = []
+
+    async def main() -> None:
+        await asyncio.sleep(10)
+        peer = swarm.life("p0").peer
+        _rewrite(peer, lambda _: [])
+        await asyncio.sleep(20)
+        assert not peer.island.leased
+        height = peer.head.height
+        peer._core.messenger.post_all = lambda peers, said: isinstance(said, Report) and told.append(len(peers))
+        await asyncio.sleep(10)
+        assert peer.head.height > height + 2
+
+    swarm.network.run(main())
+    assert set(told) == {5}
