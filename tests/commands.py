@@ -32,7 +32,12 @@ def add_faults(parser: argparse.ArgumentParser, usual: Sequence[str], named: Seq
 def run_command(main: Callable[[], int]) -> NoReturn:
     """End the process with the exit code of ``main``. After SIGTERM it cleans up as after Ctrl-C, and options that make
     no manifest are told without a traceback."""
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+    def interrupt(*_: object) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # timeout sends two, and the second would end the cleaning up
+        raise KeyboardInterrupt
+
+    signal.signal(signal.SIGTERM, interrupt)
     try:
         sys.exit(main())
     except KeyboardInterrupt:
