@@ -80,7 +80,7 @@ class Reporting:
                 ordered = self._succession.ordered()
                 beat = 0 if news else beat + 1
                 # Whoever has waited long tells everyone: views of the order may differ.
-                patient = self._core.finished or self._succession.waited_long() or self._starves(report, now)
+                patient = self._core.finished or self._succession.waited_long() or self._overlooked(now)
                 count = len(ordered) if patient else 1 if beat % 2 else FIRST
                 others = [peer for peer in ordered[: count + 1] if peer != self._me]
                 self._messenger.post_all(others[:count], report)
@@ -91,11 +91,16 @@ class Reporting:
                 pause = min(pause, max(report.eta, self._silence / 50))
             await self.soon.wait(pause)
 
-    def _starves(self, report: Report, now: float) -> bool:
-        """Whether this peer has had nothing to train on for so long that it seems that nobody knows of it. Who comes
-        back from a partition may have been told by its messages then that all who could lead are out of reach, and
-        report to others, who do not lead, until somebody writes to it."""
-        if self._idle_since is None or report.ready:
+    def _overlooked(self, now: float) -> bool:
+        """Whether this peer has been ready, or without samples, for so long that it seems that nobody knows of it. Who
+        comes back from a partition may have been told by its messages then that all who could lead are out of reach,
+        and report to others, who do not lead, until somebody writes to it."""
+        ready_since = self._succession.ready_since
+        if ready_since is not None:
+            # In a swarm of several groups most wait for their turn, and all would write to all.
+            room = len(self._succession.ordered()) <= self._manifest.round.max_group
+            return room and now - ready_since > 2 * self._silence
+        if self._idle_since is None:
             return False
         return now - min(self._idle_since, self._core.base_since) > 2 * self._silence
 

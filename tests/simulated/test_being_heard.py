@@ -35,9 +35,16 @@ def test_what_waits_for_a_dial_goes_over_the_connection_that_came_meanwhile(monk
     assert message in heard
 
 
-def test_who_has_no_samples_tells_everybody_however_often_others_commit() -> None:
+@pytest.mark.parametrize(
+    ("rules", "hearers"),
+    [({"stale": "drop"}, {5}), ({}, {5}), ({"max_group": 5}, {1, 3})],
+    ids=["with nothing to bring", "ready", "not where there is no room"],
+)
+def test_who_is_left_out_tells_everybody_however_often_others_commit(
+    rules: dict[str, object], hearers: set[int]
+) -> None:
     """Seed 80980: each new head began its 2T anew, so it kept to the few that it had met again after a partition."""
-    swarm = Swarm(manifest(budget={"rounds": 10**6}, round={"stale": "drop"}))  # so it has nothing to bring either
+    swarm = Swarm(manifest(budget={"rounds": 10**6}, round=rules))
     for number in range(6):
         swarm.add(f"p{number}")
     swarm.ignored.add("p0")
@@ -55,4 +62,4 @@ def test_who_has_no_samples_tells_everybody_however_often_others_commit() -> Non
         assert peer.head.height > height + 2
 
     swarm.network.run(main())
-    assert set(told) == {5}
+    assert set(told) == hearers
