@@ -44,7 +44,9 @@ LIVE = ("training", "averaging", "waiting")
 BEGINS = "the run begins when they are; a node takes up to a minute to start"
 """What it means that a run without a commit is below its quorum."""
 
-CROWDED = "it takes too many outer steps, and may diverge; it needs fewer nodes, or a greater round.max_group"
+CROWDED = (
+    "it takes too many outer steps, and may diverge; it needs fewer nodes, or a new run with a greater round.max_group"
+)
 """What it means that more peers train than a run is made for."""
 
 COLUMNS: Mapping[str, Literal["left", "right"]] = {

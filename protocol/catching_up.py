@@ -160,10 +160,10 @@ class CatchingUp:
         if not self._guide.surpasses(plan.head, plan.anchored, self._core.head):
             self._heads.look_again()  # it may have shown what is behind the own head
             return
-        for step in plan.steps:
-            if self._incoming.spurned(step.position.head.id):
-                self._disbelieve(_having(plan, step.position.head))
-                return
+        if (false := self._false_step(plan)) is not None:
+            self._fetcher.refuted(plan.head)
+            self._disbelieve(_having(plan, false.position.head))
+            return
         steps = await self._transport.offload(self._leading_on, plan) or self._own_round(plan)
         if steps is None:
             await self._rounds.ground("a better head than its base is known")
@@ -182,6 +182,8 @@ class CatchingUp:
             if not (waits and self._waits):  # a crowd may wait for hours
                 self._events("warning", message=f"cannot catch up yet: {error}")
             self._waits = waits
+            if self._false_step(plan) is not None:
+                self._fetcher.refuted(plan.head)
             if error.fault is not Fault.HOSTILE:
                 self._timing.in_company()
             if error.fault is Fault.LOCAL:
@@ -199,6 +201,10 @@ class CatchingUp:
             # Whether the run is over on this chain, too, is found out at once.
             trains = "training" if before in ("joining", "finished") else before
             self._core.set_state("observing" if self._island is None else trains)
+
+    def _false_step(self, plan: Plan) -> Step | None:
+        """The first commit of a plan that is known to be false."""
+        return next((step for step in plan.steps if self._incoming.spurned(step.position.head.id)), None)
 
     def _leading_on(self, plan: Plan) -> list[Step] | None:
         """The commits that lead from the own head to a plan's, wherever the plan itself begins: meanwhile this peer may

@@ -40,7 +40,7 @@ from .identity import Signer
 from .layout import ChunkLayout
 from .lineage import MAX_LINEAGE, MAX_LINEAGE_BYTES
 from .manifest import Manifest
-from .messages import GENESIS, MAX_MEMBERS, NO_DIGEST, Body, Commit, Head, better, decode, encode, hash_of, head_of
+from .messages import MAX_MEMBERS, NO_DIGEST, Body, Commit, Head, better, decode, encode, hash_of, head_of
 from .store import Store
 from .transfer import (
     PAGE_BYTES,
@@ -192,8 +192,8 @@ class Fetcher:
         """Whose way to the head that it claims was not to be had, the last time, or was false."""
         self.mute: dict[PeerId, None] = {}
         """Donors of the last plan that gave no answer when they were asked what head they have."""
-        self.shown = GENESIS
-        """The furthest head whose commits were verified while the caller had none, whether or not its state came."""
+        self.shown: dict[PeerId, Head] = {}
+        """Of each donor, the head with an outer step whose commits were verified while the caller had no head."""
         self.blobs = 0
         """Blobs of checkpoints that have come so far; they stay, also where the rest of their transfer failed."""
         count = layout.count
@@ -310,6 +310,10 @@ class Fetcher:
             peer for peer, offer in offers.items() if self._guide.claims(peer) and could_hold(anchor, offer.best)
         }
 
+    def refuted(self, head: Head) -> None:
+        """The way to a head that was shown has a false commit: nobody has its state."""
+        self.shown = {peer: other for peer, other in self.shown.items() if other != head}
+
     async def log(self, peer: PeerId, head: Head, first: int = 0) -> list[Step]:
         """The commits from height ``first``, or as low as its log reaches, up to a head that a peer claims, every one
         verified. Raises :class:`TransportError`."""
@@ -358,8 +362,8 @@ class Fetcher:
         lowest = self._parent_of(steps[0].commit.body)
         if lowest != starts.get(lowest.id, lowest):
             raise PeerMisbehaved("a log whose beginning is not what its commit says", peer)
-        if self._joins() and head.outer_step > self.shown.outer_step:
-            self.shown = head
+        if self._joins() and head.outer_step:
+            self.shown[peer] = head
         path = [*(step.position.head for step in reversed(steps)), lowest]
         below = await self._lineage(peer, path, starts, anchor, ask, patience)
         mine = next((at for at in reversed(range(len(ids))) if ids[at] in starts), None)

@@ -124,10 +124,10 @@ class Heads:
         self._mute.pop(peer, None)
 
     def owes(self) -> bool:
-        """Whether this peer has had a better head than its own is now, or stands at θ₀ and knows that the run does not.
+        """Whether this peer has had a better head than its own is now, or was shown an outer step when it had no head.
 
         For the latter any outer step will do, and a restart forgets it: what it was shown may have been made up."""
-        if self._core.fetcher.shown.outer_step and not self._core.head.outer_step:
+        if self._core.fetcher.shown and not self._core.head.outer_step:
             return True
         return self.owed != GENESIS and self._store.prefers(self.owed, self._core.head)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from .control import Report
 from .core import Core
 from .heads import Heads
@@ -49,6 +51,7 @@ class Reporting:
         self._patience = PATIENCE * core.silence
         self._idle_since: float | None = None
         """Since when it has had no samples, whatever others have committed meanwhile; None while it has some."""
+        self._told_all_at = float("-inf")
 
     async def run(self) -> None:
         """Tell the first candidate how far this peer is, every two seconds and whenever it matters; the next two, who
@@ -85,6 +88,8 @@ class Reporting:
                 others = [peer for peer in ordered[: count + 1] if peer != self._me]
                 self._messenger.post_all(others[:count], report)
                 told, told_at = saying, now
+                if patient:
+                    self._told_all_at = now
             # Wake when the next report is due, or when this peer will be ready, whichever is first.
             pause = max(told_at + every - self._transport.now(), 0.01)
             if not report.ready and report.leased:
@@ -96,13 +101,15 @@ class Reporting:
         comes back from a partition may have been told by its messages then that all who could lead are out of reach,
         and report to others, who do not lead, until somebody writes to it."""
         ready_since = self._succession.ready_since
-        if ready_since is not None:
-            # In a swarm of several groups most wait for their turn, and all would write to all.
-            room = len(self._succession.ordered()) <= self._manifest.round.max_group
-            return room and now - ready_since > 2 * self._silence
-        if self._idle_since is None:
+        since = self._idle_since if ready_since is None else ready_since
+        if since is None:
             return False
-        return now - min(self._idle_since, self._core.base_since) > 2 * self._silence
+        long = 2 * self._silence
+        if ready_since is None and now - self._core.base_since > long:
+            return True
+        # In a swarm of several groups most wait for their turn: what each sends must not grow with the swarm.
+        groups = math.ceil(len(self._succession.ordered()) / self._manifest.round.max_group)
+        return now - since > groups * long and now - self._told_all_at >= (groups - 1) * long
 
     def _say_that_it_waits(self) -> None:
         """The island cannot train, for nobody knows how long: a state that others expect nothing of."""
@@ -136,7 +143,8 @@ class Reporting:
     def _lacked(self) -> str:
         owed = self._heads.owed
         if owed == GENESIS:
-            return f"the state of round {self._core.fetcher.shown.round}, which it could not fetch"
+            shown = max(head.round for head in self._core.fetcher.shown.values())
+            return f"the state of round {shown}, which it could not fetch"
         what = f"the state of round {owed.round}" if owed != LOST else "the state"
         return f"{what}, which this disk has lost"
 

@@ -34,7 +34,7 @@ def run_command(main: Callable[[], int]) -> NoReturn:
     no manifest are told without a traceback."""
 
     def interrupt(*_: object) -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # timeout sends two, and the second would end the cleaning up
+        signal.signal(signal.SIGTERM, lambda *_: None)  # timeout sends two; the second would end the cleaning up
         raise KeyboardInterrupt
 
     signal.signal(signal.SIGTERM, interrupt)

@@ -50,7 +50,8 @@ def test_a_node_whose_clock_is_ahead_takes_part(tmp_path: Path, monkeypatch: pyt
 def test_the_status_of_a_run_does_not_depend_on_who_asks(tmp_path: Path) -> None:
     """On a machine 30 s ahead a run with a quorum was below it; one 60 s behind was told that nobody answered."""
     with place(tmp_path) as here:
-        swarm = Swarm(here, small_manifest(text_folder(tmp_path / "text"), budget={"rounds": 100_000}))
+        outer = {"optimizer": "delayed-nesterov", "period": 2}
+        swarm = Swarm(here, small_manifest(text_folder(tmp_path / "text"), budget={"rounds": 100_000}, outer=outer))
         nodes = [swarm.start(name) for name in "ab"]
         for node in nodes:
             node.wait_for("commit")
@@ -63,6 +64,6 @@ def test_the_status_of_a_run_does_not_depend_on_who_asks(tmp_path: Path) -> None
             assert done.returncode == 0, done.stderr
             found = json.loads(done.stdout)
             assert (found["live"], found["below_quorum"]) == (2, False), done.stderr
-            assert found["capacity"] == swarm.manifest.round.max_group
+            assert found["capacity"] == 2 * swarm.manifest.round.max_group
             assert all(abs(peer["age"]) < 30 for peer in found["peers"])
             assert f"{abs(ahead)} s {'ahead of' if ahead > 0 else 'behind'} those" in done.stderr

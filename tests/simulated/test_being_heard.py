@@ -35,16 +35,11 @@ def test_what_waits_for_a_dial_goes_over_the_connection_that_came_meanwhile(monk
     assert message in heard
 
 
-@pytest.mark.parametrize(
-    ("rules", "hearers"),
-    [({"stale": "drop"}, {5}), ({}, {5}), ({"max_group": 5}, {1, 3})],
-    ids=["with nothing to bring", "ready", "not where there is no room"],
-)
-def test_who_is_left_out_tells_everybody_however_often_others_commit(
-    rules: dict[str, object], hearers: set[int]
-) -> None:
+@pytest.mark.parametrize("max_group", [6, 5])
+@pytest.mark.parametrize("stale", ["drop", "keep"], ids=["with nothing to bring", "ready"])
+def test_who_is_left_out_tells_everybody_however_often_others_commit(stale: str, max_group: int) -> None:
     """Seed 80980: each new head began its 2T anew, so it kept to the few that it had met again after a partition."""
-    swarm = Swarm(manifest(budget={"rounds": 10**6}, round=rules))
+    swarm = Swarm(manifest(budget={"rounds": 10**6}, round={"stale": stale, "max_group": max_group}))
     for number in range(6):
         swarm.add(f"p{number}")
     swarm.ignored.add("p0")
@@ -62,4 +57,7 @@ def test_who_is_left_out_tells_everybody_however_often_others_commit(
         assert peer.head.height > height + 2
 
     swarm.network.run(main())
-    assert set(told) == hearers
+    if max_group == 6:
+        assert set(told) == {5}
+    else:
+        assert 1 <= told.count(5) <= 1 + 10 / (2 * swarm.manifest.round.silence), "a crowd tells all now and then"

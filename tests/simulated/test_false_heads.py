@@ -126,6 +126,32 @@ def test_a_false_commit_that_is_served_stops_nobody(make: object) -> None:
     assert any("attests a state that is not its parent's" in reason for reason in told), told
 
 
+def test_nobody_waits_for_the_state_of_a_chain_that_has_proved_false() -> None:
+    """Who was shown an outer step before it had a head does not begin the run, unless that was a lie."""
+    swarm = Swarm(manifest(budget={"rounds": 10**6}), seed=1)
+    for name in ("p3", "accomplice"):
+        swarm.add(name)
+        swarm.ignored.add(name)
+    swarm.crash("accomplice")  # the judge is to know its name
+
+    async def main() -> None:
+        await asyncio.sleep(2)
+        liar = swarm.life("p3").peer
+        await take_no_part(swarm, liar)
+        leases = forge(liar, liar.replica.position, bytes.fromhex(liar.manifest.state.theta0))
+        body = leases[0].body
+        lie(liar, [serve(liar, [leases, forge(liar, position_of(body, hash_of(body)), bytes(32), weight=100)])])
+        for name in HONEST:
+            swarm.add(name)
+        await asyncio.sleep(10)
+        swarm.crash("p3")
+        await until(swarm, lambda: all(swarm.life(name).peer.head.outer_step > 3 for name in HONEST), 60)
+
+    swarm.network.run(main())
+    assert swarm.violations == []
+    assert {name for _, name, fields in swarm.named("warning") if "is false" in fields["message"]} >= set(HONEST)
+
+
 @pytest.mark.parametrize(("alone", "restarts"), [(False, False), (True, False), (True, True)])
 def test_a_newcomer_that_was_given_a_false_state_gets_the_true_one_from_the_others(alone: bool, restarts: bool) -> None:
     """It took a checkpoint as the liars' commit attests it; the others' next commit on the same one says otherwise.

@@ -148,9 +148,10 @@ def test_new_sign_check_show(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    assert run(["manifest", "new", "-o", "reef.toml", "--rounds", "12", "--quorum", "3"]) == 0
+    assert run(["manifest", "new", "-o", "reef.toml", "--rounds", "12", "--quorum", "3", "--max-group", "9"]) == 0
     assert "next: atoll manifest sign reef.toml" in capsys.readouterr().out
     unsigned = read_draft("reef.toml")
+    assert unsigned.round.max_group == 9
     assert (unsigned.name, unsigned.budget.rounds, unsigned.round.quorum, unsigned.owner) == ("reef", 12, 3, "")
     with pytest.raises(SignatureError, match=r"reef.toml: .* not signed yet; sign it with: atoll manifest sign reef"):
         Manifest.load("reef.toml")
