@@ -376,8 +376,14 @@ class Peer:
                 await asyncio.wait([self._keeping.saving])
 
     def _everyone_knows(self) -> bool:
-        """Whether every peer that was heard lately has this head, or there is none."""
-        live = [p for p in self.directory.known if self.messenger.silent_for(p, float("-inf")) <= self._silence]
+        """Whether every peer that was heard lately has this head, or there is none. One that was cut off from the last
+        round is waited for: once all have left, nobody can tell it that the run is over."""
+        lately = max(self._silence, self._linger)
+        live = [
+            peer for peer, known in self.directory.known.items()
+            if self.messenger.silent_for(peer, float("-inf")) <= lately
+            and (known.record is None or known.record.state != "leaving")
+        ]  # fmt: skip
         waited = self.transport.now() - self._core.base_since
         return waited > self._silence / 2 and all(self._heads.claimed.get(peer) == self.head for peer in live)
 

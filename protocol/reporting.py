@@ -52,6 +52,8 @@ class Reporting:
         self._idle_since: float | None = None
         """Since when it has had no samples, whatever others have committed meanwhile; None while it has some."""
         self._told_all_at = float("-inf")
+        self._looked_at = GENESIS
+        """The last head of which it has found out whether newcomers can have it from here."""
 
     async def run(self) -> None:
         """Tell the first candidate how far this peer is, every two seconds and whenever it matters; the next two, who
@@ -124,12 +126,31 @@ class Reporting:
         if since > self._silence:
             quorum, here = self._manifest.round.quorum, self._here()
             missing = below_quorum(here, quorum) if here < quorum else ""
+            if missing:
+                self._say_what_it_cannot_give()
             if self._heads.owes():
                 missing = f"for {self._lacked()}, from somebody who has it"
         if report.leased:
             self._core.set_state("training", missing)
         elif since > self._silence:
             self._core.set_state("waiting", missing or "for a round")
+
+    def _say_what_it_cannot_give(self) -> None:
+        """Below the quorum no checkpoint will close a gap on the disk. Whether what only this peer's memory has is to
+        be given up, people must decide."""
+        store, head, before = self._core.store, self._core.head, self._looked_at
+        self._looked_at = head
+        if head == before or store.gives(head):
+            return
+        message = (
+            f"this peer cannot give newcomers the state of round {head.round}, for its disk lacks commits: start "
+            "another peer that has that state"
+        )
+        kept = store.best()
+        # A disk that has lost what it once had would make the next process wait for that.
+        if store.gives(kept) and not store.prefers(store.seen, kept):
+            message += f". If there is none, restart this one, which then goes back to round {kept.round}"
+        self._events("warning", message=message)
 
     def _here(self) -> int:
         """How many peers could make a round, this one included, as far as it can tell; at most the quorum."""

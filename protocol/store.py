@@ -41,6 +41,7 @@ from .layout import ChunkLayout
 from .lineage import Lineage, keep_quietly
 from .messages import GENESIS, NO_DIGEST, Body, Commit, Head, better, decode, encode, hash_of
 from .state import GlobalState
+from .unlogged import Unlogged
 
 RUN_FILE = "run.json"
 HEAD_FILE = "head"
@@ -91,6 +92,7 @@ class Store:
         self._tip = b""
         """The newest commit logged here whose state can be had from this disk."""
         self.log = CommitLog(disk, run_id, self._warn)
+        self._unlogged = Unlogged(run_id, layout.parameters, self._warn)
         self.lineage = Lineage(disk, self.log.entries, self._warn)
         self.checkpoints = Checkpoints(disk, run_id, layout, self._warn)
 
@@ -157,11 +159,13 @@ class Store:
     # -- the log
 
     def append(self, commit: Commit, chunks: Sequence[Buffer]) -> LogEntry:
-        """Log a commit with its averaged chunks; see :meth:`CommitLog.append`."""
+        """Log a commit with its averaged chunks; see :meth:`CommitLog.append`. One that the disk refuses can be read
+        like a logged one for a while (:mod:`atoll.protocol.unlogged`), but no state is loaded by it."""
         try:
             entry = self._fitted(lambda: self.log.append(commit, chunks), commit.body.seal.base)
         except REFUSED:
             self.lineage.link_unlogged(hash_of(commit.body), commit.body)
+            self._unlogged.keep(commit, chunks)
             raise
         self.lineage.link(entry.id, entry.parent)
         # Where the disk was too full for one before, nothing leads to this one, and a restart must not wait for it.
@@ -195,7 +199,7 @@ class Store:
         while True:
             data = self.lineage.body(commit_id)
             if data is None:
-                commit = self.log.commit(commit_id)
+                commit = self.commit(commit_id)
                 if commit is None:
                     return
                 data = encode(commit.body)
@@ -205,13 +209,16 @@ class Store:
             yield data
             commit_id = body.parent
 
+    def _log_of(self, commit_id: bytes) -> CommitLog:
+        return self.log if self._unlogged.get(commit_id) is None else self._unlogged
+
     def commit(self, commit_id: bytes) -> Commit | None:
         """A logged commit, or None."""
-        return self.log.commit(commit_id)
+        return self._log_of(commit_id).commit(commit_id)
 
     def commit_bytes(self, commit_id: bytes) -> bytes | None:
         """The canonical encoding of a logged commit, or None."""
-        return self.log.commit_bytes(commit_id)
+        return self._log_of(commit_id).commit_bytes(commit_id)
 
     def chunk(self, chunk_hash: bytes) -> bytes | None:
         """A logged averaged chunk by its hash, verified, or None."""
@@ -220,12 +227,12 @@ class Store:
 
     def find_chunk(self, chunk_hash: bytes) -> tuple[Head, bytes] | None:
         """The same, with the newest logged commit that has it."""
-        return self.log.find_chunk(chunk_hash)
+        return self.log.find_chunk(chunk_hash) or self._unlogged.find_chunk(chunk_hash)
 
     def chunks(self, commit_id: bytes) -> list[bytes]:
         """All averaged chunks of a logged commit, verified. Raises :class:`CheckpointError` when damaged: then the
         state is as good as before this commit, and the rest comes from peers, or from :meth:`load` again."""
-        return self.log.chunks(commit_id)
+        return self._log_of(commit_id).chunks(commit_id)
 
     def commits(self, head_id: bytes | None = None) -> list[LogEntry]:
         """The logged chain, oldest first, that ends in the given commit or in the best one."""
@@ -233,7 +240,10 @@ class Store:
 
     def chain(self, head_id: bytes, first: int) -> list[LogEntry]:
         """The logged chain from height ``first``, or as low as the log reaches, up to ``head_id``."""
-        return self.log.chain(head_id, first)
+        found: list[LogEntry] = []
+        while part := self._log_of(head_id).chain(head_id, first):
+            found, head_id = part + found, part[0].parent
+        return found
 
     def _bases(self) -> list[tuple[Head, dict[bytes, LogEntry], Checkpoint | None]]:
         """Everything that a state can be had at, newest first, with the commits above each."""
@@ -250,6 +260,17 @@ class Store:
         for head, above, _ in self._bases():
             best = self._best_of((entry.head for entry in above.values()), self._best_of([head], best))
         return best
+
+    def offered(self) -> Head:
+        """The best head for others: :meth:`best`, or one that stands on commits which the disk has refused."""
+        kept = self._unlogged.entries()
+        above = self.log.above(entry.id for entry in kept) if kept else {}
+        return self._best_of((entry.head for entry in [*kept, *above.values()]), self.best())
+
+    def gives(self, head: Head) -> bool:
+        """Whether who has nothing can come to this head from here. Reads nothing from the disk."""
+        starts = {NO_DIGEST, *(held.id for held in self.checkpoints.all())}
+        return head == GENESIS or any(entry.parent in starts for entry in self.chain(head.id, 0))
 
     def restorable(self) -> dict[bytes, Head]:
         """All commits whose state :meth:`load` can bring back, θ₀ included, unless damage is found on the way."""
@@ -351,6 +372,7 @@ class Store:
             if bodies:
                 keep_quietly(self.lineage, bodies)
         self.log.prune(below)
+        self._unlogged.prune(below)
 
     def checkpoint_heads(self) -> list[Head]:
         """The commits of the checkpoints held, oldest first."""

@@ -142,7 +142,7 @@ Response = Heads | Chain | Bodies | Data | Missing | Wait | Refused
 class Source(Protocol):
     """What a donor gives from; :class:`~atoll.protocol.store.Store` is one. Called off the event loop."""
 
-    def best(self) -> Head: ...
+    def offered(self) -> Head: ...
     def checkpoint_heads(self) -> list[Head]: ...
     def chain(self, head_id: bytes, first: int) -> Sequence[LogEntry]: ...
     def bodies(self, commit_id: bytes, above: int) -> Iterable[bytes]: ...
@@ -366,7 +366,7 @@ class Donor:
         source = self._source
         match request:
             case GetHeads():
-                best, held = source.best(), source.checkpoint_heads()[-MAX_HELD:]
+                best, held = source.offered(), source.checkpoint_heads()[-MAX_HELD:]
                 return Heads(best, held, source.lineage.sealed, source.lineage.holds(best.id)), None
             case GetChain(head, first):
                 chain = source.chain(head, first)

@@ -16,13 +16,14 @@ others. one-way: nothing from it to them. island: its trainer dies. slow: its li
 bandwidth. clock: its wall clock jumps by minutes. old-disk: it crashes and comes back with what its disk held a while
 ago. corrupt-disk: it crashes and comes back with flipped bits, shortened or missing files. split: nothing between two
 halves of the swarm, for minutes."""
-NAMED = ("hang", "lost-disk")
+NAMED = ("hang", "lost-disk", "full-disk")
 """Kinds that strike only where they are named, so that a seed's other faults stay what they were. hang: a trainer makes
 no step and answers nothing, until its peer notices and starts another. lost-disk: it crashes and comes back with an
-empty disk; not while fewer than two others have the state."""
+empty disk; not while fewer than two others have the state. full-disk: nothing more fits on it, for as long as a split
+lasts."""
 FAST = 1e6
 """Bytes per second of a link of unlimited bandwidth, for slowing it down."""
-LASTING = frozenset({"slow", "clock", "island"})
+LASTING = frozenset({"slow", "clock", "island", "full-disk"})
 """Kinds that leave a peer in the swarm."""
 
 
@@ -105,7 +106,7 @@ class Chaos:
             return
         undo = self._do(kind, victim)
         if undo is not None:
-            self._begin(kind, (victim,), undo, self.back if kind != "hang" else None)
+            self._begin(kind, (victim,), undo, {"hang": None, "full-disk": self.split}.get(kind, self.back))
 
     def _lasting(self) -> list[Strike]:
         return [self.log[number] for number in self._undo]
@@ -159,6 +160,10 @@ class Chaos:
                 elif kind == "lost-disk":
                     swarm.disks[victim].files = {}
                 return lambda: swarm.restart(victim)
+            case "full-disk":
+                disk = swarm.disks[victim]
+                disk.capacity = sum(map(len, disk.files.values()))
+                return lambda: setattr(disk, "capacity", None)
             case "freeze":
                 host.freeze()
                 return host.thaw

@@ -241,6 +241,8 @@ class Swarm:
             try:
                 await life.peer.run()
                 life.done = True
+                if life.peer.finished:
+                    await transport.close()  # as a node does: else it would go on giving its state
             except Exception as error:
                 if transport.process.state == DEAD:
                     return  # the loop is only clearing away what a killed process left

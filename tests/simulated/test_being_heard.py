@@ -11,6 +11,7 @@ from atoll.protocol.messenger import Messenger
 from atoll.protocol.transport import PeerId
 
 from .swarm import Swarm, manifest
+from .test_anchors import until
 from .test_hostile import _rewrite
 
 
@@ -61,3 +62,21 @@ def test_who_is_left_out_tells_everybody_however_often_others_commit(stale: str,
         assert set(told) == {5}
     else:
         assert 1 <= told.count(5) <= 1 + 10 / (2 * swarm.manifest.round.silence), "a crowd tells all now and then"
+
+
+def test_who_is_cut_off_from_the_last_round_hears_that_the_run_is_over() -> None:
+    swarm = Swarm(manifest(budget={"rounds": 10}))
+    for name in "abc":
+        swarm.add(name)
+
+    async def main() -> None:
+        await until(swarm, lambda: swarm.best.outer_step == 9)
+        cut = swarm.network.cut("a", ["b", "c"])
+        await asyncio.sleep(12)
+        assert swarm.life("b").peer.finished
+        cut.heal()
+        await until(swarm, lambda: all(swarm.life(name).done for name in "abc"), 30)
+
+    swarm.network.run(main())
+    assert swarm.violations == []
+    assert swarm.life("a").peer.head == swarm.best

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 import pytest
 
+from atoll.protocol import unlogged
 from atoll.protocol.errors import TransportError
 from atoll.protocol.messages import hash_of
 from atoll.protocol.simulation import SimTransport
@@ -16,7 +17,7 @@ from atoll.protocol.transfer import Data, GetHashes, ask
 from atoll.protocol.transport import PeerId
 
 from .swarm import Swarm, manifest
-from .test_anchors import build, hand_over, held, sealed
+from .test_anchors import build, hand_over, held, sealed, until
 
 REASONS = {
     errno.ENOSPC: "no space left",
@@ -52,8 +53,6 @@ def test_a_peer_whose_disk_takes_nothing_goes_on_and_catches_up(number: int, awa
     swarm = Swarm(manifest(budget={"rounds": 10**6}))
     for index in range(3):
         swarm.add(f"p{index}")
-    # The swarm's judge reads commits from the disk of who has them first.
-    swarm.ignored.add("p1")
 
     async def main() -> tuple[int, int]:
         await asyncio.sleep(15)
@@ -84,6 +83,70 @@ def test_a_peer_whose_disk_takes_nothing_goes_on_and_catches_up(number: int, awa
     assert contributed(swarm, "p1", swarm.network.loop.time() - 8) >= 2
 
 
+async def goes_on(swarm: Swarm, name: str) -> None:
+    """Wait until a peer is well above the best head of now."""
+    step = swarm.best.outer_step
+    await until(swarm, lambda: bool(swarm.lives[name]) and swarm.life(name).peer.head.outer_step > step + 2, 40)
+
+
+@pytest.mark.parametrize("freed", [False, True])
+@pytest.mark.parametrize("other", ["misses a commit", "is replaced"])
+def test_others_come_to_the_head_of_a_needed_peer_whose_disk_takes_nothing(other: str, freed: bool) -> None:
+    """It alone has the last commits, and they are not on its disk. freed: the very last ones are."""
+    swarm = Swarm(manifest(budget={"rounds": 10**6}, state={"checkpoint_every": 20}))
+    swarm.add("full")
+    swarm.add("other")
+
+    async def main() -> None:
+        await asyncio.sleep(12)
+        spoil(swarm, "full", errno.ENOSPC)
+        await asyncio.sleep(10)
+        if freed:
+            swarm.disks["full"].capacity = None
+            await asyncio.sleep(5)
+        peer = swarm.life("other").peer
+        peer._applying.apply = lambda *_: asyncio.Event().wait()
+        await until(swarm, lambda: swarm.best.height > peer.head.height)
+        swarm.crash("other")
+        if other == "is replaced":
+            swarm.add("new")
+        else:
+            swarm.restart("other")
+        await goes_on(swarm, "full")
+
+    swarm.network.run(main())
+    swarm.check_samples()
+    assert swarm.violations == []
+    assert len(swarm.chain(swarm.best.id)) == len(swarm.commits), "no commit is lost"
+
+
+@pytest.mark.parametrize("restarted", ["full", "other"])
+def test_a_peer_says_what_helps_when_it_alone_has_a_state_that_it_cannot_give(
+    restarted: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unlogged, "MOST", 2)
+    swarm = Swarm(manifest(budget={"rounds": 10**6}))
+    swarm.add("full")
+    swarm.add("other")
+    swarm.ignored.add("new")
+
+    async def main() -> None:
+        await asyncio.sleep(12)
+        spoil(swarm, "full", errno.ENOSPC)
+        kept = swarm.life("full").peer.head.round
+        await asyncio.sleep(10)
+        swarm.crash("other")
+        swarm.add("new")
+        await asyncio.sleep(20)
+        (said,) = [fields["message"] for _, _, fields in swarm.named("warning") if "newcomers" in fields["message"]]
+        assert f"goes back to round {kept}" in said
+        swarm.restart(restarted)
+        await goes_on(swarm, "new")
+
+    swarm.network.run(main())
+    assert swarm.violations == []
+
+
 def test_a_peer_whose_disk_takes_nothing_knows_that_the_anchor_is_behind_its_head() -> None:
     """Else each anchored head of the others seems better than its own, and it catches up to where it is for ever."""
     swarm = build(["p0", "p1", "p2"], budget={"rounds": 10**6})
@@ -109,8 +172,6 @@ def test_no_client_fills_a_disk_that_has_room_for_its_peer() -> None:
     swarm = Swarm(manifest(state={"checkpoint_every": 2}, budget={"rounds": 10**6}))
     swarm.add("a")
     swarm.add("b")
-    # The swarm's judge reads commits from the disk of who has them first.
-    swarm.ignored.add("a")
     disk, sizes, counts = swarm.disks["a"], list[int](), list[int]()
 
     async def hoard(transport: SimTransport) -> None:

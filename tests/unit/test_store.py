@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.numpy import load_file
 
+from atoll.protocol import unlogged
 from atoll.protocol.checkpoints import blob_span
 from atoll.protocol.commits import START, Position
 from atoll.protocol.disk import Disk, FolderDisk, MemoryDisk
@@ -102,6 +103,34 @@ def test_appending_again_changes_nothing_and_wrong_chunks_are_refused(disk: Disk
     assert {name: disk.read(name) for name in disk.names("log")} == before
     with pytest.raises(ValueError, match="chunks"):
         store.append(CHAIN[1][0], chunks[:-1])
+
+
+@pytest.mark.parametrize(("limits", "kept"), [({}, 4), ({"MOST": 3}, 3), ({"ROOM": 0, "LEAST_ROOM": 0}, 1)])
+def test_the_newest_commits_that_the_disk_refused_are_given_from_memory(
+    limits: dict[str, int], kept: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in limits.items():
+        monkeypatch.setattr(unlogged, name, value)
+    disk = MemoryDisk()
+    store = filled(disk, 4, ())
+    disk.capacity = 0
+    for commit, chunks, _ in CHAIN[4:8]:
+        with pytest.raises(DiskFull):
+            store.append(commit, chunks)
+    assert sum(store.commit(position.head.id) == commit for commit, _, position in CHAIN[4:8]) == kept
+    commit, chunks, last = CHAIN[7]
+    assert [store.chunk(entry.hash) for entry in commit.body.chunks] == chunks
+    assert store.offered() == last.head
+    assert store.gives(last.head) == (kept == 4)
+    assert store.best() == store.seen == POSITIONS[3].head, "a restart must not wait for what only memory had"
+
+    disk.capacity = None
+    for commit, chunks, position in CHAIN[8:10]:
+        store.append(commit, chunks)
+        assert store.offered() == position.head
+        store.save_checkpoint(position, RUN.states[position.head.id])
+        store.tidy(position.head)
+    assert store.commit(last.head.id) is None, "the memory is given back"
 
 
 def test_two_checkpoints_and_the_log_since_the_older_are_kept(disk: Disk) -> None:
