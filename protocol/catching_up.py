@@ -119,7 +119,7 @@ class CatchingUp:
             starts = await self._transport.offload(self._store.restorable)
             # The state in memory is one to begin at, whether or not the disk had room for what led to it.
             starts = {**starts, self._core.head.id: self._core.head}
-            plan = await self._fetcher.plan(claimants, self._core.head, starts, self._store.bytes_missing)
+            plan = await self._fetcher.plan(claimants, self._core.head, starts, self._store.download_cost)
             if plan is not None and plan.base == plan.head:
                 await self._guide.take(plan.lineage)  # of a chain that is here
             self._heads.show(plan)
@@ -339,7 +339,9 @@ class CatchingUp:
         self._ends.clear()
         self._above = {}
         try:
-            await self._transport.offload(self._store.see, plan.head)
+            # A restart must not wait for a head to which the disk never led.
+            if plan.head.id in await self._transport.offload(self._store.restorable):
+                await self._transport.offload(self._store.see, plan.head)
         except REFUSED as error:
             self._events("warning", message=f"the head was not written down: {error}")
         chain = [self._core.head, *plan.path, *(entry.head for entry in self._store.chain(self._core.head.id, 0))]

@@ -378,10 +378,10 @@ class Peer:
     def _everyone_knows(self) -> bool:
         """Whether every peer that was heard lately has this head, or there is none. One that was cut off from the last
         round is waited for: once all have left, nobody can tell it that the run is over."""
-        lately = max(self._silence, self._linger)
+        since, messenger = self.transport.now() - self._linger, self.messenger
         live = [
             peer for peer, known in self.directory.known.items()
-            if self.messenger.silent_for(peer, float("-inf")) <= lately
+            if (messenger.heard(peer) >= since or messenger.silent_for(peer, float("-inf")) <= self._silence)
             and (known.record is None or known.record.state != "leaving")
         ]  # fmt: skip
         waited = self.transport.now() - self._core.base_since

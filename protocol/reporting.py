@@ -52,8 +52,8 @@ class Reporting:
         self._idle_since: float | None = None
         """Since when it has had no samples, whatever others have committed meanwhile; None while it has some."""
         self._told_all_at = float("-inf")
-        self._looked_at = GENESIS
-        """The last head of which it has found out whether newcomers can have it from here."""
+        self._warned_of = GENESIS
+        """The last head of which it has said that newcomers cannot have it from here."""
 
     async def run(self) -> None:
         """Tell the first candidate how far this peer is, every two seconds and whenever it matters; the next two, who
@@ -138,10 +138,10 @@ class Reporting:
     def _say_what_it_cannot_give(self) -> None:
         """Below the quorum no checkpoint will close a gap on the disk. Whether what only this peer's memory has is to
         be given up, people must decide."""
-        store, head, before = self._core.store, self._core.head, self._looked_at
-        self._looked_at = head
-        if head == before or store.gives(head):
+        store, head = self._core.store, self._core.head
+        if head == self._warned_of or store.gives(head):
             return
+        self._warned_of = head
         message = (
             f"this peer cannot give newcomers the state of round {head.round}, for its disk lacks commits: start "
             "another peer that has that state"

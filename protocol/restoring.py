@@ -11,6 +11,7 @@ from .averaged import check_all
 from .commitlog import LogEntry
 from .commits import START, Position, check_child
 from .core import Core
+from .disk import REFUSED
 from .errors import NonFinite, PeerMisbehaved, StateError
 from .heads import Heads
 from .messages import GENESIS, Commit, Head
@@ -108,7 +109,7 @@ class Restoring:
         """Take a fetched commit into such a replica, and into the log. What is logged is replayed at every start, and
         given to others: so it is logged only when it is known to fit the state that it stands on.
 
-        Raises PeerMisbehaved for a false commit, and :data:`~atoll.protocol.disk.REFUSED`."""
+        Raises PeerMisbehaved for a false commit."""
         body, offload = commit.body, self._transport.offload
         check_child(body, replica.position, self._manifest, self._layout)
         checked = await offload(check_all, body, chunks, self._layout, self._codec, self._manifest.merging)
@@ -116,7 +117,10 @@ class Restoring:
             raise PeerMisbehaved("it attests a state that is not its parent's")
         if body.seal.rank != replica.rank:
             raise PeerMisbehaved(f"its rank is {body.seal.rank}, and {replica.rank} is in force")
-        await offload(self._store.append, commit, chunks)
+        try:
+            await offload(self._store.append, commit, chunks)
+        except REFUSED as error:
+            self._events("warning", message=f"the commit was not logged: {error}")
         await offload(replica.apply, body, commit_id, chunks, checked=checked)
 
     async def rank_of(self, state: GlobalState, position: Position) -> int:

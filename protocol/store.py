@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -91,6 +92,8 @@ class Store:
         never starts from θ₀, whatever is left on disk."""
         self._tip = b""
         """The newest commit logged here whose state can be had from this disk."""
+        self._takes_checkpoints = True
+        """False since the disk has refused a download, until it takes one, or a checkpoint."""
         self.log = CommitLog(disk, run_id, self._warn)
         self._unlogged = Unlogged(run_id, layout.parameters, self._warn)
         self.lineage = Lineage(disk, self.log.entries, self._warn)
@@ -288,7 +291,7 @@ class Store:
         Raises :class:`~atoll.protocol.errors.DiskFull`; what leads to the best head still is there then.
         """
         saved = self._fitted(lambda: self.checkpoints.save(position, state))
-        self._tip = position.head.id
+        self._tip, self._takes_checkpoints = position.head.id, True
         self.see(self.best())
         return saved
 
@@ -436,7 +439,14 @@ class Store:
 
         Raises :class:`~atoll.protocol.errors.DiskFull` when the whole of it would not fit.
         """
-        return self._fitted(lambda: Download(self.disk, self.checkpoints, position, digest, hashes))
+        self._takes_checkpoints = False
+        begun = self._fitted(lambda: Download(self.disk, self.checkpoints, position, digest, hashes))
+        self._takes_checkpoints = True
+        return begun
+
+    def download_cost(self, commit_id: bytes) -> int:
+        """:meth:`bytes_missing`; more than any log where the disk takes no checkpoint, for commits need no disk."""
+        return self.bytes_missing(commit_id) if self._takes_checkpoints else sys.maxsize
 
     def bytes_missing(self, commit_id: bytes) -> int:
         """Bytes that a download of this checkpoint would fetch, as far as what is left of it here tells."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from .commitlog import CommitLog
 from .disk import Buffer, MemoryDisk
-from .messages import Commit
+from .messages import Commit, hash_of
 
 MOST = 64
 """Commits that are kept."""
@@ -29,6 +29,8 @@ class Unlogged(CommitLog):
 
     def keep(self, commit: Commit, chunks: Sequence[Buffer]) -> None:
         """Take a commit with its averaged chunks, in place of the lowest ones if need be."""
+        if self.get(hash_of(commit.body)) is not None:
+            return
         size = sum(map(len, chunks))
         for count, entry in enumerate(reversed(self.entries()), 2):
             size += entry.offsets[-1]

@@ -80,3 +80,23 @@ def test_who_is_cut_off_from_the_last_round_hears_that_the_run_is_over() -> None
     swarm.network.run(main())
     assert swarm.violations == []
     assert swarm.life("a").peer.head == swarm.best
+
+
+def test_who_was_held_up_near_the_end_waits_for_nobody_whom_it_has_not_heard() -> None:
+    """Such as a bootstrap peer, which is known by its record and never has the head."""
+    swarm = Swarm(manifest(budget={"rounds": 20}))
+    for name in ("a", "b", "silent"):
+        swarm.add(name)
+
+    async def main() -> None:
+        await asyncio.sleep(5)
+        swarm.crash("silent")
+        await until(swarm, lambda: swarm.best.outer_step == 17)
+        swarm.hosts["a"].freeze()
+        await asyncio.sleep(3)
+        swarm.hosts["a"].thaw()
+        await until(swarm, lambda: swarm.life("a").peer.finished)
+        await until(swarm, lambda: swarm.life("a").done, 2 * swarm.manifest.round.silence)
+
+    swarm.network.run(main())
+    assert swarm.violations == []

@@ -147,6 +147,67 @@ def test_a_peer_says_what_helps_when_it_alone_has_a_state_that_it_cannot_give(
     assert swarm.violations == []
 
 
+def test_damage_that_a_newcomer_finds_is_told_and_no_restart_advised() -> None:
+    swarm = Swarm(manifest(budget={"rounds": 10**6}, state={"checkpoint_every": 10}))
+    swarm.add("damaged")
+    swarm.add("other")
+    swarm.ignored.add("new")
+
+    async def main() -> None:
+        await until(swarm, lambda: swarm.best.outer_step >= 7)
+        swarm.crash("other")
+        await asyncio.sleep(20)
+        disk = swarm.disks["damaged"]
+        name = disk.names("log")[-2]
+        disk.files[name] = disk.files[name][:-100] + bytes(100)
+        swarm.add("new")
+        await asyncio.sleep(20)
+
+    swarm.network.run(main())
+    (said,) = [fields["message"] for _, _, fields in swarm.named("warning") if "newcomers" in fields["message"]]
+    assert "restart" not in said
+
+
+def test_who_has_no_room_for_a_checkpoint_catches_up_by_the_log() -> None:
+    swarm = Swarm(manifest(budget={"rounds": 10**6}, state={"checkpoint_every": 10}))
+    swarm.add("full")
+    swarm.add("other")
+
+    async def main() -> None:
+        await until(swarm, lambda: swarm.best.outer_step >= 10)
+        await asyncio.sleep(0.5)
+        swarm.disks["full"].capacity = 0
+        await until(swarm, lambda: swarm.best.outer_step >= 22)
+        swarm.restart("full")
+        await goes_on(swarm, "other")
+
+    swarm.network.run(main())
+    assert swarm.violations == []
+
+
+def test_a_needed_peer_whose_disk_takes_nothing_leaves_its_fork() -> None:
+    swarm = Swarm(manifest(budget={"rounds": 10**6}, state={"checkpoint_every": 20}))
+    for name in ("full", "b", "c", "d"):
+        swarm.add(name)
+
+    async def main() -> None:
+        await until(swarm, lambda: swarm.best.outer_step >= 3)
+        cut = swarm.network.cut(["full", "b"], ["c", "d"])
+        await asyncio.sleep(15)
+        swarm.crash("b")
+        await asyncio.sleep(10)
+        swarm.crash("d")
+        spoil(swarm, "full", errno.ENOSPC)
+        cut.heal()
+        await goes_on(swarm, "full")
+
+    swarm.network.run(main())
+    assert swarm.violations == []
+    assert any(name == "full" and fields["lost_commits"] for _, name, fields in swarm.named("resync"))
+    store = swarm.life("full").peer.store
+    assert store.seen == store.best(), "a restart would wait for a head that was never written"
+
+
 def test_a_peer_whose_disk_takes_nothing_knows_that_the_anchor_is_behind_its_head() -> None:
     """Else each anchored head of the others seems better than its own, and it catches up to where it is for ever."""
     swarm = build(["p0", "p1", "p2"], budget={"rounds": 10**6})

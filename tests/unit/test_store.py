@@ -114,7 +114,7 @@ def test_the_newest_commits_that_the_disk_refused_are_given_from_memory(
     disk = MemoryDisk()
     store = filled(disk, 4, ())
     disk.capacity = 0
-    for commit, chunks, _ in CHAIN[4:8]:
+    for commit, chunks, _ in [*CHAIN[4:8], CHAIN[7]]:
         with pytest.raises(DiskFull):
             store.append(commit, chunks)
     assert sum(store.commit(position.head.id) == commit for commit, _, position in CHAIN[4:8]) == kept
