@@ -109,8 +109,8 @@ class Reducer:
     ``silence`` seconds and those that a chunk may travel, or misses the cut-off, is left out from there on.
 
     sink: called with each averaged chunk (index, bytes, hash).
-    refused: called with (member, reason, fault) when a member is left out for what it does not bring. What it does
-    wrong is raised by :meth:`accept`.
+    refused: called with (member, reason, fault) when a member is left out for what it does not bring; the fault is
+    ``LOCAL`` unless it has had ``silence`` seconds for that. What it does wrong is raised by :meth:`accept`.
     floor: ``Transport.now()`` before which silence proves nothing (the process itself was held up then).
     silent: seconds since anything at all was heard from a member. Who has been silent for ``silence`` is dead, and is
     not waited for: a part that is averaged anew because its reducer has died would else wait once more for what that
@@ -183,8 +183,10 @@ class Reducer:
         if member not in self._out:
             self._out.add(member)
             fault = Fault.SLOW if member in self._connected else Fault.GONE
-            # Who came to a part when it was almost over has given nobody the time to contribute.
-            self._refused(member, reason, fault if self._began < self._cutoff - self._silence / 4 else Fault.LOCAL)
+            # A part that began late, or whose reducer was held up, goes on without members that have had less than T.
+            had = self._transport.now() - max(self._began, self._floor())
+            to_blame = max(had, self._silent(member)) >= self._silence
+            self._refused(member, reason, fault if to_blame else Fault.LOCAL)
             self._arrived.pulse()
             self._averaged.pulse()
 

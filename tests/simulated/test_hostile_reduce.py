@@ -466,6 +466,35 @@ def test_a_reducer_that_stands_still_and_then_holds_up_its_successor(monkeypatch
     check_honest_whole(swarm, HONEST)
 
 
+@pytest.mark.parametrize("late", [1, 2])
+def test_who_had_less_than_t_for_a_part_is_not_blamed(
+    late: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The successor of a reducer that stood still has T/2 at most until the cut-off. Honest members on a busy machine,
+    which missed that, were named as slow: one for its pace, two at the cut-off."""
+    swarm = Attacked(tmp_path, monkeypatch)
+    exchange, slow = reduce.exchange, list[str]()
+
+    async def busy(count: int) -> None:
+        await asyncio.sleep(0.6 * swarm.manifest.round.silence)
+
+    async def contribute(stream: Stream, hello: Hello, *args: Any, transport: SimTransport, **more: Any) -> None:
+        sealed = {(p.first, p.count): hello.seal.members[p.reducer].peer for p in hello.seal.parts}
+        anew = sealed.get((hello.first, hello.count)) != stream.peer
+        if anew and transport.host.name in HONEST and len(slow) < late:
+            slow.append(transport.peer_id)
+            hold_back(stream, reduce.CONTRIBUTION, busy)
+        await exchange(stream, hello, *args, transport=transport, **more)
+
+    monkeypatch.setattr("atoll.protocol.round.exchange", contribute)
+    swarm.play(next(case for case in REDUCER if case.name == "close_after_half"))
+    assert swarm.violations == []
+    assert refused_by(swarm, HONEST) == {HOSTILE}
+    warnings = " ".join(fields["message"] for _, _, fields in swarm.named("warning"))
+    assert len(slow) == late
+    assert all(f"goes on without {peer}" in warnings for peer in slow)
+
+
 def test_a_leader_that_has_all_averaged_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each time to another average: nobody keeps more than two of a chunk, and those that are proposed."""
     swarm = Swarm(manifest(parameters=40 * 128, budget={"rounds": 40}, round={"quorum": 3}), seed=1)
