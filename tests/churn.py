@@ -38,6 +38,7 @@ from atoll.protocol.errors import ManifestError
 from atoll.protocol.lowrank import largest_rank
 from atoll.protocol.manifest import Manifest, rounds_in_flight
 from atoll.protocol.overlap import Merge
+from atoll.protocol.simloop import current_process
 
 from .commands import add_faults, run_command
 from .simulated import sizes
@@ -250,9 +251,6 @@ def build(run: Manifest, settings: dict[str, Any], seed: int, links: Sizes | Non
         log=False, keep_every=settings["keep"], donors=links.donors if links is not None else None,
         window=links.window if links is not None else None,
     )  # fmt: skip
-    if settings["computing"]:
-        pace, most = random.Random(f"pace {seed}"), computing_seconds(settings)
-        swarm.network.offload_seconds = lambda *_: pace.uniform(0.0, most)
     rng = random.Random(f"speeds {seed}")
     for index in range(settings["peers"]):
         name = f"p{index}"
@@ -260,6 +258,19 @@ def build(run: Manifest, settings: dict[str, Any], seed: int, links: Sizes | Non
         link = {"upload": links.bandwidths[index], "download": links.bandwidths[index]} if links is not None else {}
         swarm.add(name, reachable=index >= settings["hidden"], **link)
     return swarm
+
+
+def take_time(accounts: Accounts, seed: int) -> None:
+    """Let each piece of work beside the event loop take its time, of which the judge is told."""
+    pace = random.Random(f"pace {seed}")
+
+    def seconds(*_: object) -> float:
+        drawn, process = pace.uniform(0.0, accounts.computing), current_process()
+        assert process is not None
+        accounts.works(process.name.partition("#")[0], drawn)  # it is named by host and incarnation
+        return drawn
+
+    accounts.swarm.network.offload_seconds = seconds
 
 
 def simulate(args: argparse.Namespace, seed: int) -> Result:
@@ -299,6 +310,8 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
         )  # fmt: skip
     inner = length * max(settings["uneven"], 1.0) * (1 + settings["grace"])
     accounts = Accounts(swarm, chaos, inner, fetching=links is not None, computing=computing_seconds(settings))
+    if accounts.computing:
+        take_time(accounts, seed)
     quiet = CALM * inner + 5 * (7 * settings["silence"])
     if links is not None:
         # As many as may be gone at once fetch the state at once, of the same donors.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import pairwise
 from statistics import median
@@ -78,6 +79,8 @@ class Accounts:
     """Who was behind and fetched what it lacked, or had left, from when until when."""
     joins: list[Fault] = field(default_factory=list)
     """Who was catching up, from when until when."""
+    replays: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
+    """By peer, in order: from when until when it worked beside its event loop while it caught up."""
     rounds: list[float] = field(default_factory=list)
     """Seconds from each seal that a member saw to the commit of its averages."""
 
@@ -129,6 +132,22 @@ class Accounts:
             self.dropped += int(str(fields.get("stale_tokens", 0))) // 10
             if fields["took_part"] and fields["averaged"]:
                 self.rounds.append(float(str(fields["seconds"])))
+
+    def works(self, name: str, seconds: float) -> None:
+        """A peer begins a piece of work beside its event loop that takes so long."""
+        if self.swarm.life(name).peer.state == "joining":
+            now = self.swarm.network.loop.time()
+            self.replays.setdefault(name, []).append((now, now + seconds))
+
+    def replaying(self, group: Collection[str], begin: float, until: float) -> float:
+        """Seconds between two moments in which anybody of a group did such work to catch up. That is as many pieces as
+        commits were missed, not those of one round; what it waits for meanwhile counts against the bound."""
+        total, reached = 0.0, begin
+        pieces = (piece for name in group for piece in self.replays.get(name, ()) if begin < piece[1])
+        for start, end in sorted(piece for piece in pieces if piece[0] < until):
+            total += max(min(end, until) - max(start, reached), 0.0)
+            reached = max(reached, end)
+        return total
 
     async def watch(self, end: float) -> None:
         """Look at every peer again and again until the virtual second ``end``."""
@@ -269,7 +288,7 @@ class Accounts:
             faults + self.fetches + vain,
             [name for name, lives in swarm.lives.items() if lives and lives[-1].island and name not in swarm.ignored],
             end=end, quorum=rules.quorum, recovers=RECOVERS * rules.silence, allowed=allowed,
-            founding=LOOKING * rules.silence + MEETING,
+            founding=LOOKING * rules.silence + MEETING, replaying=self.replaying,
             able=lambda group: len(group) == 1 or any(swarm.hosts[name].reachable for name in group),
         )  # fmt: skip
 

@@ -260,6 +260,30 @@ def test_who_is_cut_off_from_its_donors_needs_longer() -> None:
     assert stalled(last + 6), "it never ends"
 
 
+def test_who_computes_to_catch_up_needs_that_much_longer() -> None:
+    """Seed 115 with --computing 30: a peer that is a quorum by itself applied commits of others for a minute, at 5 s
+    each, lost its donors twice meanwhile, and was in no commit for 120.3 s where 85 were allowed."""
+    swarm = build(3, seed=5)
+    accounts = Accounts(swarm, None, inner_seconds(swarm))
+    run(swarm)
+    accounts.fetches.clear()  # they have left
+    last = max(swarm.commit_times())
+    end = last + accounts.stalls(last + 1000)[0][0].allowed + 5
+
+    def stalled(**replays: list[tuple[float, float]]) -> bool:
+        accounts.replays = {name: [(last + a, last + b) for a, b in pieces] for name, pieces in replays.items()}
+        return bool(accounts.stalls(end)[0])
+
+    assert stalled()
+    assert not stalled(p0=[(1, 4), (6, 9)])
+    assert stalled(p0=[(1, 4), (2, 5)], p1=[(1, 5)]), "at the same time"
+    assert stalled(p0=[(-9, 1)]), "before"
+    assert stalled(p9=[(1, 9)]), "of another"
+    accounts.replays = {}
+    accounts.works("p0", 100.0)
+    assert accounts.replays == {}, "it does not catch up"
+
+
 def test_leases_that_are_lost() -> None:
     swarm = build(3, seed=5)
     accounts = Accounts(swarm, None, inner_seconds(swarm))
