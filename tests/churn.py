@@ -33,6 +33,7 @@ from blake3 import blake3
 from atoll import protocol
 from atoll.early import INTERRUPTED
 from atoll.node.worker import die_with_parent
+from atoll.protocol import kernels
 from atoll.protocol.disk import replace_file
 from atoll.protocol.errors import ManifestError
 from atoll.protocol.lowrank import largest_rank
@@ -54,6 +55,8 @@ STEP_TOKENS = 40
 """Of the simulated islands."""
 CALM = 6
 """Rounds without faults at the end, within which all must be together again and have contributed."""
+MANY = 20
+"""Seeds from which compiling the kernels pays, as a node does: they save a sixth, and give the same bits."""
 DRAWN = {"quorum": 2, "silence": 5.0, "latency": 0.03, "every": None, "back": None}
 """Options that ``--vary`` draws from the seed, and their defaults without it."""
 
@@ -552,13 +555,16 @@ def code() -> str:
 
 def results(args: argparse.Namespace, seeds: Sequence[int]) -> Generator[Result]:
     """Of each seed, as they come; of fewer, where a process that runs them is killed."""
+    compiled = len(seeds) >= MANY
     if args.jobs == 1 or len(seeds) < 2:
+        if compiled:
+            kernels.warm_up()
         yield from (simulate(args, seed) for seed in seeds)
         return
     # Begun anew, not forked: numerical libraries may have threads here.
     context = multiprocessing.get_context("spawn")
     others = set(multiprocessing.active_children())
-    pool = ProcessPoolExecutor(min(args.jobs, len(seeds)), mp_context=context, initializer=begin_worker)
+    pool = ProcessPoolExecutor(min(args.jobs, len(seeds)), context, begin_worker, (compiled,))
     try:
         for future in as_completed([pool.submit(simulate, args, seed) for seed in seeds]):
             yield future.result()
@@ -672,10 +678,12 @@ def replay(given: list[str], seed: int) -> str:
     return shlex.join(["python", "-m", "tests.churn", *kept, "--seed", str(seed)])
 
 
-def begin_worker() -> None:
+def begin_worker(compiled: bool) -> None:
     """In each process that shares the seeds: it ends with this one, however that ends."""
     die_with_parent()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    if compiled:
+        kernels.warm_up()
     collect_rarely()
 
 

@@ -14,13 +14,26 @@ from pathlib import Path
 import pytest
 
 from atoll import protocol
-from atoll.protocol import applying, deadline, parts, rates, transfer
+from atoll.protocol import applying, deadline, kernels, parts, rates, transfer
 
 from .. import churn
 from .accounts import Accounts
 from .sizes import scaled
 
 SHORT = ["--peers", "3..4", "--rounds", "4", "--step-time", "0.5", "--every", "8", "--back", "4"]
+
+
+def test_many_seeds_run_on_compiled_kernels_and_take_the_same_course() -> None:
+    args = churn.parse(["--peers", "3", "--rounds", "2", "--step-time", "0.5", "--vary"])
+    seeds = range(churn.MANY)
+    with kernels.using(kernels.NUMPY):
+        plain = [churn.simulate(args, seed).trace for seed in seeds]
+    kernels.configure()
+    try:
+        assert [result.trace for result in churn.results(args, seeds)] == plain
+        assert kernels.backend() == "numba"
+    finally:
+        kernels.configure()
 
 
 def test_a_line_a_seed_and_those_that_are_there_are_not_run_again(
