@@ -148,12 +148,14 @@ def describe_resync(event: dict[str, Any], of: Any = None) -> str:
     if commits:
         more = " or more" if event.get("lost_more") else ""
         lost.append(f"{commits}{more} commits that the others do not have, with {averaged:,} tokens of this node's")
+    elif event.get("lost_more"):
+        lost.append("commits that the others do not have")
     if dropped:
         lost.append(f"{dropped:,} tokens that this node had not brought yet")
     if event.get("left_round") == 0:
         did = "fetched the state of the others"
     else:
-        did = f"went over to the others' {'chain' if commits else 'head'}"
+        did = f"went over to the others' {'chain' if commits or event.get('lost_more') else 'head'}"
     return f"{outer_step(event, of)}: {did}" + (f"; lost: {' and '.join(lost)}" if lost else "")
 
 

@@ -148,7 +148,7 @@ class CatchingUp:
         self._wake.set()
 
     def found_on_disk(self, head: Head) -> None:
-        """A chain that this peer has left is the organiser's."""
+        """Go over to a head on the disk, if it is better: as when a chain that was left is the organiser's."""
         if self._guide.surpasses(head, b"", self._core.head):
             self._heads.show(Plan(head, head, None, [], []))
             self._wake.set()
@@ -161,7 +161,7 @@ class CatchingUp:
             self._heads.look_again()  # it may have shown what is behind the own head
             return
         if (false := self._false_step(plan)) is not None:
-            self._fetcher.refuted(plan.head)
+            self._refute(plan, false)
             self._disbelieve(_having(plan, false.position.head))
             return
         steps = await self._transport.offload(self._leading_on, plan) or self._own_round(plan)
@@ -182,8 +182,8 @@ class CatchingUp:
             if not (waits and self._waits):  # a crowd may wait for hours
                 self._events("warning", message=f"cannot catch up yet: {error}")
             self._waits = waits
-            if self._false_step(plan) is not None:
-                self._fetcher.refuted(plan.head)
+            if (false := self._false_step(plan)) is not None:
+                self._refute(plan, false)
             if error.fault is not Fault.HOSTILE:
                 self._timing.in_company()
             if error.fault is Fault.LOCAL:
@@ -205,6 +205,14 @@ class CatchingUp:
     def _false_step(self, plan: Plan) -> Step | None:
         """The first commit of a plan that is known to be false."""
         return next((step for step in plan.steps if self._incoming.spurned(step.position.head.id)), None)
+
+    def _refute(self, plan: Plan, false: Step) -> None:
+        """Nobody has the state at a false commit, or above it, so none of these is waited for. What came before it and
+        is on the disk by now may be all that is left of the run: who has no outer step goes on from there."""
+        for step in plan.steps[plan.steps.index(false) :]:
+            self._fetcher.refuted(step.position.head)
+        if not self._core.head.outer_step and (kept := self._store.best()).outer_step:
+            self.found_on_disk(kept)
 
     def _leading_on(self, plan: Plan) -> list[Step] | None:
         """The commits that lead from the own head to a plan's, wherever the plan itself begins: meanwhile this peer may

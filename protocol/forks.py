@@ -41,7 +41,7 @@ def lost_between(
         known = commit(commit_id) if height >= lowest else None
         if known is None:
             # Where the chains part is not known; that they do is, when anything was found to be beside the new one.
-            return Lost(commits, tokens, commits > 0)
+            return Lost(commits, tokens, commits > 0 or height in new)
         commits += 1
         seal = known.body.seal
         for member, count in zip(seal.members, averaged_of(seal, known.body.chunks, layout), strict=True):

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 
 from .control import Report
 from .core import Core
 from .heads import Heads
-from .messages import GENESIS, Head
+from .messages import GENESIS, Head, better
 from .quorum import missing as below_quorum
 from .records import State
 from .reports import Reports
@@ -58,8 +59,9 @@ class Reporting:
     async def run(self) -> None:
         """Tell the first candidate how far this peer is, every two seconds and whenever it matters; the next two, who
         only have to know who lives when the first dies, every second time."""
-        if self._island is None:
-            return
+        while self._island is None:
+            await asyncio.sleep(self._silence)
+            self._say_what_it_alone_has()
         told: tuple[Head, bool, int | None, bool] | None = None
         told_at, beat = float("-inf"), 0
         every = min(REPORT_EVERY, self._silence / 2.5)
@@ -69,6 +71,7 @@ class Reporting:
                 # It follows the run as an observer does: nobody is to count on it, or to wait for it.
                 self._say_what_is_lacking(self._transport.now())
                 self._say_that_it_waits()
+                self._say_what_it_alone_has()
                 self._succession.ready_since = told = None
                 await self.soon.wait(every)
                 continue
@@ -134,6 +137,12 @@ class Reporting:
             self._core.set_state("training", missing)
         elif since > self._silence:
             self._core.set_state("waiting", missing or "for a round")
+
+    def _say_what_it_alone_has(self) -> None:
+        """Who does not train makes no quorum, so the run may end with it: when all who were at its head are gone."""
+        head, since = self._core.head, self._transport.now() - self._core.base_since
+        if since > self._silence and all(better(head, other) for other in self._heads.claimed.values()):
+            self._say_what_it_cannot_give()
 
     def _say_what_it_cannot_give(self) -> None:
         """Below the quorum no checkpoint will close a gap on the disk. Whether what only this peer's memory has is to

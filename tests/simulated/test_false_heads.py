@@ -152,6 +152,65 @@ def test_nobody_waits_for_the_state_of_a_chain_that_has_proved_false() -> None:
     assert {name for _, name, fields in swarm.named("warning") if "is false" in fields["message"]} >= set(HONEST)
 
 
+def test_nor_for_one_that_has_proved_false_on_the_way_to_a_later_head() -> None:
+    swarm = Swarm(manifest(budget={"rounds": 10**6}), seed=1)
+    for name in ("p3", "accomplice"):
+        swarm.add(name)
+        swarm.ignored.add(name)
+    swarm.crash("accomplice")
+
+    async def main() -> None:
+        await asyncio.sleep(2)
+        liar = swarm.life("p3").peer
+        await take_no_part(swarm, liar)
+        chain = [forge(liar, liar.replica.position, bytes.fromhex(liar.manifest.state.theta0))]
+        for _ in range(2):
+            body = chain[-1][0].body
+            chain.append(forge(liar, position_of(body, hash_of(body)), bytes(32), weight=100))
+        served = [serve(liar, chain[:2])]
+        lie(liar, served)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(liar.store, "find_chunk", lambda digest: None)  # so that only the leases are applied
+            for name in "ab":
+                swarm.add(name)
+            await until(swarm, lambda: all(swarm.lives[n] and swarm.life(n).peer.head.height == 1 for n in "ab"))
+            await asyncio.sleep(1)
+        served.append(serve(liar, chain[2:]))
+        await until(swarm, lambda: all(swarm.life(name).peer._incoming.spurned(served[0].id) for name in "ab"))
+        await asyncio.sleep(10)
+        swarm.crash("p3")
+        await until(swarm, lambda: all(swarm.life(name).peer.head.outer_step > 3 for name in "ab"), 60)
+
+    swarm.network.run(main())
+    assert swarm.violations == []
+
+
+def test_newcomers_go_on_from_what_was_true_below_a_false_commit() -> None:
+    """They had it on their disks, and began the run again when their only donor had gone."""
+    swarm = Swarm(manifest(budget={"rounds": 10**6}), seed=1)
+    for name in ("p3", "accomplice"):
+        swarm.add(name)
+
+    async def main() -> bytes:
+        await until(swarm, lambda: swarm.best.outer_step >= 17)
+        swarm.crash("accomplice")
+        await asyncio.sleep(3)
+        liar = swarm.life("p3").peer
+        await take_no_part(swarm, liar)
+        swarm.ignored.add("p3")
+        true = liar.head
+        lie(liar, [serve(liar, one_more(liar))])
+        for name in "ab":
+            swarm.add(name)
+        await asyncio.sleep(10)
+        swarm.crash("p3")
+        await until(swarm, lambda: all(swarm.life(n).peer.head.outer_step > true.outer_step for n in "ab"))
+        return true.id
+
+    assert swarm.network.run(main()) in chain_of(swarm, "a")
+    assert swarm.violations == []
+
+
 @pytest.mark.parametrize(("alone", "restarts"), [(False, False), (True, False), (True, True)])
 def test_a_newcomer_that_was_given_a_false_state_gets_the_true_one_from_the_others(alone: bool, restarts: bool) -> None:
     """It took a checkpoint as the liars' commit attests it; the others' next commit on the same one says otherwise.

@@ -147,6 +147,37 @@ def test_a_peer_says_what_helps_when_it_alone_has_a_state_that_it_cannot_give(
     assert swarm.violations == []
 
 
+@pytest.mark.parametrize("trains", [False, True], ids=["an observer", "a peer that waits for its trainer"])
+def test_so_does_who_makes_no_quorum_when_all_others_are_gone(trains: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unlogged, "MOST", 2)
+    swarm = Swarm(manifest(budget={"rounds": 10**6}))
+    swarm.add("full", trains=trains)
+    swarm.add("a")
+    swarm.add("b")
+
+    def said() -> list[str]:
+        return [fields["message"] for _, _, fields in swarm.named("warning") if "newcomers" in fields["message"]]
+
+    async def main() -> None:
+        await asyncio.sleep(14)
+        if (island := swarm.life("full").island) is not None:
+            island.starve()
+            swarm.ignored.add("full")
+        spoil(swarm, "full", errno.ENOSPC)
+        kept = swarm.life("full").peer.store.best().round
+        await asyncio.sleep(12)
+        swarm.crash("a")
+        await asyncio.sleep(20)
+        assert said() == [], "another has it"
+        swarm.crash("b")
+        await asyncio.sleep(200)
+        (message,) = said()
+        assert f"goes back to round {kept}" in message
+
+    swarm.network.run(main())
+    assert swarm.violations == []
+
+
 def test_damage_that_a_newcomer_finds_is_told_and_no_restart_advised() -> None:
     swarm = Swarm(manifest(budget={"rounds": 10**6}, state={"checkpoint_every": 10}))
     swarm.add("damaged")

@@ -169,6 +169,7 @@ def test_what_going_over_to_another_chain_has_cost() -> None:
     assert "2 or more commits" in str(describe(event | {"lost_more": True}))
     plain = {"event": "resync", "round": 9, "outer_step": 7}
     assert describe(plain, 24) == "outer step 7/24: went over to the others' head"
+    assert str(describe(plain | {"lost_more": True})).endswith("chain; lost: commits that the others do not have")
     assert describe(plain | {"left_round": 0}, 24) == "outer step 7/24: fetched the state of the others"
 
 

@@ -71,3 +71,4 @@ def test_below_what_is_kept_nothing_counts() -> None:
     assert lost(chain("1", "2x", "3x") | new, head("3x", 3), head("9", 9), path=path) == (2, 20, False)
     assert lost(chain("1", "2x", "3x") | new, head("3x", 3), head("9", 9), path=path[:-1]) == (2, 20, True)
     assert lost(chain("3x", parent=b"2x", height=2) | new, head("3x", 3), head("9", 9), path=path) == (1, 10, True)
+    assert lost(new, head("3x", 3), head("9", 9), path=path) == (0, 0, True), "a full disk has kept none of the fork"
