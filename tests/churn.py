@@ -35,7 +35,7 @@ from atoll.early import INTERRUPTED
 from atoll.node.worker import die_with_parent
 from atoll.protocol import kernels
 from atoll.protocol.disk import replace_file
-from atoll.protocol.errors import ManifestError
+from atoll.protocol.errors import ManifestError, ResourceError
 from atoll.protocol.lowrank import largest_rank
 from atoll.protocol.manifest import Manifest, rounds_in_flight
 from atoll.protocol.overlap import Merge
@@ -442,8 +442,8 @@ def describe(result: Result) -> str:
 
 def span(text: str) -> tuple[int, int]:
     """``A..B`` or ``A``, as numbers."""
-    first, _, last = text.partition("..")
-    low, high = int(first), int(last or first)
+    first, dots, last = text.partition("..")
+    low, high = int(first), int(last if dots else first)
     if low > high:
         raise ValueError(text)
     return low, high
@@ -587,7 +587,7 @@ def read_rows(path: Path) -> list[dict[str, Any]]:
     except ValueError:
         if not last.startswith('{"seed": '[: len(last)]):
             raise
-    if not all(isinstance(row, dict) and "replay" in row for row in rows):
+    if not all(isinstance(row, dict) and isinstance(row.get("replay"), str) for row in rows):
         raise ValueError("a line is of no seed")
     return rows
 
@@ -616,15 +616,19 @@ def take_up(path: Path, wanted: set[str] | None, version: str) -> list[dict[str,
 
 
 def tell(result: Result, path: Path | None) -> None:
-    """Add what a seed came to to the file, and print it."""
-    if path is not None:
-        with path.open("a") as file:
-            file.write(json.dumps(plain(asdict(result)), allow_nan=False) + "\n")
-    print(describe(result), flush=True)
-    for violation in result.violations[:10]:
-        print(f"  VIOLATED: {violation}")
-    if result.violations:
-        print(f"  replay: {result.replay}", flush=True)
+    """Add what a seed came to to the file, and print it. Raises ResourceError when the file does not take it."""
+    try:
+        if path is not None:
+            with path.open("a") as file:
+                file.write(json.dumps(plain(asdict(result)), allow_nan=False) + "\n")
+    except OSError as error:
+        raise ResourceError(f"cannot write to {path}: {error.strerror}; make room, or name another file") from None
+    finally:
+        print(describe(result), flush=True)
+        for violation in result.violations[:10]:
+            print(f"  VIOLATED: {violation}")
+        if result.violations:
+            print(f"  replay: {result.replay}", flush=True)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -636,7 +640,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if args.json is not None:
         try:
             rows = take_up(args.json, {replay(given, seed) for seed in seeds} if args.seeds else None, version)
-        except ValueError as error:
+        except (ValueError, OSError, ResourceError) as error:
             print(error, file=sys.stderr)
             return 2
     done = {row["seed"] for row in rows}
@@ -650,6 +654,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         again = "; the same command goes on with the others" if args.json is not None and args.seeds else ""
         print(f"interrupted after {len(rows)} of {len(seeds)} seeds{again}")
         return INTERRUPTED
+    except ResourceError as error:
+        print(error, file=sys.stderr)
+        return 2
     bad = sorted(row["seed"] for row in rows if row["violations"])
     if len(rows) > 1:
         mean = sum(row["goodput"] for row in rows) / len(rows)

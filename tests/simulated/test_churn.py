@@ -36,6 +36,14 @@ def test_many_seeds_run_on_compiled_kernels_and_take_the_same_course() -> None:
         kernels.configure()
 
 
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
+def test_a_result_that_the_file_does_not_take_is_printed_all_the_same(capsys: pytest.CaptureFixture[str]) -> None:
+    assert churn.main([*SHORT, "--seed", "1", "--json", "/dev/full"]) == 2
+    printed = capsys.readouterr()
+    assert "seed 1, " in printed.out
+    assert "cannot write to /dev/full" in printed.err
+
+
 def test_a_line_a_seed_and_those_that_are_there_are_not_run_again(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
