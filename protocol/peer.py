@@ -128,6 +128,8 @@ class Peer:
         self._on_head = on_head
         self._silence = manifest.round.silence
         self._transfer_told = float("-inf")
+        self._resumed_at = float("-inf")
+        """When this process took up a state that an earlier one had left."""
         nonce = transport.nonce()
         agenda = Agenda(transport.now)
         self._wake = agenda.wake
@@ -269,6 +271,8 @@ class Peer:
         spawn = self._tasks.spawn
         try:
             await self._restoring.load(residual=self._training.lossy and self._core.encoder is None)
+            if self.head != GENESIS:
+                self._resumed_at = self.transport.now()
             self._flights.leave(self.head)
             await self._new_head(restored=True)
             self.transport.guard(self._standing)
@@ -379,6 +383,8 @@ class Peer:
         """Whether every peer that was heard lately has this head, or there is none. One that was cut off from the last
         round is waited for: once all have left, nobody can tell it that the run is over."""
         since, messenger = self.transport.now() - self._linger, self.messenger
+        if self._resumed_at > since:
+            return False  # whom the process before heard is not known, and they may be starting again, too
         live = [
             peer for peer, known in self.directory.known.items()
             if (messenger.heard(peer) >= since or messenger.silent_for(peer, float("-inf")) <= self._silence)

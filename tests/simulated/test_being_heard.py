@@ -100,3 +100,27 @@ def test_who_was_held_up_near_the_end_waits_for_nobody_whom_it_has_not_heard() -
 
     swarm.network.run(main())
     assert swarm.violations == []
+
+
+@pytest.mark.parametrize("quorum", [1, 2])
+def test_who_was_started_again_near_the_end_stays_for_those_that_come_back_later(quorum: int) -> None:
+    """It had heard nobody in this life, and left: the last to come back waited for ever, or ended on a fork."""
+    swarm = Swarm(manifest(budget={"rounds": 6}, round={"quorum": quorum}))
+    for name in "abc":
+        swarm.add(name)
+
+    async def main() -> None:
+        await until(swarm, lambda: all(swarm.lives[n] and swarm.life(n).peer.head.outer_step == 5 for n in "abc"))
+        for name in "abc":
+            swarm.crash(name, power_cut=True)
+        swarm.restart("a")
+        swarm.restart("b")
+        await until(swarm, lambda: swarm.best.outer_step == 6)
+        await asyncio.sleep(3 * swarm.manifest.round.silence)
+        swarm.restart("c")
+        await asyncio.sleep(0)
+        await until(swarm, lambda: all(swarm.life(name).done for name in "abc"), 60)
+
+    swarm.network.run(main())
+    assert swarm.violations == []
+    assert len(set(swarm.heads().values())) == 1
