@@ -28,6 +28,8 @@ RECOVERS = 7
 """Silences after a fault's end from which the bound counts its victims among those that can commit."""
 APART = frozenset({"split", "cut", "one-way"})
 """Kinds of fault that keep peers which run from one another."""
+DEADLY = frozenset({"crash", "power", "old-disk", "corrupt-disk", "lost-disk"})
+"""Those that end a process."""
 DROPPED = "they are dropped", "committed after all is dropped", "since the last commit are lost"
 """Of the warnings with which a peer says that it has dropped what it had trained."""
 PIECES = 10
@@ -451,7 +453,8 @@ class Accounts:
         )  # fmt: skip
         found += [
             f"{', '.join(sorted(names))} began the run again from θ₀ at {at:.1f} s"
-            for at, names in starts[1:] if not self._kept_apart(*starts[0], at, names)
+            for at, names in starts[1:]
+            if not (self._kept_apart(*starts[0], at, names) or self._forgot(starts[0][0], at, names))
         ]  # fmt: skip
         return found
 
@@ -471,6 +474,21 @@ class Accounts:
         sides.append({strike.victims[0] for strike in lasting if strike.kind != "split"})
         return any(here <= side and not there & side for side in sides for here, there in
                    ((founders, others), (others, founders)))  # fmt: skip
+
+    def _forgot(self, first: float, later: float, names: set[str]) -> bool:
+        """Whether those who began a chain from θ₀ later had come back with empty disks since the run began, and all
+        others have been dead since then, or beyond a split: then nothing could tell them of the run."""
+        lives = [next(x for x in self.swarm.lives[name] if x.ended is None or x.ended >= later) for name in names]
+        back = min(float("-inf") if life.blank_at is None else life.blank_at for life in lives)
+        away = set[str]()
+        for strike in self.chaos.log if self.chaos is not None else []:
+            if strike.at <= back and later < strike.until + MEETING:
+                victims = set(strike.victims)
+                if strike.kind == "split":
+                    away |= victims if not names & victims else set(self.swarm.hosts) - victims
+                elif strike.kind in DEADLY:
+                    away |= victims
+        return first < back and away >= set(self.swarm.hosts) - names
 
     def check_together(self, since: float) -> list[str]:
         """Every peer that no fault touched after ``since`` is on the chain of the best head, near its end."""

@@ -26,7 +26,7 @@ from atoll.protocol.round import Round
 from atoll.protocol.simloop import DEAD
 from atoll.protocol.simulation import SimHost, SimTransport
 from atoll.protocol.state import GlobalState
-from atoll.protocol.store import Store
+from atoll.protocol.store import RUN_FILE, Store
 from atoll.protocol.transfer import Limits
 from atoll.protocol.transport import PeerId, Transport
 from atoll.protocol.witness import Witnesses
@@ -107,6 +107,8 @@ class Life:
     host: SimHost
     error: BaseException | None = None
     done: bool = False
+    blank_at: float | None = None
+    """When it began, if that was with nothing on its disk but the name of the run."""
     ended: float | None = None
     """When it was killed."""
     handed: list[int] = field(default_factory=list)
@@ -308,6 +310,7 @@ class Swarm:
         if self.donors is not None:
             peer.donor._limits = self.donors
         life = Life(peer, island, self.hosts[name], handed=[0] * self.layout.fragments)
+        life.blank_at = None if self.disks[name].files.keys() - {RUN_FILE} else self.network.loop.time()
         self.lives[name].append(life)
         launch = peer._rounds._launch
 

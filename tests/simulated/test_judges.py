@@ -213,6 +213,15 @@ def test_a_chain_that_begins_again() -> None:
         assert said(44, Strike(began + 0.1, kind, victims)) == again, "it had heard of the run"
     assert said(44, Strike(0.0, "crash", ("p2",))) == said(44, Strike(0.0, "cut", ("p1",))) == again
 
+    # Or who has lost its disk, and reaches nobody that lives (seed 101167).
+    alone = Strike(began + 1, "split", ("p1", "p2")), Strike(began + 2, "crash", ("p1",))
+    assert said(44, *alone) == again, "its disk knew of the run"
+    swarm.life("p2").blank_at = began + 3
+    assert said(44, *alone) == []
+    assert said(44, alone[0]) == said(44, alone[1]) == again, "somebody could tell it"
+    assert said(44, alone[0], Strike(began + 4, "crash", ("p1",))) == again, "somebody could, at first"
+    assert said(44, alone[0], Strike(began + 2, "crash", ("p1",), began + 5)) == again, "somebody could, later"
+
 
 @pytest.mark.parametrize("planted", [False, True])
 def test_survivors_that_make_no_commit(planted: bool) -> None:
