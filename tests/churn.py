@@ -312,7 +312,10 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
             down=max(peers // 2, 1), kinds=tuple(args.faults), split=(3 * length, 15 * length),
         )  # fmt: skip
     inner = length * max(settings["uneven"], 1.0) * (1 + settings["grace"])
-    accounts = Accounts(swarm, chaos, inner, fetching=links is not None, computing=computing_seconds(settings))
+    accounts = Accounts(
+        swarm, chaos, inner, fetching=links is not None, computing=computing_seconds(settings),
+        makers=makers(peers) if settings["by"] == "tokens" else 1,
+    )  # fmt: skip
     if accounts.computing:
         take_time(accounts, seed)
     quiet = CALM * inner + 5 * (7 * settings["silence"])

@@ -58,6 +58,8 @@ class Accounts:
     """Whether the state takes long to come: who fetches it counts as out, for as long as it does."""
     computing: float = 0.0
     """Seconds that a piece of work beside the event loop takes at most: of that the bound knows nothing."""
+    makers: int = 1
+    """Where rounds are by tokens: so many peers make those of a round in its inner steps, and fewer take longer."""
     states: Counter[str] = field(default_factory=Counter)
     trained: int = 0
     """Samples of the time in which at least one peer trained."""
@@ -282,6 +284,9 @@ class Accounts:
             behind = 2 * (rules.in_flight - 1) * rules.silence
             return self.inner + (count + 1) * (deadline + 3 * rules.silence) + behind
 
+        def needs(group: Collection[str], begin: float, until: float) -> float:
+            return self.inner * max(self.makers / len(group) - 1, 0.0) + self.replaying(group, begin, until)
+
         return stalls(
             [
                 Made(swarm.committed_at[i], frozenset(swarm.name_of(m.peer) for m in commit.body.seal.members))
@@ -290,7 +295,7 @@ class Accounts:
             faults + self.fetches + vain,
             [name for name, lives in swarm.lives.items() if lives and lives[-1].island and name not in swarm.ignored],
             end=end, quorum=rules.quorum, recovers=RECOVERS * rules.silence, allowed=allowed,
-            founding=LOOKING * rules.silence + MEETING, replaying=self.replaying,
+            founding=LOOKING * rules.silence + MEETING, needs=needs,
             able=lambda group: len(group) == 1 or any(swarm.hosts[name].reachable for name in group),
         )  # fmt: skip
 

@@ -75,14 +75,14 @@ def stalls(
     able: Callable[[Collection[str]], bool],
     allowed: Callable[[float, float], float],
     founding: float = 0.0,
-    replaying: Callable[[Collection[str], float, float], float] = lambda *_: 0.0,
+    needs: Callable[[Collection[str], float, float], float] = lambda *_: 0.0,
 ) -> tuple[list[Stall], float]:
     """Groups that stood still for longer than they may, and the largest share of what was allowed that any wait took.
 
     able: whether these peers can commit by themselves (that some of them can be dialled). recovers: seconds after a
     fault's end from which its victims count again. allowed: seconds between two moments without a commit of a group.
     founding: more of them for a group of which nobody ever was in a commit, while there is one of others.
-    replaying: more of them for a group, between two moments, in which some of it computed in order to catch up.
+    needs: more of them for a group between two moments, for work of its own.
     """
     done = sorted(commits)
     began: dict[str, float] = {}
@@ -108,7 +108,7 @@ def stalls(
             limit, run = allowed(begin, until), bool(done) and done[0].at < until
             for group in waiting:
                 new = run and all(began.get(name, until) >= until for name in group)
-                most = limit + (founding if new else 0.0) + replaying(group, begin, until)
+                most = limit + (founding if new else 0.0) + needs(group, begin, until)
                 worst = max(worst, (until - begin) / most)
                 if until - begin > most and begin >= covered:
                     stall = Stall(begin, until - begin, most, tuple(sorted(group)))

@@ -566,3 +566,16 @@ def test_a_link_that_was_slowed_twice_is_as_before_when_both_have_ended() -> Non
     assert slowest < host.upload < 1e8
     second()
     assert (host.upload, host.download) == (1e8, 1e8)
+
+
+@pytest.mark.parametrize(("makers", "rounds"), [(1, 0), (3, 0), (6, 1), (9, 2)])
+def test_few_peers_need_longer_for_the_tokens_of_a_round(makers: int, rounds: int) -> None:
+    """Seed 102328: a peer alone needed 20 s for what two make in a round, and was allowed the inner steps of one."""
+    swarm = build(3, seed=5)
+    accounts = Accounts(swarm, None, inner_seconds(swarm))
+    run(swarm)
+    accounts.fetches.clear()  # they have left
+    end = max(swarm.commit_times()) + 1000
+    plain = accounts.stalls(end)[0][0].allowed
+    accounts.makers = makers
+    assert accounts.stalls(end)[0][0].allowed == pytest.approx(plain + rounds * accounts.inner)
