@@ -81,7 +81,7 @@ FOUND = 5024,6045,6046,20085,22149,23372,25082,25263,42271,42639,42842,43335,600
 .PHONY: found
 found: $(STAMP) ## the same with the seeds that once found something, and with transfers that take their time
 	$(CHURN) --peers 8..12 --rounds 100 --step-time 0.5 --vary --seeds $(FOUND)
-	$(CHURN) --peers 8..12 --rounds 100 --step-time 0.5 --vary --computing 2 --seeds 80073,80361,80980,81675,101167,102328
+	$(CHURN) --peers 8..12 --rounds 100 --step-time 0.5 --vary --computing 2 --seeds 80073,80361,80980,81675,101167,102328,102461
 	$(CHURN) --peers 4..8 --rounds 25 --step-time 0.5 --vary --computing 30 --overlap 20 --fragments 3 --seeds 115
 	$(CHURN) --peers 8 --rounds 70 --inner-steps 150 --step-time 0.1 --max-group 2 --stale shorten --faults '' --seed 0
 	$(CHURN) --peers 4..6 --rounds 15 --inner-steps 10 --step-time 1 --vary --params 32768 \

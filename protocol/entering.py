@@ -89,7 +89,7 @@ class EnteringCalls:
         if (peer, call.call) in self._entered:
             return
         training = not call.leases and self._island.progress().leased > 0
-        if not self._succession.may_call(peer, training=training):
+        if self._timing.looks_for_the_run() or not self._succession.may_call(peer, training=training):
             self._messenger.post(peer, Refuse(call.call, self._core.head))
             return
         self._succession.callers[peer] = None

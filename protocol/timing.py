@@ -116,17 +116,23 @@ class Timing:
         due = self._of_all(live)
         return due if due is not None and self._leads(live) else None
 
+    def looks_for_the_run(self) -> bool:
+        """Whether this peer has no head, and has lately read that others have: to begin the run again, by its own call
+        or in another's, would be a fork from its start."""
+        if self._core.head != GENESIS or not self._directory.runs():
+            self._elsewhere_since = None
+            return False
+        if self._elsewhere_since is None:
+            self._elsewhere_since = self._transport.now()
+        return not self._reached(self._elsewhere_since + LOOKING * self._silence + MEETING)
+
     def _of_all(self, everyone: dict[PeerId, Report]) -> Due | None:
         """What is to be called now, by whoever leads: a round when a quorum of the live is ready and grace is over;
         leases alone when somebody has no samples and the next round is not near."""
         rules, now = self._rules, self._transport.now()
         head, flights = self._core.head, self._flights
-        if head != GENESIS or not self._directory.runs():
-            self._elsewhere_since = None
-        else:
-            self._elsewhere_since = now if self._elsewhere_since is None else self._elsewhere_since
-            if not self._reached(self._elsewhere_since + LOOKING * self._silence + MEETING):
-                return None  # the run goes on elsewhere; to begin it again would be a fork from its start
+        if self.looks_for_the_run():
+            return None
         # Who does not answer calls makes no quorum, whatever it reports.
         live = everyone
         if deaf := self.deaf.members():

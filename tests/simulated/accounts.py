@@ -482,10 +482,15 @@ class Accounts:
 
     def _forgot(self, first: float, later: float, names: set[str]) -> bool:
         """Whether those who began a chain from θ₀ later had come back with empty disks since the run began, and all
-        others have been dead since then, or beyond a split: then nothing could tell them of the run."""
-        lives = [next(x for x in self.swarm.lives[name] if x.ended is None or x.ended >= later) for name in names]
-        back = min(float("-inf") if life.blank_at is None else life.blank_at for life in lives)
-        away = set[str]()
+        others have been dead since then, beyond a split, or without a head themselves: then nobody could show them
+        the run."""
+        lives = {
+            name: life for name, all_of in self.swarm.lives.items() for life in reversed(all_of)
+            if life.ended is None or life.ended >= later
+        }  # fmt: skip
+        blank = {name: life.blank_at for name, life in lives.items() if life.blank_at is not None}
+        back = min(blank.get(name, float("-inf")) for name in names)
+        away = {name for name, since in blank.items() if since <= back and lives[name].headed_at >= later}
         for strike in self.chaos.log if self.chaos is not None else []:
             if strike.at <= back and later < strike.until + MEETING:
                 victims = set(strike.victims)

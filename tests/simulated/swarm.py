@@ -109,6 +109,8 @@ class Life:
     done: bool = False
     blank_at: float | None = None
     """When it began, if that was with nothing on its disk but the name of the run."""
+    headed_at: float = float("inf")
+    """When it first came to a head by a commit, or by going over."""
     ended: float | None = None
     """When it was killed."""
     handed: list[int] = field(default_factory=list)
@@ -441,6 +443,8 @@ class Swarm:
             fields = {**fields, "call": self.life(name).called.hex()}
         if self.log:
             self.events.append((self.network.loop.time(), name, event, fields))
+        if event in ("commit", "resync"):
+            self.life(name).headed_at = min(self.life(name).headed_at, self.network.loop.time())
         if event == "seal":
             self._sealed(name, fields)
         elif event == "digest" and name not in self.ignored:

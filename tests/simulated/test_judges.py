@@ -221,6 +221,8 @@ def test_a_chain_that_begins_again() -> None:
     assert said(44, alone[0]) == said(44, alone[1]) == again, "somebody could tell it"
     assert said(44, alone[0], Strike(began + 4, "crash", ("p1",))) == again, "somebody could, at first"
     assert said(44, alone[0], Strike(began + 2, "crash", ("p1",), began + 5)) == again, "somebody could, later"
+    swarm.life("p1").headed_at = float("inf")
+    assert said(44, alone[0]) == [], "the other one had no head either (seed 102461)"
 
 
 @pytest.mark.parametrize("planted", [False, True])

@@ -9,6 +9,7 @@ import pytest
 from atoll.protocol.messages import hash_of
 
 from .swarm import Swarm, manifest
+from .test_anchors import until
 
 SILENCE, STEPS, STEP, GRACE = 2.0, 20, 0.1, 0.25
 GIVEN_UP = 30.0
@@ -87,3 +88,26 @@ def test_a_partition_that_heals_ends_in_one_head(
     # And nobody forks again: all that was committed since then is in one chain.
     chain = {hash_of(commit.body) for commit in swarm.chain(swarm.best_head().id)}
     assert {commit for commit, at in swarm.committed_at.items() if at > one} <= chain
+
+
+def test_who_has_read_that_the_run_has_begun_helps_nobody_to_begin_it_again() -> None:
+    """Seed 102461 of tests.churn: it did not call, and entered the call of a newcomer that had read nothing."""
+    swarm = Swarm(manifest(budget={"rounds": 10**6}))
+    swarm.add("a")
+    swarm.add("b")
+
+    async def main() -> None:
+        await until(swarm, lambda: swarm.best.outer_step >= 2)
+        swarm.add("knows")
+        await until(swarm, lambda: bool(swarm.lives["knows"]) and swarm.life("knows").peer.directory.runs())
+        swarm.add("unaware")
+        cut = swarm.network.cut(["a", "b"], ["knows", "unaware"])
+        await asyncio.sleep(30)
+        assert swarm.life("knows").peer.head.height == swarm.life("unaware").peer.head.height == 0
+        assert "sim-unaware" in swarm.life("knows").peer.directory.known
+        assert not swarm.life("unaware").peer.directory.runs()
+        cut.heal()
+        await until(swarm, lambda: all(swarm.life(name).peer.head.outer_step > 2 for name in swarm.lives), 60)
+
+    swarm.network.run(main())
+    assert swarm.violations == []
