@@ -58,7 +58,8 @@ class Reporting:
 
     async def run(self) -> None:
         """Tell the first candidate how far this peer is, every two seconds and whenever it matters; the next two, who
-        only have to know who lives when the first dies, every second time."""
+        only have to know who lives when the first dies, every second time. An observer reports nothing, and only warns
+        when it is the last with a state that it cannot give."""
         while self._island is None:
             await asyncio.sleep(self._silence)
             self._say_what_it_alone_has()
