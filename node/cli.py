@@ -18,7 +18,8 @@ from atoll.protocol.errors import UsageError, why_unreadable
 from atoll.protocol.printable import harmless
 from atoll.protocol.shutdown import run_to_end
 
-from .options import Encode, Finish, LogStyle, NodeOptions, ObserverOptions
+from .console import LogStyle
+from .options import Encode, Finish, NodeOptions, ObserverOptions
 
 AddressArgument = Annotated[
     str,

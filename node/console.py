@@ -8,6 +8,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -16,7 +17,6 @@ from atoll.protocol.printable import printable
 from atoll.protocol.quorum import is_missing
 
 from .looking import in_words
-from .options import LogStyle
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -201,6 +201,18 @@ def describe_use(event: dict[str, Any]) -> str:
         return ""
     trained, held, waited = (f"{100 * part / total:.0f} %" for part in seconds)
     return f"of {total:.0f} s {trained} inner steps, {held} kept by rounds, {waited} without samples"
+
+
+class LogStyle(StrEnum):
+    """What a process prints while it runs; the event log is written in any case."""
+
+    auto = "auto"
+    """console on a terminal, plain elsewhere."""
+    console = "console"
+    plain = "plain"
+    json = "json"
+    """The events themselves, one JSON object a line, on standard output."""
+    quiet = "quiet"
 
 
 class ConsoleEcho:

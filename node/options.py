@@ -6,17 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-
-class LogStyle(StrEnum):
-    """What a process prints while it runs; the event log is written in any case."""
-
-    auto = "auto"
-    """console on a terminal, plain elsewhere."""
-    console = "console"
-    plain = "plain"
-    json = "json"
-    """The events themselves, one JSON object a line, on standard output."""
-    quiet = "quiet"
+from .console import LogStyle
 
 
 class Finish(StrEnum):

@@ -7,7 +7,7 @@ import contextlib
 import importlib
 import os
 import shlex
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -24,7 +24,6 @@ from atoll.protocol.errors import (
     NetworkError,
     ResourceError,
     UsageError,
-    WrongRun,
 )  # fmt: skip
 from atoll.protocol.eventlog import EVENT_FILE, EventLog
 from atoll.protocol.identity import Ed25519Signer, load_or_create_identity
@@ -32,6 +31,7 @@ from atoll.protocol.manifest import Manifest
 from atoll.protocol.peerbook import PeerBook
 from atoll.protocol.shutdown import aside, ending
 from atoll.protocol.statefolder import StateFolder, default_state
+from atoll.protocol.transfer import manifest_of
 
 from .config import DataConfig, InnerConfig, ModelConfig, to_toml
 from .looking import tell_reasons
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 
     from atoll.protocol.hivemind_transport import HivemindTransport
     from atoll.protocol.store import Store
-    from atoll.protocol.transport import PeerId, Transport
 
 IDENTITY_FILE = "identity.key"
 MANIFEST_FILE = "manifest.toml"
@@ -168,30 +167,6 @@ def _kept_manifest(folder: Path, run_id: bytes) -> Manifest | None:
     except ManifestError:
         return None
     return manifest if manifest.run_id == run_id else None
-
-
-async def manifest_of(transport: Transport, run: RunAddress, timeout: float, others: Sequence[PeerId] = ()) -> Manifest:
-    """The signed manifest from a peer of the address, or from one of some others, each asked for so many seconds at
-    most. Its hash must be the run id, so any peer may give it."""
-    from atoll.protocol.transfer import fetch_manifest
-
-    reasons: list[str] = []
-    wrong: WrongRun | None = None
-    for peer in run.peer_ids:
-        try:
-            return Manifest.from_toml(await fetch_manifest(transport, peer, run.run_id, timeout=min(timeout, 20.0)))
-        except WrongRun as error:
-            wrong = error  # the next one may be of this run all the same
-        except NetworkError as error:
-            reasons.append(str(error))
-    for peer in others:
-        # These are named by nobody but themselves: whatever is wrong with what one gives is wrong with it alone.
-        with contextlib.suppress(AtollError):
-            return Manifest.from_toml(await fetch_manifest(transport, peer, run.run_id, timeout=min(timeout, 20.0)))
-    if wrong is not None and not reasons:
-        raise wrong
-    reasons += [str(wrong)] if wrong is not None else []
-    raise NetworkError(f"no peer of the address gave the run's manifest: {'; '.join(reasons)}")
 
 
 def started(session: Session, name: str, device: str) -> None:

@@ -185,7 +185,7 @@ class RunClient:
     async def manifest(self, timeout: float, records: Sequence[Record] = ()) -> Manifest:
         """The run's manifest, checked, from a peer of the address or the owner of one of these records. Raises
         :class:`NetworkError` when nobody gives it, and then again for a while without asking."""
-        from .session import manifest_of
+        from atoll.protocol.transfer import manifest_of
 
         if self._manifest is not None:
             return self._manifest

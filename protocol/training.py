@@ -7,12 +7,12 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
+from .accounts import Accounts
 from .control import Call
 from .core import Core
 from .encoder import Encoded, Encoder
 from .errors import ResourceError
 from .flights import Brought, Entering
-from .fragments import Accounts
 from .island import Progress, Run, Snapshot
 from .messages import GENESIS, Body, Member
 from .overlap import Merge, Overlap

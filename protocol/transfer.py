@@ -9,16 +9,20 @@ round; while an answer has to wait it sends :class:`Wait`, so that being slow on
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Annotated, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from .address import RunAddress
 from .anchor import SealedAnchor
 from .commitlog import LogEntry
 from .errors import (
+    AtollError,
     Fault,
+    NetworkError,
     PeerMisbehaved,
     PeerSlow,
     ResourceError,
@@ -26,7 +30,7 @@ from .errors import (
     StreamClosed,
     TransportError,
     WrongRun,
-)
+)  # fmt: skip
 from .lineage import Lineage
 from .manifest import MAX_MANIFEST, Manifest
 from .messages import Digest, Head, Natural, decode, encode
@@ -615,3 +619,25 @@ async def fetch_manifest(transport: Transport, peer: PeerId, run_id: bytes, *, t
         )
     manifest.check_signature()
     return data.data
+
+
+async def manifest_of(transport: Transport, run: RunAddress, timeout: float, others: Sequence[PeerId] = ()) -> Manifest:
+    """The signed manifest from a peer of the address, or from one of some others, each asked for so many seconds at
+    most. Its hash must be the run id, so any peer may give it."""
+    reasons: list[str] = []
+    wrong: WrongRun | None = None
+    for peer in run.peer_ids:
+        try:
+            return Manifest.from_toml(await fetch_manifest(transport, peer, run.run_id, timeout=min(timeout, 20.0)))
+        except WrongRun as error:
+            wrong = error  # the next one may be of this run all the same
+        except NetworkError as error:
+            reasons.append(str(error))
+    for peer in others:
+        # These are named by nobody but themselves: whatever is wrong with what one gives is wrong with it alone.
+        with contextlib.suppress(AtollError):
+            return Manifest.from_toml(await fetch_manifest(transport, peer, run.run_id, timeout=min(timeout, 20.0)))
+    if wrong is not None and not reasons:
+        raise wrong
+    reasons += [str(wrong)] if wrong is not None else []
+    raise NetworkError(f"no peer of the address gave the run's manifest: {'; '.join(reasons)}")

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.fragments import Accounts
+from atoll.protocol.accounts import Accounts
 
 from .faults import Chaos
 from .swarm import Swarm, manifest

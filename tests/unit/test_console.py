@@ -20,11 +20,11 @@ from atoll.node.console import (
     BELOW_QUORUM,
     PROGRESS_EVERY,
     ConsoleEcho,
+    LogStyle,
     describe,
     describe_progress,
     describe_use,
 )
-from atoll.node.options import LogStyle
 from atoll.node.status import BEGINS, CROWDED, Snapshot, _local_lines, render
 from atoll.protocol.address import RunAddress
 from atoll.protocol.anchor import Anchor

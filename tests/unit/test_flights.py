@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from atoll.protocol.accounts import Accounts
 from atoll.protocol.control import Report
 from atoll.protocol.deadline import deadline_seconds
 from atoll.protocol.flights import Answer, Brought, Flight, Flights
-from atoll.protocol.fragments import Accounts
 from atoll.protocol.island import Progress, Snapshot
 from atoll.protocol.manifest import Manifest
 from atoll.protocol.messages import GENESIS, Head, Member

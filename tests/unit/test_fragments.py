@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from atoll.protocol.accounts import Accounts, early
 from atoll.protocol.errors import ManifestError
-from atoll.protocol.fragments import Accounts, early, make_layout, pack
+from atoll.protocol.fragments import make_layout, pack
 from atoll.protocol.island import Progress, Snapshot
 from atoll.protocol.layout import ChunkLayout, Chunks, FragmentedLayout
 from atoll.protocol.manifest import Manifest

@@ -11,9 +11,8 @@ import pytest
 from rich.console import Console
 
 from atoll import __main__ as command_line
-from atoll.node.console import ConsoleEcho
+from atoll.node.console import ConsoleEcho, LogStyle
 from atoll.node.events import EventLog, read_events
-from atoll.node.options import LogStyle
 from atoll.protocol.errors import PeerMisbehaved
 from atoll.protocol.messages import encode
 from atoll.protocol.printable import harmless, printable

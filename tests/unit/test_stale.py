@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.protocol.fragments import Accounts, make_layout
+from atoll.protocol.accounts import Accounts
+from atoll.protocol.fragments import make_layout
 from atoll.protocol.island import Snapshot
 from atoll.protocol.layout import ChunkLayout
 from atoll.protocol.manifest import Manifest
