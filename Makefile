@@ -65,7 +65,7 @@ else
 	$(BIN)/python -m pytest --durations=15 $(ARGS)
 endif
 
-CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.node.cores import cores; print(cores())')
+CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.node.training.host_limits import cores; print(cores())')
 .PHONY: churn
 churn: $(STAMP) ## simulated swarms under every kind of fault, a fixed set of seeds, half a minute on two cores
 	$(CHURN) --peers 3..8 --rounds 25 --step-time 0.5 --vary --seeds 1..12

@@ -62,23 +62,22 @@ class BenchPeer:
 
     async def start(self, folder: Path) -> Any:
         """Start the transport; answers (peer id, addresses, pid of the daemon)."""
-        from atoll.protocol import kernels
-        from atoll.protocol.codecs import averages_codec, get_codec
-        from atoll.protocol.disk import MemoryDisk
-        from atoll.protocol.fetch import Fetcher
-        from atoll.protocol.identity import load_or_create_identity
-        from atoll.protocol.layout import ChunkLayout
-        from atoll.protocol.malloc import keep_freed_memory
-        from atoll.protocol.manifest import Manifest, suggested_chunk
-        from atoll.protocol.messenger import Messenger, message_limit
-        from atoll.protocol.probe import Prober
-        from atoll.protocol.rates import Rates
-        from atoll.protocol.reduce import PROTOCOL as REDUCE
-        from atoll.protocol.replica import Replica
-        from atoll.protocol.state import GlobalState
-        from atoll.protocol.store import Store
-        from atoll.protocol.transfer import Donor
-        from atoll.protocol.transport import PeerId
+        from atoll.protocol.averaging.all_reduce import PROTOCOL as REDUCE
+        from atoll.protocol.averaging.replica import Replica
+        from atoll.protocol.base.disk import MemoryDisk
+        from atoll.protocol.base.process_limits import keep_freed_memory
+        from atoll.protocol.codecs import averages_codec, get_codec, kernels
+        from atoll.protocol.diloco.global_state import GlobalState
+        from atoll.protocol.diloco.layout import ChunkLayout
+        from atoll.protocol.membership.bandwidth import Rates
+        from atoll.protocol.membership.bandwidth_probe import Prober
+        from atoll.protocol.membership.messenger import Messenger, message_limit
+        from atoll.protocol.rules.manifest import Manifest, suggested_chunk
+        from atoll.protocol.storage.store import Store
+        from atoll.protocol.sync.fetcher import Fetcher
+        from atoll.protocol.sync.server import Donor
+        from atoll.protocol.wire.identity import load_or_create_identity
+        from atoll.protocol.wire.transport import PeerId
 
         keep_freed_memory()
         kernels.warm_up()
@@ -142,7 +141,7 @@ class BenchPeer:
     async def meet(self, book: list[tuple[str, list[str], int]]) -> tuple[int, int, int]:
         """Learn everyone's addresses; answers the encoded bytes of the fragment as a contribution and as averages (with
         ``sparse`` the most that they can be), and the elements of a chunk."""
-        from atoll.protocol.transport import PeerId
+        from atoll.protocol.wire.transport import PeerId
 
         self.book = [(peer, addresses) for peer, addresses, _ in book]
         for peer, addresses in self.book:
@@ -157,7 +156,7 @@ class BenchPeer:
 
     async def _greet(self, peer: Any) -> None:
         """Have a connection. The daemons look for one another too, and dials of theirs that cross end in a pause."""
-        from atoll.protocol.errors import PeerUnreachable
+        from atoll.protocol.base.errors import PeerUnreachable
 
         for left in range(20, -1, -1):
             try:
@@ -202,8 +201,8 @@ class BenchPeer:
             print(f"peer {self.index}: {event} {fields}", flush=True)
 
     def _receive(self, peer: Any, message: Any) -> None:
-        from atoll.protocol.control import Committed
-        from atoll.protocol.messages import hash_of
+        from atoll.protocol.wire.control_messages import Committed
+        from atoll.protocol.wire.messages import hash_of
 
         if isinstance(message, Committed):
             roster = hash_of(message.commit.body.seal)
@@ -215,8 +214,8 @@ class BenchPeer:
             self.early.append((peer, message))
 
     async def _serve_reduce(self, stream: Any) -> None:
-        from atoll.protocol.messages import decode, hash_of
-        from atoll.protocol.reduce import HELLO_LIMIT, Hello
+        from atoll.protocol.averaging.all_reduce import HELLO_LIMIT, Hello
+        from atoll.protocol.wire.messages import decode, hash_of
 
         hello = decode(await stream.receive(HELLO_LIMIT), Hello, stream.peer)
         roster = hash_of(hello.seal)
@@ -242,10 +241,10 @@ class BenchPeer:
 
         rates: bytes per second of each peer's link, up and down, as the roster states them; unknown, and equal parts,
         without. learn: whether the peer takes what it sees of this round into account in what it states."""
-        from atoll.protocol.calling import Calling, Shown, make_seal
-        from atoll.protocol.messages import GENESIS, Member, hash_of
-        from atoll.protocol.round import Round, Surroundings
-        from atoll.protocol.transport import PeerId
+        from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
+        from atoll.protocol.averaging.round import Round, Surroundings
+        from atoll.protocol.wire.messages import GENESIS, Member, hash_of
+        from atoll.protocol.wire.transport import PeerId
 
         rates = rates or [(0.0, 0.0)] * len(self.book)
         members = [
@@ -325,7 +324,7 @@ class BenchPeer:
     async def decode(self) -> tuple[float, float]:
         """Decode the last round's averages, with which averaging tensors in place ends; answers (start, end). The
         parameters are what they were afterwards."""
-        from atoll.protocol.averaged import unpack
+        from atoll.protocol.rules.averaged_chunk import unpack
 
         chunks, params = self.current.averaged(self.commit), self.replica.params
 
@@ -341,7 +340,7 @@ class BenchPeer:
 
     async def apply(self) -> dict[str, Any]:
         """Apply the last round's commit, as a peer that has paused since the freeze does."""
-        from atoll.protocol.messages import hash_of
+        from atoll.protocol.wire.messages import hash_of
 
         chunks = self.current.averaged(self.commit)
         began = time.monotonic()

@@ -1,7 +1,7 @@
 """As many bytes alone: what a round's bytes take over plain TCP, over libp2p, and over the streams of this project.
 
 ``BARE`` are the p2p daemons' streams as they are, a socket to the own daemon; ``STREAMS`` what
-:class:`~atoll.protocol.hivemind_transport.HivemindTransport` makes of them: frames, in segments that bound what is
+:class:`~atoll.protocol.libp2p.transport.HivemindTransport` makes of them: frames, in segments that bound what is
 under way.
 """
 
@@ -14,8 +14,8 @@ import socket
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from atoll.protocol.hivemind_transport import HivemindTransport
-    from atoll.protocol.pipes import Pipe
+    from atoll.protocol.libp2p.pipes import Pipe
+    from atoll.protocol.libp2p.transport import HivemindTransport
 
 BARE = "bench/bare"
 STREAMS = "bench/streams"
@@ -28,7 +28,7 @@ _COUNT = 8
 @functools.cache
 def bare_transport() -> type[HivemindTransport]:
     """The transport, but that streams of ``BARE`` stay sockets to the daemon, in both directions."""
-    from atoll.protocol.hivemind_transport import HivemindTransport
+    from atoll.protocol.libp2p.transport import HivemindTransport
 
     class Bare(HivemindTransport):
         async def _arrived(self, name: str, peer: Any, pipe: Pipe, where: bytes) -> None:
@@ -77,7 +77,7 @@ class Pusher:
         await stream.receive()
 
     async def _push_bare(self, peer: Any, size: int) -> None:
-        from atoll.protocol.errors import NetworkDown
+        from atoll.protocol.base.errors import NetworkDown
 
         daemon = self._transport._daemon
         if daemon is None:
@@ -91,7 +91,7 @@ class Pusher:
 
 
 async def _answer(pipe: Pipe) -> None:
-    from atoll.protocol.errors import StreamClosed
+    from atoll.protocol.base.errors import StreamClosed
 
     try:
         # Who dies in the middle is told of where it was asked to push.
@@ -103,7 +103,7 @@ async def _answer(pipe: Pipe) -> None:
 
 async def _exchange(pipe: Pipe, size: int) -> None:
     """``size`` bytes each way, then one that says that all have come."""
-    from atoll.protocol.errors import StreamClosed
+    from atoll.protocol.base.errors import StreamClosed
 
     async def out() -> None:
         frame = memoryview(bytes(FRAME))

@@ -22,14 +22,14 @@ from bench._common import Row, add_rows, stamp, table
 from bench._options import at_least, rows_file
 from numpy.typing import NDArray
 
-from atoll.node.config import DataConfig, InnerConfig, ModelConfig
-from atoll.node.evaluate import Evaluator
-from atoll.node.learner import Learner
-from atoll.node.specs import tensor_specs
+from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.tensor_specs import tensor_specs
+from atoll.node.training.evaluate import Evaluator
+from atoll.node.training.learner import Learner
 from atoll.protocol.codecs import Codec, averages_codec, get_codec
-from atoll.protocol.kernels_numba import INT4_LEVELS
-from atoll.protocol.outer import outer_step
-from atoll.protocol.theta0 import theta0
+from atoll.protocol.codecs.kernels_numba import INT4_LEVELS
+from atoll.protocol.diloco.initial_weights import theta0
+from atoll.protocol.diloco.outer_step import outer_step
 
 Floats = NDArray[np.float32]
 PEERS, STEPS = 4, 20

@@ -12,10 +12,11 @@ own. Its error says little: random values have no directions, and what is not se
 torch.compile may contract and reassociate, so its bytes are compared and not trusted; it runs in a process of its own
 that is ended when compiling takes too long. bitsandbytes is measured where it is installed (``atoll[bench]``).
 
-``--device cuda`` measures instead what a trainer does on a GPU (``atoll.node.codecs_torch``): encoding and decoding
-there, encoding with the copy of the payload to the host, and beside it the copy of the float32 values that this
-replaces, and the closest kernels of bitsandbytes. Then what a round costs a trainer that encodes: its contribution,
-from parameters to bytes in the memory that it shares with its node, and a commit out of it; page-locked, and not.
+``--device cuda`` measures instead what a trainer does on a GPU (``atoll.node.islands.codecs_torch``): encoding and
+decoding there, encoding with the copy of the payload to the host, and beside it the copy of the float32 values that
+this replaces, and the closest kernels of bitsandbytes. Then what a round costs a trainer that encodes: its
+contribution, from parameters to bytes in the memory that it shares with its node, and a commit out of it; page-locked,
+and not.
 """
 
 from __future__ import annotations
@@ -33,14 +34,13 @@ from typing import Any
 
 import numpy as np
 
-from atoll.protocol import kernels
-from atoll.protocol.codecs import CODECS
-from atoll.protocol.fragments import make_layout
-from atoll.protocol.layout import ChunkLayout
-from atoll.protocol.lowrank import Factors, LowRankLayout, directions, segments
-from atoll.protocol.outer import outer_step
-from atoll.protocol.state import GlobalState
-from atoll.protocol.theta0 import TensorSpec, fill
+from atoll.protocol.codecs import CODECS, kernels
+from atoll.protocol.diloco.fragments import make_layout
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.diloco.initial_weights import TensorSpec, fill
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.diloco.lowrank import Factors, LowRankLayout, directions, segments
+from atoll.protocol.diloco.outer_step import outer_step
 
 from ._common import Row, add_rows, machine, stamp, table
 from ._options import above_zero, at_least, rows_file
@@ -152,7 +152,7 @@ def low_rank_job(values: Any, into: Any) -> Job:
 def torch_jobs(values: Any, into: Any, names: list[str], *, compiled: bool) -> Iterator[Job]:
     import torch
 
-    from atoll.node import codecs_torch
+    from atoll.node.islands import codecs_torch
 
     layout = ChunkLayout(values.size, PIECE)
     x, y = torch.from_numpy(values), torch.from_numpy(into)
@@ -229,7 +229,7 @@ def cuda_rows(options: argparse.Namespace) -> Iterator[Row]:
     values; everything stays on the device but what "to host" copies into page-locked memory."""
     import torch
 
-    from atoll.node import codecs_torch
+    from atoll.node.islands import codecs_torch
 
     device, count = torch.device("cuda"), options.elements // PIECE
     host = np.empty(options.elements, np.float32)
@@ -317,10 +317,11 @@ def round_rows(names: list[str], elements: int, seconds: float, device: str) -> 
     shared with the node; and the commit's g out of that memory, with θ and e brought up to it. GB/s of float32."""
     import torch
 
-    from atoll.node import codecs_torch, pinned
-    from atoll.node.device_replica import DeviceReplica
-    from atoll.node.sharedmem import SharedMemory
-    from atoll.protocol.overlap import Overlap
+    from atoll.node.islands import codecs_torch
+    from atoll.node.islands import pinned_memory as pinned
+    from atoll.node.islands.device_replica import DeviceReplica
+    from atoll.node.islands.shared_memory import SharedMemory
+    from atoll.protocol.diloco.overlap import Overlap
 
     place, layout = torch.device(device), ChunkLayout(elements, CHUNK)
     everything = range(layout.count)

@@ -26,13 +26,13 @@ import torch
 from bench._common import Row, add_rows, stamp
 from bench._options import above_zero, output, pattern, rows_file
 
-from atoll.node.config import DataConfig, InnerConfig, ModelConfig
-from atoll.node.evaluate import Evaluator
-from atoll.node.learner import Learner
-from atoll.node.specs import count_parameters, tensor_specs
+from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.tensor_specs import count_parameters, tensor_specs
+from atoll.node.training.evaluate import Evaluator
+from atoll.node.training.learner import Learner
 from atoll.protocol.codecs import get_codec
-from atoll.protocol.outer import outer_step
-from atoll.protocol.theta0 import theta0
+from atoll.protocol.diloco.initial_weights import theta0
+from atoll.protocol.diloco.outer_step import outer_step
 
 PEERS = 4
 

@@ -9,7 +9,8 @@ averages. The ways differ in who chooses the directions, and in what is averaged
   own         each peer sends the best factors of its own matrix; the reducer sends the mean whole, as int8.
   turns       ACP-SGD (arXiv 2306.08881): all share one side, in one round the right, in the next the left one, and send
               the other.
-  momentum    ``lowrank``: both sides' directions are those of the outer momentum (:mod:`atoll.protocol.lowrank`).
+  momentum    ``lowrank``: both sides' directions are those of the outer momentum
+  (:mod:`atoll.protocol.diloco.lowrank`).
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ from bench._options import at_least, rows_file
 from bench.codec_levels import MODEL, PEERS, STEPS
 from numpy.typing import NDArray
 
-from atoll.node.config import DataConfig, InnerConfig, ModelConfig
-from atoll.node.evaluate import Evaluator
-from atoll.node.learner import Learner
-from atoll.node.specs import tensor_specs
-from atoll.protocol import lowrank
+from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.tensor_specs import tensor_specs
+from atoll.node.training.evaluate import Evaluator
+from atoll.node.training.learner import Learner
 from atoll.protocol.codecs import CODECS, get_codec
-from atoll.protocol.outer import outer_step
-from atoll.protocol.theta0 import theta0
+from atoll.protocol.diloco import lowrank
+from atoll.protocol.diloco.initial_weights import theta0
+from atoll.protocol.diloco.outer_step import outer_step
 
 Floats = NDArray[np.float32]
 

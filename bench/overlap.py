@@ -42,13 +42,13 @@ from typing import Any
 import numpy as np
 
 from atoll.node.compare.statistics import interval
-from atoll.node.trainer import TrainerProcess
-from atoll.node.worker import die_with_parent
+from atoll.node.islands.child import die_with_parent
+from atoll.node.islands.process_island import TrainerProcess
+from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
+from atoll.protocol.base.errors import AtollError
 from atoll.protocol.codecs import CODECS
-from atoll.protocol.errors import AtollError
-from atoll.protocol.island import Island, Progress, Run, Snapshot
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import Span
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.messages import Span
 
 from ._common import Crew, Failed, Row, add_rows, cpu, end_on_sigterm, stamp, table
 from ._network import Network, Unavailable, enter
@@ -198,8 +198,9 @@ def give_way(pid: int) -> None:
 
 
 def run_of(options: Mapping[str, Any]) -> Manifest:
-    """What the two peers agree on. Raises :class:`atoll.protocol.errors.ManifestError` for settings that contradict."""
-    from atoll.node.run_defaults import new_manifest
+    """What the two peers agree on. Raises :class:`atoll.protocol.base.errors.ManifestError` for settings that
+    contradict."""
+    from atoll.node.organiser.manifest_draft import new_manifest
 
     return new_manifest(
         "overlap", preset="10m", model={"context": CONTEXT}, batch=BATCH, optimizer="adamw",
@@ -209,16 +210,16 @@ def run_of(options: Mapping[str, Any]) -> Manifest:
 
 
 async def _peer(connection: Connection, index: int, options: dict[str, Any]) -> None:
-    from atoll.node.config import DataConfig, InnerConfig, ModelConfig
-    from atoll.node.encoder import coding_of
-    from atoll.node.specs import tensor_specs
-    from atoll.protocol import kernels
-    from atoll.protocol.hivemind_transport import HivemindTransport
-    from atoll.protocol.identity import load_or_create_identity
-    from atoll.protocol.peer import Peer
-    from atoll.protocol.records import RecordGate
-    from atoll.protocol.store import Store
-    from atoll.protocol.theta0 import theta0
+    from atoll.node.islands.device_encoder import coding_of
+    from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+    from atoll.node.models.tensor_specs import tensor_specs
+    from atoll.protocol.codecs import kernels
+    from atoll.protocol.diloco.initial_weights import theta0
+    from atoll.protocol.engine.peer import Peer
+    from atoll.protocol.libp2p.transport import HivemindTransport
+    from atoll.protocol.storage.store import Store
+    from atoll.protocol.wire.identity import load_or_create_identity
+    from atoll.protocol.wire.peer_records import RecordGate
 
     steps = options["steps"]
     manifest = run_of(options)
@@ -437,7 +438,7 @@ def main() -> int:
     parser.add_argument("--encode", default="auto", choices=["auto", "host", "device"], help="as of a node")
     parser.add_argument("--json", type=rows_file, help="write the rows there")
     options = parser.parse_args()
-    from atoll.node.learner import choose_device  # torch, which --help does without
+    from atoll.node.training.learner import choose_device  # torch, which --help does without
 
     try:
         run_of(vars(options))

@@ -15,8 +15,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from atoll.protocol.hivemind_transport import HivemindTransport
-from atoll.protocol.transport import PeerId, Stream
+from atoll.protocol.libp2p.transport import HivemindTransport
+from atoll.protocol.wire.transport import PeerId, Stream
 
 from ._common import Row, add_rows, cpu, stamp
 from ._options import at_least, rows_file

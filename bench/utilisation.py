@@ -36,10 +36,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from atoll.node import checkpoint
+from atoll.node.models import export as checkpoint
 from atoll.node.swarm.processes import Child, Family, Interrupts, child_environment
-from atoll.protocol.errors import AtollError
-from atoll.protocol.manifest import Manifest
+from atoll.protocol.base.errors import AtollError
+from atoll.protocol.rules.manifest import Manifest
 
 from ._common import Failed, Row, end_on_sigterm, read_rows, same, stamp, table, write_rows
 from ._network import Network, Unavailable, round_trip
@@ -197,8 +197,8 @@ def fresh(place: Path, name: str) -> Path:
 
 
 def run_of(setting: str, options: argparse.Namespace) -> Manifest:
-    """What the nodes agree on. Raises :class:`atoll.protocol.errors.ManifestError` for options that contradict."""
-    from atoll.node.run_defaults import new_manifest
+    """What the nodes agree on. Raises :class:`atoll.protocol.base.errors.ManifestError` for options that contradict."""
+    from atoll.node.organiser.manifest_draft import new_manifest
 
     row = asked(setting, options)
     codec, parts = row["codec"], row["fragments"]
@@ -211,7 +211,7 @@ def run_of(setting: str, options: argparse.Namespace) -> Manifest:
 
 
 def measure(setting: str, options: argparse.Namespace, folder: Path) -> Row:
-    from atoll.protocol.identity import load_or_create_identity
+    from atoll.protocol.wire.identity import load_or_create_identity
 
     row = asked(setting, options)
     folder.mkdir()
@@ -264,10 +264,10 @@ def _row(swarm: Swarm, began: float, ended: float) -> Row:
 
 def _scores(manifest: Any, swarm: Swarm, began: float, ended: float) -> tuple[int, Row]:
     """Outer steps of the last checkpoint in time; its loss, and the curve: seconds, tokens, loss on a sample."""
-    from atoll.node.evaluate import Evaluator
-    from atoll.node.run_defaults import Tables
-    from atoll.node.specs import tensor_specs
-    from atoll.protocol.theta0 import theta0
+    from atoll.node.models.tensor_specs import tensor_specs
+    from atoll.node.organiser.manifest_draft import Tables
+    from atoll.node.training.evaluate import Evaluator
+    from atoll.protocol.diloco.initial_weights import theta0
 
     tables = Tables.of(manifest.model_dump())
     evaluator = Evaluator(tables.model, tables.data)

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from atoll.protocol.anchor import Anchor, newer, peek
-from atoll.protocol.anchoring import Anchors
-from atoll.protocol.disk import replace_file
-from atoll.protocol.errors import PeerMisbehaved
-from atoll.protocol.eventlog import EventLog
-from atoll.protocol.identity import Signer
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.records import BUCKETS, Record, dht_key, open_record
-from atoll.protocol.transport import PeerId, Transport
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import PeerMisbehaved
+from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.anchor_gossip import Anchors
+from atoll.protocol.wire.anchor import Anchor, newer, peek
+from atoll.protocol.wire.identity import Signer
+from atoll.protocol.wire.peer_records import BUCKETS, Record, dht_key, open_record
+from atoll.protocol.wire.transport import PeerId, Transport
 
 ANCHOR_FILE = "anchor"
 """The sealed anchor, as it travels."""

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from atoll.protocol.shutdown import run_to_end
+from atoll.protocol.base.shutdown import run_to_end
 
 
 def bootstrap(

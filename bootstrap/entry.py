@@ -18,24 +18,24 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import atoll
-from atoll.protocol.address import Multiaddr, RunAddress
-from atoll.protocol.disk import replace_file
-from atoll.protocol.errors import ManifestError, ResourceError
-from atoll.protocol.eventlog import EVENT_FILE, EventLog
-from atoll.protocol.identity import Ed25519Signer, load_or_create_identity
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import GENESIS
-from atoll.protocol.peerbook import PeerBook
-from atoll.protocol.ports import reserve
-from atoll.protocol.printable import printable
-from atoll.protocol.records import Record, RecordGate, bucket_of, dht_key, seal_record
-from atoll.protocol.shutdown import ending, on_signals
-from atoll.protocol.statefolder import StateFolder, default_state, folder_error
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import ManifestError, ResourceError
+from atoll.protocol.base.event_log import EVENT_FILE, EventLog
+from atoll.protocol.base.printable import printable
+from atoll.protocol.base.shutdown import ending, on_signals
+from atoll.protocol.base.state_folder import StateFolder, default_state, folder_error
+from atoll.protocol.libp2p.peer_cache import PeerBook
+from atoll.protocol.libp2p.ports import reserve
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.address import Multiaddr, RunAddress
+from atoll.protocol.wire.identity import Ed25519Signer, load_or_create_identity
+from atoll.protocol.wire.messages import GENESIS
+from atoll.protocol.wire.peer_records import Record, RecordGate, bucket_of, dht_key, seal_record
 
 from .anchors import AnchorKeeper
 
 if TYPE_CHECKING:
-    from atoll.protocol.hivemind_transport import HivemindTransport
+    from atoll.protocol.libp2p.transport import HivemindTransport
 
 IDENTITY_FILE = "identity.key"
 PORT_FILE = "port"
@@ -106,8 +106,8 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         transport = await _open_transport(options, signer, log, book)
         stack.push_async_callback(transport.close)
         stack.enter_context(on_signals(stop.set))
-        from atoll.protocol.clock import ClockWatch
-        from atoll.protocol.transfer import serve_manifest
+        from atoll.protocol.membership.clock_skew import ClockWatch
+        from atoll.protocol.sync.server import serve_manifest
 
         await serve_manifest(transport, run.toml)
         keeper = AnchorKeeper(transport, signer, run.manifest, run.folder, log)
@@ -163,7 +163,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
 async def _open_transport(
     options: BootstrapOptions, signer: Ed25519Signer, log: EventLog, book: PeerBook
 ) -> HivemindTransport:
-    from atoll.protocol.hivemind_transport import HivemindTransport
+    from atoll.protocol.libp2p.transport import HivemindTransport
 
     run = options.run
     gate = RecordGate(run.manifest.run_id, signer, admits=lambda peer: _admits(run.manifest, signer, peer))

@@ -32,14 +32,14 @@ from blake3 import blake3
 
 from atoll import protocol
 from atoll.early import INTERRUPTED
-from atoll.node.worker import die_with_parent
-from atoll.protocol import kernels
-from atoll.protocol.disk import replace_file
-from atoll.protocol.errors import ManifestError, ResourceError
-from atoll.protocol.lowrank import largest_rank
-from atoll.protocol.manifest import Manifest, rounds_in_flight
-from atoll.protocol.overlap import Merge
-from atoll.protocol.simloop import current_process
+from atoll.node.islands.child import die_with_parent
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import ManifestError, ResourceError
+from atoll.protocol.codecs import kernels
+from atoll.protocol.diloco.lowrank import largest_rank
+from atoll.protocol.diloco.overlap import Merge
+from atoll.protocol.rules.manifest import Manifest, rounds_in_flight
+from atoll.protocol.sim.loop import current_process
 
 from .commands import add_faults, run_command
 from .simulated import sizes

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 from atoll.early import INTERRUPTED
-from atoll.protocol.errors import ManifestError
+from atoll.protocol.base.errors import ManifestError
 
 
 def add_faults(parser: argparse.ArgumentParser, usual: Sequence[str], named: Sequence[str]) -> None:

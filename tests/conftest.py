@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from atoll.protocol.simulation import SimNetwork
+from atoll.protocol.sim.network import SimNetwork
 
 HERE = Path(__file__).parent
 ORDER = ("unit", "simulated", "real")

@@ -9,8 +9,8 @@ from __future__ import annotations
 import statistics
 from collections.abc import Iterable, Sequence
 
-from atoll.node.events import Event
-from atoll.protocol.manifest import RoundSection
+from atoll.node.monitor.events import Event
+from atoll.protocol.rules.manifest import RoundSection
 
 BUSY = 5.0
 """Seconds on top of what is promised: the processes of all peers, and of other work, share a few cores, so one that has

@@ -22,21 +22,21 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from atoll.protocol.averaged import pack
-from atoll.protocol.calling import Calling, make_seal
+from atoll.protocol.averaging.all_reduce import PROTOCOL, Hello, Progress, Sent, Welcome
+from atoll.protocol.averaging.island import Snapshot
+from atoll.protocol.averaging.roster_builder import Calling, make_seal
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.base.errors import TransportError
 from atoll.protocol.codecs import averages_codec
-from atoll.protocol.commits import bitmap, members_in
-from atoll.protocol.control import Call
-from atoll.protocol.errors import TransportError
-from atoll.protocol.frames import FrameStream
-from atoll.protocol.island import Snapshot
-from atoll.protocol.lowrank import Factors, LowRankLayout
-from atoll.protocol.messages import Commit, Member, Part, Seal, decode, encode, hash_of, seal_bytes
-from atoll.protocol.peer import Peer
-from atoll.protocol.reduce import PROTOCOL, Hello, Progress, Sent, Welcome
-from atoll.protocol.round import Round
-from atoll.protocol.simlink import HEADER, Piece, SimStream
-from atoll.protocol.transport import Stream
+from atoll.protocol.diloco.lowrank import Factors, LowRankLayout
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.libp2p.frames import FrameStream
+from atoll.protocol.rules.averaged_chunk import pack
+from atoll.protocol.rules.commits import bitmap, members_in
+from atoll.protocol.sim.links import HEADER, Piece, SimStream
+from atoll.protocol.wire.control_messages import Call
+from atoll.protocol.wire.messages import Commit, Member, Part, Seal, decode, encode, hash_of, seal_bytes
+from atoll.protocol.wire.transport import Stream
 
 HONEST = ["p0", "p1", "p2"]
 HOSTILE = "p3"
@@ -756,7 +756,7 @@ def seal_heavily(peer: Peer, factor: int, monkeypatch: pytest.MonkeyPatch) -> No
             own = msgspec.structs.replace(own, weight=own.weight * factor)
         return make_seal(calling, own, **rest)
 
-    monkeypatch.setattr("atoll.protocol.coordinating.make_seal", lying)
+    monkeypatch.setattr("atoll.protocol.engine.coordinator.make_seal", lying)
 
 
 @dataclass

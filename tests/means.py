@@ -1,4 +1,5 @@
-"""The averages of commits, computed again from what their contributors kept (:mod:`atoll.node.contributions`).
+"""The averages of commits, computed again from what their contributors kept
+(:mod:`atoll.node.runtime.contribution_log`).
 
 Each averaged chunk is made anew of exactly the contributions that its commit names, through the protocol's own codec
 and in the order in which its reducer added them, so that it must come out bit for bit; and beside that in float64 by
@@ -15,14 +16,14 @@ from pathlib import Path
 
 import numpy as np
 
-from atoll.node.contributions import SUFFIX, Kept, read
-from atoll.protocol.averaged import hash_chunk, pack, unpack
+from atoll.node.runtime.contribution_log import SUFFIX, Kept, read
+from atoll.protocol.base.errors import NonFinite, PeerMisbehaved
 from atoll.protocol.codecs import MAX_MAGNITUDE, averages_codec, get_codec
-from atoll.protocol.commits import members_in
-from atoll.protocol.errors import NonFinite, PeerMisbehaved
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import Commit, decode, hash_of
-from atoll.protocol.radial import Directions
+from atoll.protocol.diloco.radial import Directions
+from atoll.protocol.rules.averaged_chunk import hash_chunk, pack, unpack
+from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.messages import Commit, decode, hash_of
 
 from .simulated.merged import expected
 
@@ -31,7 +32,7 @@ SEARCHED = 4
 
 
 def read_commit(path: Path) -> tuple[Commit, list[bytes]]:
-    """A file of a node's commit log; its form is described in atoll.protocol.commitlog."""
+    """A file of a node's commit log; its form is described in atoll.protocol.storage.commit_log."""
     data = path.read_bytes()
     _, size, count = struct.unpack_from(">8sII", data)
     lengths = struct.unpack_from(f">{count}I", data, 16)

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol import reduce
-from atoll.protocol.messages import Seal
-from atoll.protocol.reduce import Hello, Progress
-from atoll.protocol.transport import PeerId, Stream, Transport
+from atoll.protocol.averaging import all_reduce as reduce
+from atoll.protocol.averaging.all_reduce import Hello, Progress
+from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
 
 class Straggler:
@@ -29,7 +29,7 @@ class Straggler:
         self.held = 0
         """Streams on which it waits."""
         self.go_on = asyncio.Event()
-        patch.setattr("atoll.protocol.round.exchange", self._take_part)
+        patch.setattr("atoll.protocol.averaging.round.exchange", self._take_part)
 
     def _pick(self, seal: Seal, roster: bytes) -> None:
         able = [PeerId(m.peer) for m in seal.members if m.peer in self._peers and m.peer != seal.coordinator]

@@ -14,14 +14,14 @@ from typing import Any
 
 from rich.console import Console
 
-from atoll.node.console import several
-from atoll.node.cores import cores
 from atoll.node.data.apart import check_apart
-from atoll.node.lasting import LastingConsole
-from atoll.node.run_defaults import read_template
+from atoll.node.monitor.console import several
+from atoll.node.monitor.terminal import LastingConsole
+from atoll.node.organiser.manifest_draft import read_template
 from atoll.node.swarm.launch import text_of
 from atoll.node.swarm.processes import Family, Interrupts
-from atoll.protocol.errors import ConfigError, StateLocked, UsageError
+from atoll.node.training.host_limits import cores
+from atoll.protocol.base.errors import ConfigError, StateLocked, UsageError
 
 from . import report as reports
 from .analysis import Terms, survey

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from atoll.protocol.errors import UsageError
+from atoll.protocol.base.errors import UsageError
 
 ROUND_TRIPS = 5
 """Round trips of a round besides its bytes: call, seal, hello and welcome, the first contribution and its average,

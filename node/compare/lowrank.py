@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.protocol.theta0 import TensorSpec
+from atoll.protocol.diloco.initial_weights import TensorSpec
 
 Floats = NDArray[np.float32]
 Pack = Callable[[Floats], tuple[Floats, int]]

@@ -15,15 +15,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from atoll.node import checkpoint
-from atoll.node.cores import cores
+from atoll.node.models import export as checkpoint
 from atoll.node.swarm.launch import Interrupted, relayed, start_bootstrap, start_node, text_of
 from atoll.node.swarm.ledger import Event, Ledger
 from atoll.node.swarm.processes import Child, Family, Interrupts, child_environment
 from atoll.node.swarm.table import exit_text
-from atoll.protocol.errors import ResourceError
-from atoll.protocol.identity import load_or_create_identity
-from atoll.protocol.manifest import Manifest
+from atoll.node.training.host_limits import cores
+from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.identity import load_or_create_identity
 
 from .scenario import Scenario
 
@@ -175,8 +175,8 @@ def _check(nodes: _Nodes, outer_steps: int) -> None:
 
 
 def _result(nodes: _Nodes, manifest: Manifest) -> dict[str, Any]:
-    from atoll.node.evaluate import Evaluator
-    from atoll.node.run_defaults import Tables
+    from atoll.node.organiser.manifest_draft import Tables
+    from atoll.node.training.evaluate import Evaluator
 
     ledger, tables = nodes.ledger, Tables.of(manifest.model_dump())
     evaluator = Evaluator(tables.model, tables.data)

@@ -15,50 +15,54 @@ import numpy as np
 from blake3 import blake3
 
 import atoll
-from atoll.protocol.errors import ResourceError, StateError
-from atoll.protocol.statefolder import folder_error
+from atoll.protocol.base.errors import ResourceError, StateError
+from atoll.protocol.base.state_folder import folder_error
 
 FILE = "results.jsonl"
 SOURCES = (
     "node/compare/simulate.py",
     "node/compare/lowrank.py",
-    "node/config.py",
-    "node/cgroup.py",
-    "node/cores.py",
+    "node/models/config.py",
+    "node/training/host_limits.py",
     "node/data/*.py",
-    "node/evaluate.py",
-    "node/learner.py",
-    "node/microbatch.py",
-    "node/model.py",
-    "node/optim.py",
-    "node/precision.py",
-    "node/specs.py",
+    "node/training/evaluate.py",
+    "node/training/learner.py",
+    "node/training/microbatch.py",
+    "node/models/transformer.py",
+    "node/training/optim.py",
+    "node/training/device.py",
+    "node/models/tensor_specs.py",
     "protocol/codecs/*.py",
-    "protocol/fragments.py",
-    "protocol/kernels_numpy.py",
-    "protocol/layout.py",
-    "protocol/lowrank.py",
-    "protocol/merging.py",
-    "protocol/outer.py",
-    "protocol/overlap.py",
-    "protocol/radial.py",
-    "protocol/stale.py",
-    "protocol/state.py",
-    "protocol/theta0.py",
+    "protocol/diloco/fragments.py",
+    "protocol/codecs/kernels_numpy.py",
+    "protocol/diloco/layout.py",
+    "protocol/diloco/lowrank.py",
+    "protocol/diloco/merging.py",
+    "protocol/diloco/outer_step.py",
+    "protocol/diloco/overlap.py",
+    "protocol/diloco/radial.py",
+    "protocol/diloco/staleness.py",
+    "protocol/diloco/global_state.py",
+    "protocol/diloco/initial_weights.py",
 )
 """What a result depends on besides its manifest and scenario. (numba's kernels give numpy's bits, or are not used.)"""
 
 
 REAL_SOURCES = (
-    "node/*.py",
+    "node/commands/*.py",
+    "node/islands/*.py",
+    "node/models/*.py",
+    "node/monitor/*.py",
+    "node/organiser/*.py",
+    "node/runtime/*.py",
+    "node/training/*.py",
     "node/compare/real.py",
     "node/data/*.py",
     "node/swarm/launch.py",
     "node/swarm/ledger.py",
     "node/swarm/processes.py",
     "bootstrap/*.py",
-    "protocol/*.py",
-    "protocol/codecs/*.py",
+    "protocol/**/*.py",
 )
 """The same of a run with real nodes."""
 

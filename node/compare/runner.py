@@ -15,11 +15,11 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from atoll.node.console import several
+from atoll.node.monitor.console import several
 from atoll.node.swarm.launch import relayed
 from atoll.node.swarm.processes import Child, Family, Interrupts, child_environment
 from atoll.node.swarm.table import exit_text, human_time
-from atoll.protocol.errors import StateError
+from atoll.protocol.base.errors import StateError
 
 from .results import Results, code_version, writing
 from .study import Job

@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal, NamedTuple, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
-from atoll.protocol.errors import ConfigError
-from atoll.protocol.explain import explain
+from atoll.protocol.base.errors import ConfigError
+from atoll.protocol.base.validation_errors import explain
 
 
 class Death(NamedTuple):

@@ -1,8 +1,8 @@
 """One run of a manifest with simulated peers, in one process and without a network.
 
-The peers' training is the node's own (:class:`~atoll.node.learner.Learner`), what they exchange goes through the
-protocol's codecs, and global and local parameters change by its outer step and its rules of overlap. Simulated are only
-time, which goes by in ticks (:class:`.scenario.Scenario`), and what happens to messages.
+The peers' training is the node's own (:class:`~atoll.node.training.learner.Learner`), what they exchange goes through
+the protocol's codecs, and global and local parameters change by its outer step and its rules of overlap. Simulated are
+only time, which goes by in ticks (:class:`.scenario.Scenario`), and what happens to messages.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ import torch
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from atoll.node.evaluate import Evaluator
-from atoll.node.learner import Learner
-from atoll.node.optim import InnerOptimizer
-from atoll.node.run_defaults import Tables
-from atoll.node.specs import tensor_specs
+from atoll.node.models.tensor_specs import tensor_specs
+from atoll.node.organiser.manifest_draft import Tables
+from atoll.node.training.evaluate import Evaluator
+from atoll.node.training.learner import Learner
+from atoll.node.training.optim import InnerOptimizer
 from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.codecs.base import MAX_MAGNITUDE, Codec
-from atoll.protocol.lowrank import Factors, LowRankLayout, estimate
-from atoll.protocol.manifest import Manifest, RoundSection
-from atoll.protocol.outer import outer_step
-from atoll.protocol.overlap import Merge, Overlap, left, move
-from atoll.protocol.radial import Norms, Part, normalise, radius, read, scales, squares
-from atoll.protocol.stale import shorten
-from atoll.protocol.theta0 import theta0
+from atoll.protocol.diloco.initial_weights import theta0
+from atoll.protocol.diloco.lowrank import Factors, LowRankLayout, estimate
+from atoll.protocol.diloco.outer_step import outer_step
+from atoll.protocol.diloco.overlap import Merge, Overlap, left, move
+from atoll.protocol.diloco.radial import Norms, Part, normalise, radius, read, scales, squares
+from atoll.protocol.diloco.staleness import shorten
+from atoll.protocol.rules.manifest import Manifest, RoundSection
 
 from .link import Transfer, pack_transfers
 from .lowrank import LowRank

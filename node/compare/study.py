@@ -40,10 +40,10 @@ from typing import Any
 
 from blake3 import blake3
 
-from atoll.node.presets import PRESETS
-from atoll.node.run_defaults import DERIVED, PINNED, complete, read_template
-from atoll.protocol.errors import ConfigError, UsageError, why_unreadable
-from atoll.protocol.manifest import LATER, Manifest, RoundSection
+from atoll.node.models.presets import PRESETS
+from atoll.node.organiser.manifest_draft import DERIVED, PINNED, complete, read_template
+from atoll.protocol.base.errors import ConfigError, UsageError, why_unreadable
+from atoll.protocol.rules.manifest import LATER, Manifest, RoundSection
 
 from .link import Link
 from .lowrank import largest_rank
@@ -181,7 +181,7 @@ def read_study(
     if "base" in raw:
         base = read_template(path.parent / _typed(raw["base"], str, f"{path}: base"))
     if base is None:
-        from atoll.node.run_defaults import new_manifest
+        from atoll.node.organiser.manifest_draft import new_manifest
 
         base = new_manifest("compare")
     try:
@@ -307,8 +307,8 @@ def check_rows(rows: Iterable[Row]) -> None:
             others = " and ".join(f"scenario.{key}" for key, tried in experiment.items() if tried)
             raise ConfigError(f"row {row.name!r}: {ours} does not go with {others}; leave one of them out")
         if row.scenario.rank:
-            from atoll.node.config import ModelConfig
-            from atoll.node.specs import tensor_specs
+            from atoll.node.models.config import ModelConfig
+            from atoll.node.models.tensor_specs import tensor_specs
 
             most = largest_rank(tensor_specs(ModelConfig.from_table(row.manifest.model)))
             if row.scenario.rank > most:

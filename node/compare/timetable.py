@@ -11,11 +11,11 @@ from typing import Any, cast
 import numpy as np
 import torch
 
-from atoll.node.learner import Learner
+from atoll.node.training.learner import Learner
 from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.codecs.base import Codec
-from atoll.protocol.lowrank import LowRankLayout
-from atoll.protocol.manifest import Manifest
+from atoll.protocol.diloco.lowrank import LowRankLayout
+from atoll.protocol.rules.manifest import Manifest
 
 from .link import ROUND_TRIPS, Link, wall_times
 from .scenario import Scenario

@@ -20,8 +20,8 @@ EVERY = 0.5
 
 def main(path: str) -> int:
     from atoll.node.swarm.launch import Interrupted
-    from atoll.protocol.errors import AtollError, NonFinite
-    from atoll.protocol.manifest import Manifest
+    from atoll.protocol.base.errors import AtollError, NonFinite
+    from atoll.protocol.rules.manifest import Manifest
 
     from .results import code_version, commit
     from .scenario import Scenario
@@ -47,7 +47,7 @@ def main(path: str) -> int:
 
             result = run_real(manifest, scenario, Path(path).parent, progress)
         else:
-            from atoll.node.prepare import prepare
+            from atoll.node.runtime.preflight import prepare
 
             from .simulate import simulate
 

@@ -15,9 +15,9 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from atoll.protocol.errors import DataError
+from atoll.node.models.config import DataConfig
+from atoll.protocol.base.errors import DataError
 
-from ..config import DataConfig
 from . import stdlib, text
 from .holdout import File, split
 

@@ -7,7 +7,7 @@ import os
 import shlex
 from pathlib import Path
 
-from atoll.protocol.errors import UsageError
+from atoll.protocol.base.errors import UsageError
 
 from . import text
 

@@ -10,7 +10,7 @@ import os
 import sysconfig
 from pathlib import Path
 
-from atoll.protocol.errors import DataError
+from atoll.protocol.base.errors import DataError
 
 from .holdout import File
 

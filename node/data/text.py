@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from atoll.protocol.errors import DataError, why_unreadable
-from atoll.protocol.identity import Ed25519Signer
+from atoll.protocol.base.errors import DataError, why_unreadable
+from atoll.protocol.wire.identity import Ed25519Signer
 
 from .holdout import File
 

@@ -24,12 +24,12 @@ from typing import Any
 from rich.console import Console
 from rich.live import Live
 
-from atoll.node.console import several
-from atoll.node.cores import cores
-from atoll.node.lasting import LastingConsole
-from atoll.protocol.errors import AtollError, ManifestError, ResourceError, StateError
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.statefolder import folder_error
+from atoll.node.monitor.console import several
+from atoll.node.monitor.terminal import LastingConsole
+from atoll.node.training.host_limits import cores
+from atoll.protocol.base.errors import AtollError, ManifestError, ResourceError, StateError
+from atoll.protocol.base.state_folder import folder_error
+from atoll.protocol.rules.manifest import Manifest
 
 from . import table
 from .budget import Costs, Plan, plan_rounds
@@ -180,7 +180,7 @@ def _clear(folder: Path, *, whole: bool) -> None:
 def _template(options: SwarmOptions) -> Manifest:
     """The manifest to start from, unsigned, with a group that this many nodes can form."""
     if options.manifest is not None:
-        from atoll.node.run_defaults import read_template
+        from atoll.node.organiser.manifest_draft import read_template
 
         manifest = read_template(options.manifest, options.data)
         if manifest.round.quorum > options.nodes:
@@ -190,7 +190,7 @@ def _template(options: SwarmOptions) -> Manifest:
             )
         # The nodes of this swarm are nobody that a list could name.
         return manifest.replace(access={"admit": "open", "peers": []})
-    from atoll.node.run_defaults import new_manifest
+    from atoll.node.organiser.manifest_draft import new_manifest
 
     manifest = new_manifest(data=options.data.absolute() if options.data is not None else "stdlib")
     quorum = min(manifest.round.quorum, options.nodes)
@@ -245,9 +245,8 @@ def _make_folder(options: SwarmOptions, name: str) -> Path:
 
 def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
     """Measure, choose the number of rounds, sign, and write ``manifest.toml`` and the owner's key."""
-    from atoll.protocol.identity import load_or_create_identity
-
-    from ..config import to_toml
+    from atoll.node.models.config import to_toml
+    from atoll.protocol.wire.identity import load_or_create_identity
 
     options = run.options
     draft = run.out / "draft.toml"

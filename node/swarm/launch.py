@@ -8,7 +8,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from atoll.protocol.errors import (
+from atoll.protocol.base.errors import (
     AtollError,
     DataError,
     ManifestError,
@@ -18,7 +18,7 @@ from atoll.protocol.errors import (
     UsageError,
     VersionError,
 )
-from atoll.protocol.manifest import Manifest
+from atoll.protocol.rules.manifest import Manifest
 
 from .processes import Child, Family, Interrupts
 from .table import exit_text

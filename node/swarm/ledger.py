@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from atoll.protocol.quorum import is_missing
+from atoll.protocol.base.event_log import is_missing
 
 Event = dict[str, Any]
 

@@ -21,13 +21,13 @@ def measure(path: str, seconds: float, device: str, data: str | None, evaluate: 
     began = time.monotonic()
     import numpy as np
 
-    from atoll.node.config import DataConfig, InnerConfig, ModelConfig
     from atoll.node.data import load
-    from atoll.node.learner import Learner
-    from atoll.node.prepare import prepare
-    from atoll.node.specs import tensor_specs
-    from atoll.protocol.manifest import Manifest
-    from atoll.protocol.theta0 import theta0
+    from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+    from atoll.node.models.tensor_specs import tensor_specs
+    from atoll.node.runtime.preflight import prepare
+    from atoll.node.training.learner import Learner
+    from atoll.protocol.diloco.initial_weights import theta0
+    from atoll.protocol.rules.manifest import Manifest
 
     manifest = Manifest.load(path)
     model = ModelConfig.from_table(manifest.model)
@@ -49,7 +49,7 @@ def measure(path: str, seconds: float, device: str, data: str | None, evaluate: 
         steps += 1
     found: dict[str, object] = {"step": elapsed / steps, "imports": imports}
     if evaluate:
-        from atoll.node.evaluate import Evaluator
+        from atoll.node.training.evaluate import Evaluator
 
         evaluator = Evaluator(model, config, device)
         started = time.monotonic()
@@ -61,7 +61,7 @@ def measure(path: str, seconds: float, device: str, data: str | None, evaluate: 
 
 
 def main() -> int:
-    from atoll.protocol.errors import AtollError
+    from atoll.protocol.base.errors import AtollError
 
     parser = argparse.ArgumentParser(prog="atoll.node.swarm.measure", description=__doc__)
     parser.add_argument("manifest")

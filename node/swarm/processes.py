@@ -19,9 +19,9 @@ from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any
 
-from atoll.node.events import EVENT_FILE, Event, EventTail
-from atoll.protocol.printable import printable
-from atoll.protocol.shutdown import signals
+from atoll.node.monitor.events import EVENT_FILE, Event, EventTail
+from atoll.protocol.base.printable import printable
+from atoll.protocol.base.shutdown import signals
 
 PATIENCE = 8.0
 """Seconds between asking a child to end and killing it."""

@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from atoll.node.console import human_bytes, several
-from atoll.protocol.disk import replace_file
+from atoll.node.monitor.console import human_bytes, several
+from atoll.protocol.base.disk import replace_file
 
 from .ledger import Ledger
 from .table import exit_text, human_count, human_time

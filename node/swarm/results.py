@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from atoll.protocol.manifest import Manifest
+from atoll.protocol.rules.manifest import Manifest
 
 from .ledger import Evaluation
 from .processes import Family, Interrupts, child_environment

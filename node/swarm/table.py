@@ -10,8 +10,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from atoll.node.columns import Columns
-from atoll.node.console import human_bytes
+from atoll.node.monitor.console import human_bytes
+from atoll.node.monitor.terminal import Columns
 
 from .ledger import Ledger, NodeRow
 

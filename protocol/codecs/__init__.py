@@ -5,7 +5,8 @@ A payload carries its data and nothing else: the manifest names the codec and th
 
 from __future__ import annotations
 
-from ..errors import ConfigError
+from atoll.protocol.base.errors import ConfigError
+
 from .base import MAX_MAGNITUDE, MAX_WEIGHT, Codec
 from .float16 import Float16
 from .float32 import Float32

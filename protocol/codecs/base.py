@@ -8,9 +8,10 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from ..digest import BytesLike
-from ..errors import NonFinite, PeerMisbehaved
-from ..kernels import frozen, subnormals_on
+from atoll.protocol.base.digest import BytesLike
+from atoll.protocol.base.errors import NonFinite, PeerMisbehaved
+
+from .kernels import frozen, subnormals_on
 
 Bytes = NDArray[np.uint8]
 Floats = NDArray[np.float32]

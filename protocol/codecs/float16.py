@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from ..kernels import table
 from .base import LIMIT_BITS, Bytes, Codec, Floats
+from .kernels import table
 
 MOST = 65504.0
 """The largest half."""

@@ -6,8 +6,8 @@ from typing import cast
 
 import numpy as np
 
-from ..kernels import frozen, table
 from .base import LIMIT_BITS, Bytes, Codec, Floats
+from .kernels import frozen, table
 
 
 class Float32(Codec):

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from ..kernels import table
 from .base import LIMIT_BITS, Bytes, Codec, Floats
 from .int8 import BLOCK, SCALE_LIMIT
+from .kernels import table
 
 
 class Int4(Codec):

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from ..kernels import table
 from .base import LIMIT_BITS, Bytes, Codec, Floats
+from .kernels import table
 
 BLOCK = 64
 SCALE_LIMIT = 0x5C80

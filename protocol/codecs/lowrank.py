@@ -1,5 +1,5 @@
-"""``lowrank``: the values of :mod:`atoll.protocol.lowrank`, factors of matrices and what is too small for them, as
-``int4``; averages too. Measurements behind the choice: docs/decisions-codecs.md."""
+"""``lowrank``: the values of :mod:`atoll.protocol.diloco.lowrank`, factors of matrices and what is too small for them,
+as ``int4``; averages too. Measurements behind the choice: docs/decisions-codecs.md."""
 
 from __future__ import annotations
 

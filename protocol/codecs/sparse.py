@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from ..kernels import table
 from .base import LIMIT_BITS, Bytes, Codec, Floats
+from .kernels import table
 
 STRETCH = 4096
 KEPT = 64

@@ -11,11 +11,12 @@ from functools import cache
 
 import numpy as np
 
-from ..digest import BytesLike
-from ..errors import PeerMisbehaved
-from ..kernels import frozen, table
+from atoll.protocol.base.digest import BytesLike
+from atoll.protocol.base.errors import PeerMisbehaved
+
 from .base import LIMIT_BITS, Bytes, Codec, Floats
 from .int8 import BLOCK, SCALE_LIMIT, Int8
+from .kernels import frozen, table
 from .sparse import KEPT, STRETCH
 
 MOST = STRETCH // KEPT

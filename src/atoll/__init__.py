@@ -1,3 +1,7 @@
-"""atoll: a peer-to-peer node for training neural networks on machines that owe each other nothing."""
+"""atoll: peer-to-peer training of neural networks on unreliable machines that join and leave."""
+
+from . import _moved
 
 __version__ = "0.1.0"
+
+_moved.install()

@@ -30,11 +30,11 @@ import typer
 
 from . import __version__
 from .bootstrap import cli as bootstrap_cli
-from .node import cli as node_cli
-from .protocol.disk import temporary_home
-from .protocol.errors import AtollError
-from .protocol.printable import printable
-from .protocol.statefolder import state_home
+from .node.commands import app as node_cli
+from .protocol.base.disk import temporary_home
+from .protocol.base.errors import AtollError
+from .protocol.base.printable import printable
+from .protocol.base.state_folder import state_home
 
 # typer carries its own click, older versions used the one installed; both are found through the class they share.
 _ClickException: Any = next(c for c in typer.BadParameter.__mro__ if c.__name__ == "ClickException")

@@ -27,10 +27,10 @@ from typing import Any
 
 from bench._options import above_zero, at_least, output
 
-from atoll.node.contributions import FOLDER
-from atoll.node.run_defaults import new_manifest
-from atoll.protocol.identity import Ed25519Signer
-from atoll.protocol.manifest import Manifest
+from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.runtime.contribution_log import FOLDER
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.identity import Ed25519Signer
 
 from ..commands import add_faults, run_command
 from ..means import Means

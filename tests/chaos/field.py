@@ -14,9 +14,9 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from atoll.node.contributions import FOLDER, SUFFIX
-from atoll.node.events import Event
-from atoll.protocol.manifest import Manifest
+from atoll.node.monitor.events import Event
+from atoll.node.runtime.contribution_log import FOLDER, SUFFIX
+from atoll.protocol.rules.manifest import Manifest
 
 from ..real import leaks
 from ..real.harness import Place, Process, lies_at, signal_all, stop_tree

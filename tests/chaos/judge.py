@@ -14,20 +14,20 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.node import checkpoint
-from atoll.node.config import DataConfig, ModelConfig
-from atoll.node.events import Event
-from atoll.node.specs import tensor_specs
-from atoll.protocol.averaged import hash_chunk
+from atoll.node.models import export as checkpoint
+from atoll.node.models.config import DataConfig, ModelConfig
+from atoll.node.models.tensor_specs import tensor_specs
+from atoll.node.monitor.events import Event
+from atoll.protocol.averaging.replica import Replica
+from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.codecs import get_codec
-from atoll.protocol.commits import START, check_child, contributed, verify_commit
-from atoll.protocol.errors import PeerMisbehaved
-from atoll.protocol.identity import Signer
-from atoll.protocol.manifest import Manifest, RoundSection
-from atoll.protocol.messages import Commit, hash_of
-from atoll.protocol.replica import Replica
-from atoll.protocol.state import GlobalState
-from atoll.protocol.theta0 import theta0
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.diloco.initial_weights import theta0
+from atoll.protocol.rules.averaged_chunk import hash_chunk
+from atoll.protocol.rules.commits import START, check_child, contributed, verify_commit
+from atoll.protocol.rules.manifest import Manifest, RoundSection
+from atoll.protocol.wire.identity import Signer
+from atoll.protocol.wire.messages import Commit, hash_of
 
 from ..due import BUSY, inner_seconds
 from ..means import read_commit
@@ -204,7 +204,7 @@ def samples(
     said.
 
     Of a contribution that was averaged in a share of the chunks the rest counts next time, in ``whole`` tokens
-    (:func:`atoll.protocol.overlap.left`).
+    (:func:`atoll.protocol.diloco.overlap.left`).
 
     context: tokens of a sample. whole: the least that a trainer counts, in tokens. slots: whose event logs say what
     became of each process; without them any may have gone on from the one before, and what was lost is not looked at.
@@ -561,7 +561,7 @@ def memory(slots: Iterable[Slot]) -> tuple[list[str], list[dict[str, Any]]]:
 
 def losses(manifest: Manifest, exports: Path) -> list[tuple[int, float]]:
     """(tokens, validation loss in nats a byte) of every exported checkpoint, by tokens."""
-    from atoll.node.evaluate import evaluate
+    from atoll.node.training.evaluate import evaluate
 
     model, data = ModelConfig.from_table(manifest.model), DataConfig.from_table(manifest.data)
     found = []

@@ -32,10 +32,10 @@ from typing import Any
 import msgspec
 from bench._options import output
 
-from atoll.node.contributions import FOLDER, SUFFIX
-from atoll.node.events import Event
-from atoll.protocol.identity import Ed25519Signer
-from atoll.protocol.manifest import Manifest
+from atoll.node.monitor.events import Event
+from atoll.node.runtime.contribution_log import FOLDER, SUFFIX
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.identity import Ed25519Signer
 
 from ..means import Means
 from ..real import leaks

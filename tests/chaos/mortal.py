@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from atoll.protocol.messages import Seal
+from atoll.protocol.wire.messages import Seal
 
 PHASES = "calling", "sealed", "reducing", "signing", "applying"
 """calling: a call has been entered, and there is no seal; its coordinator has heard of it, a member has not yet told.
@@ -94,11 +94,11 @@ def instrument(fate: Fate, *, reachable: bool) -> None:
 
     reachable: whether this node gets parts to reduce, which only a roster tells.
     """
-    from atoll.protocol.calling import Calling
-    from atoll.protocol.engagement import Engagement
-    from atoll.protocol.entering import EnteringCalls
-    from atoll.protocol.replica import Replica
-    from atoll.protocol.round import Round
+    from atoll.protocol.averaging.replica import Replica
+    from atoll.protocol.averaging.roster_builder import Calling
+    from atoll.protocol.averaging.round import Round
+    from atoll.protocol.engine.call_state import Engagement
+    from atoll.protocol.engine.member import EnteringCalls
 
     likely = "reducer" if reachable else "member"
 

@@ -23,10 +23,10 @@ from typing import Any, TypeVar
 
 from bench._network import enter
 
-from atoll.node.events import EVENT_FILE, Event, EventTail
-from atoll.node.run_defaults import new_manifest
-from atoll.protocol.identity import Ed25519Signer
-from atoll.protocol.manifest import Manifest
+from atoll.node.monitor.events import EVENT_FILE, Event, EventTail
+from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.identity import Ed25519Signer
 
 from ..means import Found, Means, read_commit
 from ..stopping import stop
@@ -230,7 +230,7 @@ class Process:
         return leaks.below(self.pid)
 
     def trainer(self) -> int:
-        return next(pid for pid, command in self.below().items() if "atoll.node.worker" in command)
+        return next(pid for pid, command in self.below().items() if "atoll.node.islands.child" in command)
 
     def p2pd(self) -> int:
         return next(pid for pid, command in self.below().items() if "p2pd" in command.partition(" ")[0])

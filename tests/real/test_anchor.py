@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from atoll.bootstrap.anchors import ANCHOR_FILE
-from atoll.protocol.address import Multiaddr, RunAddress
-from atoll.protocol.anchor import open_anchor
-from atoll.protocol.identity import Ed25519Signer
+from atoll.protocol.wire.address import Multiaddr, RunAddress
+from atoll.protocol.wire.anchor import open_anchor
+from atoll.protocol.wire.identity import Ed25519Signer
 
 from .harness import OWNER, Place, Swarm, place, small_manifest, text_folder, until
 

@@ -19,16 +19,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from atoll.node import checkpoint
-from atoll.node.config import ModelConfig
-from atoll.node.events import read_events
-from atoll.node.specs import count_parameters
-from atoll.protocol.address import Multiaddr, RunAddress
-from atoll.protocol.identity import Ed25519Signer, load_identity
-from atoll.protocol.layout import ChunkLayout
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.statefolder import StateFolder
-from atoll.protocol.store import Store
+from atoll.node.models import export as checkpoint
+from atoll.node.models.config import ModelConfig
+from atoll.node.models.tensor_specs import count_parameters
+from atoll.node.monitor.events import read_events
+from atoll.protocol.base.state_folder import StateFolder
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.storage.store import Store
+from atoll.protocol.wire.address import Multiaddr, RunAddress
+from atoll.protocol.wire.identity import Ed25519Signer, load_identity
 
 from . import leaks
 from .harness import LOOPBACK, MODEL, OWNER, Place, Swarm, place, small_manifest, text_folder
@@ -36,7 +36,7 @@ from .harness import LOOPBACK, MODEL, OWNER, Place, Swarm, place, small_manifest
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 USAGE, MANIFEST, NETWORK, DATA, STATE, RESOURCE, VERSION = 2, 3, 4, 5, 6, 7, 8
-"""The documented exit codes (protocol/errors.py)."""
+"""The documented exit codes (protocol/base/errors.py)."""
 PATIENCE = 180.0
 """Seconds within which an error must have been said on a busy machine."""
 STRANGER = Ed25519Signer.from_seed(bytes([9]) * 32)

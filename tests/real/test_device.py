@@ -18,26 +18,27 @@ import numpy as np
 import pytest
 import torch
 
-from atoll.node import codecs_torch, pinned
-from atoll.node import encoder as encoding
-from atoll.node import trainer as trainer_module
-from atoll.node import worker as worker_module
-from atoll.node.channel import Failed, Reading, Ready, line, to_parent
-from atoll.node.config import DataConfig, InnerConfig, ModelConfig
-from atoll.node.device_replica import DeviceReplica
-from atoll.node.encoder import TrainerEncoder, coding_of, layout_of
-from atoll.node.run_defaults import new_manifest
-from atoll.node.specs import count_parameters, tensor_specs
-from atoll.node.trainer import TrainerProcess
+from atoll.node.islands import child as worker_module
+from atoll.node.islands import codecs_torch
+from atoll.node.islands import device_encoder as encoding
+from atoll.node.islands import pinned_memory as pinned
+from atoll.node.islands import process_island as trainer_module
+from atoll.node.islands.channel import Failed, Reading, Ready, line, to_parent
+from atoll.node.islands.device_encoder import TrainerEncoder, coding_of, layout_of
+from atoll.node.islands.device_replica import DeviceReplica
+from atoll.node.islands.process_island import TrainerProcess
+from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.tensor_specs import count_parameters, tensor_specs
+from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.protocol.averaging.device_encoder import Encoded, Outcome
+from atoll.protocol.averaging.replica import Replica
+from atoll.protocol.base.errors import ResourceError, StateError
 from atoll.protocol.codecs import get_codec
-from atoll.protocol.encoder import Encoded, Outcome
-from atoll.protocol.errors import ResourceError, StateError
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import Span
-from atoll.protocol.overlap import Overlap
-from atoll.protocol.replica import Replica
-from atoll.protocol.state import GlobalState
-from atoll.protocol.theta0 import theta0
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.diloco.initial_weights import theta0
+from atoll.protocol.diloco.overlap import Overlap
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.messages import Span
 
 from ..stopping import stop
 from .harness import MODEL, Process, Swarm, disagreements, place, small_manifest, text_folder

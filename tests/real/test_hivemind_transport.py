@@ -20,9 +20,7 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol import acquaintances, frames, hivemind_transport, probe
-from atoll.protocol.dhtwire import MAX_VALUE
-from atoll.protocol.errors import (
+from atoll.protocol.base.errors import (
     AddressError,
     Fault,
     FrameTooLarge,
@@ -32,16 +30,21 @@ from atoll.protocol.errors import (
     ResourceError,
     StreamClosed,
 )
-from atoll.protocol.hivemind_dht import _Handled
-from atoll.protocol.hivemind_transport import HivemindTransport
-from atoll.protocol.identity import load_or_create_identity
-from atoll.protocol.messages import encode
-from atoll.protocol.p2pd import Daemon, Silence
-from atoll.protocol.ports import reserve
-from atoll.protocol.probe import Prober
-from atoll.protocol.rates import Rates
-from atoll.protocol.transport import PeerId, Stream
-from atoll.protocol.which import STREAMS, WHICH, Serves
+from atoll.protocol.libp2p import address_book as acquaintances
+from atoll.protocol.libp2p import frames
+from atoll.protocol.libp2p import transport as hivemind_transport
+from atoll.protocol.libp2p.dht.messages import MAX_VALUE
+from atoll.protocol.libp2p.dht.node import _Handled
+from atoll.protocol.libp2p.p2pd import Daemon, Silence
+from atoll.protocol.libp2p.ports import reserve
+from atoll.protocol.libp2p.run_handshake import STREAMS, WHICH, Serves
+from atoll.protocol.libp2p.transport import HivemindTransport
+from atoll.protocol.membership import bandwidth_probe as probe
+from atoll.protocol.membership.bandwidth import Rates
+from atoll.protocol.membership.bandwidth_probe import Prober
+from atoll.protocol.wire.identity import load_or_create_identity
+from atoll.protocol.wire.messages import encode
+from atoll.protocol.wire.transport import PeerId, Stream
 
 from ..stopping import stop
 
@@ -393,7 +396,7 @@ PEER = """
 import asyncio, json, sys
 from pathlib import Path
 from atoll.protocol import hivemind_transport
-from atoll.protocol.hivemind_transport import HivemindTransport
+from atoll.protocol.libp2p.transport import HivemindTransport
 
 async def echo(stream):
     while True:
@@ -791,7 +794,7 @@ def test_a_daemon_that_hangs_is_ended_and_started_again(tmp_path: Path, monkeypa
 
 
 QUESTIONS = """
-from atoll.protocol.p2pd import Daemon, Silence
+from atoll.protocol.libp2p.p2pd import Daemon, Silence
 hivemind_transport._ASK_EVERY, hivemind_transport._ASK_TIMEOUT, Silence.MOST = 0.1, {allowed}, 1
 notes, ask = open({notes!r}, "a"), Daemon.identify
 
@@ -1093,7 +1096,7 @@ def test_importing_hivemind_changes_nothing_else_and_brings_no_torch() -> None:
     script = (
         "import logging, multiprocessing, signal, sys\n"
         "before = signal.getsignal(signal.SIGINT), list(logging.root.handlers)\n"
-        "import atoll.protocol.hivemind_transport\n"
+        "import atoll.protocol.libp2p.transport\n"
         "assert (signal.getsignal(signal.SIGINT), list(logging.root.handlers)) == before\n"
         "assert multiprocessing.get_start_method(allow_none=True) is None\n"
         "assert logging.getLevelName(logging.WARNING) == 'WARNING'\n"

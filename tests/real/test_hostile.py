@@ -21,16 +21,16 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.disk import MemoryDisk
-from atoll.protocol.errors import AtollError, StreamClosed
-from atoll.protocol.hivemind_transport import HivemindTransport
-from atoll.protocol.identity import Signer, load_or_create_identity
-from atoll.protocol.messages import Commit, hash_of
-from atoll.protocol.messenger import PROTOCOL as CONTROL
-from atoll.protocol.messenger import SPOKEN
-from atoll.protocol.quota import PLACES
-from atoll.protocol.records import RecordGate
-from atoll.protocol.transport import Standing, Transport
+from atoll.protocol.base.disk import MemoryDisk
+from atoll.protocol.base.errors import AtollError, StreamClosed
+from atoll.protocol.libp2p.transport import HivemindTransport
+from atoll.protocol.membership.messenger import PROTOCOL as CONTROL
+from atoll.protocol.membership.messenger import SPOKEN
+from atoll.protocol.wire.identity import Signer, load_or_create_identity
+from atoll.protocol.wire.messages import Commit, hash_of
+from atoll.protocol.wire.peer_records import RecordGate
+from atoll.protocol.wire.stream_quota import PLACES
+from atoll.protocol.wire.transport import Standing, Transport
 
 from ..hostile import (
     CONSTANTS,
@@ -156,7 +156,7 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[asyncio.Ru
 
     async def start() -> RealSwarm:
         swarm = RealSwarm(tmp_path_factory.mktemp("hostile"))
-        patch.setattr("atoll.protocol.rounds.Round", swarm.attack.round)
+        patch.setattr("atoll.protocol.engine.round_runner.Round", swarm.attack.round)
         try:
             await swarm.open()
         except AtollError:

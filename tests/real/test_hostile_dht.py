@@ -1,5 +1,5 @@
 """A stranger in the run's DHT, with real p2p daemons on 127.0.0.1. More of what it may try, without daemons:
-tests/unit/test_dhtcalls.py."""
+tests/unit/protocol/libp2p/dht/test_rpc.py."""
 
 from __future__ import annotations
 
@@ -10,14 +10,13 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.hivemind_import import DHTID, PeerID, dht_pb2
-from atoll.protocol.hivemind_transport import HivemindTransport
-from atoll.protocol.identity import load_or_create_identity
-from atoll.protocol.messages import GENESIS, encode
-from atoll.protocol.records import BUCKETS, Record, RecordGate, bucket_of, dht_key, seal_record
-from atoll.protocol.transport import PeerId
-
-from ..unit.test_dhtwire import as_dictionary, nested
+from atoll.protocol.libp2p.hivemind_import import DHTID, PeerID, dht_pb2
+from atoll.protocol.libp2p.transport import HivemindTransport
+from atoll.protocol.wire.identity import load_or_create_identity
+from atoll.protocol.wire.messages import GENESIS, encode
+from atoll.protocol.wire.peer_records import BUCKETS, Record, RecordGate, bucket_of, dht_key, seal_record
+from atoll.protocol.wire.transport import PeerId
+from tests.unit.protocol.libp2p.dht.test_messages import as_dictionary, nested
 
 pytestmark = pytest.mark.real
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.node.events import Event
-from atoll.node.watchdog import LOOK
+from atoll.node.islands.watchdog import LOOK
+from atoll.node.monitor.events import Event
 
 from ..stopping import stop
 from . import leaks

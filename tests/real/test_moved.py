@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from bench._network import Network, Unavailable, _run, enter
 
-from atoll.protocol.hivemind_transport import HivemindTransport
+from atoll.protocol.libp2p.transport import HivemindTransport
 
 from .test_hivemind_transport import echo, echoes, make, until
 

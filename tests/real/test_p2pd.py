@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from atoll.protocol.errors import AddressError, PeerUnreachable, ResourceError
-from atoll.protocol.identity import load_or_create_identity
-from atoll.protocol.p2pd import Daemon, DaemonOptions, PrivateFolder, explain, multiaddr_bytes, sweep
-from atoll.protocol.pipes import Pipe
-from atoll.protocol.ports import reserve
-from atoll.protocol.transport import PeerId
+from atoll.protocol.base.errors import AddressError, PeerUnreachable, ResourceError
+from atoll.protocol.libp2p.p2pd import Daemon, DaemonOptions, PrivateFolder, explain, multiaddr_bytes, sweep
+from atoll.protocol.libp2p.pipes import Pipe
+from atoll.protocol.libp2p.ports import reserve
+from atoll.protocol.wire.identity import load_or_create_identity
+from atoll.protocol.wire.transport import PeerId
 
 from ..stopping import stop
 
@@ -94,10 +94,10 @@ def test_a_daemon_that_stands_still_is_ended_all_the_same(tmp_path: Path) -> Non
 ORPHAN = """
 import asyncio, sys
 from pathlib import Path
-from atoll.protocol.pipes import Pipe
-from atoll.protocol.p2pd import Daemon, DaemonOptions, PrivateFolder
-from atoll.protocol.identity import load_or_create_identity
-from atoll.protocol.ports import reserve
+from atoll.protocol.libp2p.pipes import Pipe
+from atoll.protocol.libp2p.p2pd import Daemon, DaemonOptions, PrivateFolder
+from atoll.protocol.wire.identity import load_or_create_identity
+from atoll.protocol.libp2p.ports import reserve
 
 async def main():
     folder = PrivateFolder()

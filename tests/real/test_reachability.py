@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 from bench._network import Network, Unavailable, _run, enter
 
-from atoll.protocol import reachability
-from atoll.protocol.dialback import who_answers
-from atoll.protocol.hivemind_transport import HivemindTransport
-from atoll.protocol.ports import reserve
-from atoll.protocol.reachability import Finding, ReachabilityWatch
+from atoll.protocol.libp2p import reachability
+from atoll.protocol.libp2p.dialback import who_answers
+from atoll.protocol.libp2p.ports import reserve
+from atoll.protocol.libp2p.reachability import Finding, ReachabilityWatch
+from atoll.protocol.libp2p.transport import HivemindTransport
 
 from .test_hivemind_transport import KEYS, make, until
 
@@ -120,7 +120,7 @@ PEER = """
 import asyncio, dataclasses, json, sys
 from pathlib import Path
 from atoll.protocol import reachability
-from atoll.protocol.hivemind_transport import HivemindTransport
+from atoll.protocol.libp2p.transport import HivemindTransport
 
 reachability.AGAIN = reachability.EVERY = 0.5
 reachability.PEER_EVERY = reachability.HOST_EVERY = 0.0

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 
-from atoll.node.events import Event
-from atoll.protocol.address import Multiaddr, RunAddress
-from atoll.protocol.identity import load_identity
+from atoll.node.monitor.events import Event
+from atoll.protocol.wire.address import Multiaddr, RunAddress
+from atoll.protocol.wire.identity import load_identity
 
 from ..due import BUSY, inner_seconds
 from ..stopping import stop
@@ -425,7 +425,7 @@ def test_leaving_while_joining(swarm: Swarm, when: str, number: int) -> None:
         )  # fmt: skip
         if when == "starting":
             process.wait_for("state", state="starting")
-            process.wait("its trainer", lambda: any("atoll.node.worker" in c for c in process.below().values()))
+            process.wait("its trainer", lambda: any("atoll.node.islands.child" in c for c in process.below().values()))
         else:
             process.wait("its p2pd", lambda: any("p2pd" in c.partition(" ")[0] for c in process.below().values()))
         leaves(swarm, process, number, before)

@@ -18,16 +18,16 @@ from typing import Any
 import numpy as np
 import pytest
 
-from atoll.node import trainer as module
-from atoll.node import watchdog
-from atoll.node.config import DataConfig, InnerConfig, ModelConfig
-from atoll.node.specs import tensor_specs
-from atoll.node.trainer import TrainerProcess
-from atoll.node.worker import DIES_FIRST, NICENESS
-from atoll.protocol.errors import DataError, ResourceError
-from atoll.protocol.island import Run
-from atoll.protocol.messages import Span
-from atoll.protocol.theta0 import theta0
+from atoll.node.islands import process_island as module
+from atoll.node.islands import watchdog
+from atoll.node.islands.child import DIES_FIRST, NICENESS
+from atoll.node.islands.process_island import TrainerProcess
+from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.tensor_specs import tensor_specs
+from atoll.protocol.averaging.island import Run
+from atoll.protocol.base.errors import DataError, ResourceError
+from atoll.protocol.diloco.initial_weights import theta0
+from atoll.protocol.wire.messages import Span
 
 from ..stopping import stop
 from .leaks import below
@@ -686,7 +686,7 @@ def test_a_child_killed_while_it_starts_is_replaced(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(module, "RESTART_DELAY", 0.0)
 
     def child() -> int:
-        return next((pid for pid, command in below(os.getpid()).items() if "atoll.node.worker" in command), 0)
+        return next((pid for pid, command in below(os.getpid()).items() if "atoll.node.islands.child" in command), 0)
 
     async def body() -> None:
         starting = asyncio.create_task(start(device="cpu"))
@@ -778,10 +778,10 @@ def test_much_text_is_told_of_and_has_time(tmp_path: Path, monkeypatch: pytest.M
 
 PARENT = """
 import asyncio, sys
-from atoll.node.config import DataConfig, InnerConfig, ModelConfig
-from atoll.node.trainer import TrainerProcess
-from atoll.protocol.island import Run
-from atoll.protocol.messages import Span
+from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.islands.process_island import TrainerProcess
+from atoll.protocol.averaging.island import Run
+from atoll.protocol.wire.messages import Span
 async def main():
     island = await TrainerProcess.start(ModelConfig.from_table({}), DataConfig(), InnerConfig(), 50, 10, device="cpu")
     island.lease([Span(0, 10**9)])

@@ -11,9 +11,9 @@ from itertools import pairwise
 from statistics import median
 from typing import TYPE_CHECKING
 
-from atoll.protocol.commits import contributed
-from atoll.protocol.messages import NO_DIGEST, Commit, hash_of
-from atoll.protocol.timing import LOOKING, MEETING
+from atoll.protocol.engine.round_trigger import LOOKING, MEETING
+from atoll.protocol.rules.commits import contributed
+from atoll.protocol.wire.messages import NO_DIGEST, Commit, hash_of
 
 from .bound import Commit as Made
 from .bound import Fault, Stall, round_seconds, stalls

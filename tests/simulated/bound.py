@@ -13,10 +13,10 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from atoll.protocol import deadline
 from atoll.protocol.codecs import averages_codec
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import Seal
+from atoll.protocol.rules import deadline
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.messages import Seal
 
 
 def round_seconds(seal: Seal, manifest: Manifest) -> float:

@@ -11,12 +11,12 @@ from functools import lru_cache
 
 import numpy as np
 
-from atoll.node.trainer import FREEZE_STEPS, FREEZE_TIMEOUT
-from atoll.node.watchdog import SLACK, STEPS
-from atoll.protocol.errors import ResourceError
-from atoll.protocol.island import Island, Progress, Run, Snapshot
-from atoll.protocol.messages import Span
-from atoll.protocol.overlap import left, move
+from atoll.node.islands.process_island import FREEZE_STEPS, FREEZE_TIMEOUT
+from atoll.node.islands.watchdog import SLACK, STEPS
+from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
+from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.diloco.overlap import left, move
+from atoll.protocol.wire.messages import Span
 
 NOISES, NOISE_VALUES = 257, 1 << 23
 """Different noises of a step; fewer of a large model, of so many values together."""
@@ -176,7 +176,8 @@ class SimulatedIsland(Island):
 
     def hang(self) -> None:
         """Its trainer child answers nothing from now on. It is ended as a real one is: when it has made no step for
-        long though it ought to (:mod:`atoll.node.watchdog`), or does not answer an order. Its parameters stay."""
+        long though it ought to (:mod:`atoll.node.islands.watchdog`), or does not answer an order. Its parameters
+        stay."""
         self._advance()
         self._hung, self._silent = True, None
         if self._ought():

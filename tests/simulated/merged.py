@@ -7,9 +7,9 @@ from itertools import accumulate, chain
 
 import numpy as np
 
-from atoll.protocol.commits import members_in
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import Body
+from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.messages import Body
 
 
 def weights(body: Body, manifest: Manifest) -> list[int]:

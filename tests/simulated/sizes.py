@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from atoll.protocol.codecs import averages_codec, get_codec
-from atoll.protocol.transfer import Limits
+from atoll.protocol.sync.server import Limits
 
 LINK = 2e6
 """Bytes per second of the link that the slowest here stand for."""

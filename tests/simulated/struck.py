@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
-from atoll.protocol.simulation import Cut, SimHost, SimNetwork, _names
+from atoll.protocol.sim.network import Cut, SimHost, SimNetwork, _names
 
 from .bound import Fault
 

@@ -9,27 +9,27 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from atoll.protocol.averaging.contribution import Witnesses
+from atoll.protocol.averaging.in_flight import Flight
+from atoll.protocol.averaging.island import Snapshot
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.codecs import averages_codec, get_codec
-from atoll.protocol.commits import contributed, members_in
-from atoll.protocol.control import Call, Sealed
-from atoll.protocol.disk import MemoryDisk
-from atoll.protocol.flights import Flight
-from atoll.protocol.fragments import make_layout
-from atoll.protocol.identity import FastSigner, Signer
-from atoll.protocol.island import Snapshot
-from atoll.protocol.lowrank import Factors, LowRankLayout
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import GENESIS, NO_DIGEST, Body, Commit, Head, Member, Seal, better, hash_of
-from atoll.protocol.overlap import left
-from atoll.protocol.peer import Peer
-from atoll.protocol.round import Round
-from atoll.protocol.simloop import DEAD
-from atoll.protocol.simulation import SimHost, SimTransport
-from atoll.protocol.state import GlobalState
-from atoll.protocol.store import RUN_FILE, Store
-from atoll.protocol.transfer import Limits
-from atoll.protocol.transport import PeerId, Transport
-from atoll.protocol.witness import Witnesses
+from atoll.protocol.diloco.fragments import make_layout
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.diloco.lowrank import Factors, LowRankLayout
+from atoll.protocol.diloco.overlap import left
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.rules.commits import contributed, members_in
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sim.loop import DEAD
+from atoll.protocol.sim.network import SimHost, SimTransport
+from atoll.protocol.storage.store import RUN_FILE, Store
+from atoll.protocol.sync.server import Limits
+from atoll.protocol.wire.control_messages import Call, Sealed
+from atoll.protocol.wire.identity import FastSigner, Signer
+from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Body, Commit, Head, Member, Seal, better, hash_of
+from atoll.protocol.wire.transport import PeerId, Transport
 
 from .accounts import Accounts, inner_seconds
 from .bound import round_seconds
@@ -671,7 +671,7 @@ class Swarm:
 
     def handed_over(self, commit: Commit) -> list[tuple[str, tuple[range, ...]]]:
         """Whose contributions are in a commit, and the units that it takes out of each: where it averages a share of
-        them, so many of the oldest, rounded as its peer does (:func:`atoll.protocol.overlap.left`)."""
+        them, so many of the oldest, rounded as its peer does (:func:`atoll.protocol.diloco.overlap.left`)."""
         body, found = commit.body, []
         roster = self.commit_rosters[hash_of(body)].hex()
         for member, share in zip(body.seal.members, contributed(body.seal, body.chunks, self.layout), strict=True):

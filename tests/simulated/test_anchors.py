@@ -9,17 +9,17 @@ from typing import Any
 import msgspec
 import pytest
 
-from atoll.node.anchor import Found, find
-from atoll.node.status import Snapshot
-from atoll.protocol.address import RunAddress
-from atoll.protocol.anchor import Anchor, seal_anchor
-from atoll.protocol.anchoring import PROTOCOL, Bring, exchange
-from atoll.protocol.identity import Ed25519Signer, FastSigner
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import GENESIS, Head, better, encode, hash_of, head_of
-from atoll.protocol.records import Record
-from atoll.protocol.simulation import SimTransport
-from atoll.protocol.transport import PeerId
+from atoll.node.monitor.status import Snapshot
+from atoll.node.organiser.anchor import Found, find
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sim.network import SimTransport
+from atoll.protocol.sync.anchor_gossip import PROTOCOL, Bring, exchange
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.anchor import Anchor, seal_anchor
+from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
+from atoll.protocol.wire.messages import GENESIS, Head, better, encode, hash_of, head_of
+from atoll.protocol.wire.peer_records import Record
+from atoll.protocol.wire.transport import PeerId
 
 from .swarm import Swarm, manifest
 

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from atoll.protocol.control import Control, Release, Report
-from atoll.protocol.messenger import Messenger
-from atoll.protocol.transport import PeerId
+from atoll.protocol.membership.messenger import Messenger
+from atoll.protocol.wire.control_messages import Control, Release, Report
+from atoll.protocol.wire.transport import PeerId
 
 from .swarm import Swarm, manifest
 from .test_anchors import until

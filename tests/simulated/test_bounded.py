@@ -10,16 +10,16 @@ from typing import Any
 import numpy as np
 import pytest
 
-from atoll.protocol.averaged import unpack
+from atoll.protocol.averaging.all_reduce import HELLO_LIMIT, PROTOCOL, WINDOW, Hello, Progress, Reducer, exchange
+from atoll.protocol.base.errors import Fault, StreamClosed
 from atoll.protocol.codecs import Codec, averages_codec, get_codec
-from atoll.protocol.commits import members_in
-from atoll.protocol.errors import Fault, StreamClosed
-from atoll.protocol.layout import ChunkLayout
-from atoll.protocol.merging import Merging
-from atoll.protocol.messages import GENESIS, Member, Part, Seal, decode
-from atoll.protocol.reduce import HELLO_LIMIT, PROTOCOL, WINDOW, Hello, Progress, Reducer, exchange
-from atoll.protocol.simulation import SimNetwork, SimTransport
-from atoll.protocol.transport import Stream
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.diloco.merging import Merging
+from atoll.protocol.rules.averaged_chunk import unpack
+from atoll.protocol.rules.commits import members_in
+from atoll.protocol.sim.network import SimNetwork, SimTransport
+from atoll.protocol.wire.messages import GENESIS, Member, Part, Seal, decode
+from atoll.protocol.wire.transport import Stream
 
 CHUNK, COUNT = 4096, 60
 SILENCE = 2.0

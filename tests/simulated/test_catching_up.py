@@ -12,16 +12,16 @@ from typing import Any
 import numpy as np
 import pytest
 
-from atoll.protocol.disk import MemoryDisk
-from atoll.protocol.downloads import Download
-from atoll.protocol.errors import TransportError
-from atoll.protocol.fetch import Start
-from atoll.protocol.messages import NO_DIGEST, Body
-from atoll.protocol.simulation import SimTransport
-from atoll.protocol.store import HEAD_FILE
-from atoll.protocol.timing import MEETING
-from atoll.protocol.transfer import Data, GetChunk, GetHashes, Limits, ask
-from atoll.protocol.transport import PeerId
+from atoll.protocol.base.disk import MemoryDisk
+from atoll.protocol.base.errors import TransportError
+from atoll.protocol.engine.round_trigger import MEETING
+from atoll.protocol.sim.network import SimTransport
+from atoll.protocol.storage.partial_checkpoints import Download
+from atoll.protocol.storage.store import HEAD_FILE
+from atoll.protocol.sync.fetcher import Start
+from atoll.protocol.sync.server import Data, GetChunk, GetHashes, Limits, ask
+from atoll.protocol.wire.messages import NO_DIGEST, Body
+from atoll.protocol.wire.transport import PeerId
 
 from .swarm import Swarm, manifest
 from .test_anchors import until

@@ -14,7 +14,12 @@ from pathlib import Path
 import pytest
 
 from atoll import protocol
-from atoll.protocol import applying, deadline, kernels, parts, rates, transfer
+from atoll.protocol.codecs import kernels
+from atoll.protocol.engine import apply_commit as applying
+from atoll.protocol.membership import bandwidth as rates
+from atoll.protocol.rules import deadline
+from atoll.protocol.rules import load_balancing as parts
+from atoll.protocol.sync import server as transfer
 
 from .. import churn
 from .accounts import Accounts

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.clock import ALONE, PROTOCOL, TOLERANCE, ClockWatch, Tell, correction, serve_clock
-from atoll.protocol.disk import MemoryDisk
-from atoll.protocol.messages import encode
-from atoll.protocol.simulation import EPOCH, SimNetwork, SimTransport
+from atoll.protocol.base.disk import MemoryDisk
+from atoll.protocol.membership.clock_skew import ALONE, PROTOCOL, TOLERANCE, ClockWatch, Tell, correction, serve_clock
+from atoll.protocol.sim.network import EPOCH, SimNetwork, SimTransport
+from atoll.protocol.wire.messages import encode
 
 from .swarm import Swarm, manifest
 

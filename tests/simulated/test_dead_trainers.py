@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.quorum import missing
+from atoll.protocol.base.event_log import missing
 
 from .bound import Fault
 from .island import START

@@ -11,16 +11,16 @@ import pytest
 import torch
 from numpy.typing import NDArray
 
-from atoll.node.device_replica import DeviceReplica
-from atoll.protocol import encoder as protocol
+from atoll.node.islands.device_replica import DeviceReplica
+from atoll.protocol.averaging import device_encoder as protocol
+from atoll.protocol.averaging.island import Snapshot
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.base.errors import ResourceError, RoundVoid
 from atoll.protocol.codecs import get_codec
-from atoll.protocol.commits import members_in
-from atoll.protocol.errors import ResourceError, RoundVoid
-from atoll.protocol.island import Snapshot
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import Commit
-from atoll.protocol.round import Round
-from atoll.protocol.transport import Transport
+from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.messages import Commit
+from atoll.protocol.wire.transport import Transport
 
 from .faults import Chaos
 from .island import SimulatedIsland

@@ -8,12 +8,14 @@ import msgspec
 import numpy as np
 import pytest
 
-from atoll.protocol.averaged import hash_chunk, pack
-from atoll.protocol.commits import Position, bitmap, make_body, position_of
-from atoll.protocol.control import Control, Heard, Report
-from atoll.protocol.deadline import deadline_seconds
-from atoll.protocol.identity import FastSigner
-from atoll.protocol.messages import (
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.rules.averaged_chunk import hash_chunk, pack
+from atoll.protocol.rules.commits import Position, bitmap, make_body, position_of
+from atoll.protocol.rules.deadline import deadline_seconds
+from atoll.protocol.wire.control_messages import Control, Heard, Report
+from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.wire.messages import (
     GENESIS,
     ChunkEntry,
     Commit,
@@ -26,9 +28,7 @@ from atoll.protocol.messages import (
     hash_of,
     vote_bytes,
 )
-from atoll.protocol.peer import Peer
-from atoll.protocol.state import GlobalState
-from atoll.protocol.transport import PeerId
+from atoll.protocol.wire.transport import PeerId
 
 from .swarm import Swarm, manifest
 from .test_anchors import chain_of, until

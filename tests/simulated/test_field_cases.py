@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.control import Control, Refuse
-from atoll.protocol.fetch import Fetcher
-from atoll.protocol.messages import encode
-from atoll.protocol.transfer import Limits
+from atoll.protocol.sync.fetcher import Fetcher
+from atoll.protocol.sync.server import Limits
+from atoll.protocol.wire.control_messages import Control, Refuse
+from atoll.protocol.wire.messages import encode
 
 from . import swarm as small
 from .bound import Fault

@@ -10,19 +10,27 @@ import msgspec
 import numpy as np
 import pytest
 
-from atoll.protocol.commits import Position, check_body, check_child, check_seal, make_body, parent_of, position_of
-from atoll.protocol.control import Call
-from atoll.protocol.deadline import deadline_seconds
-from atoll.protocol.errors import PeerMisbehaved, RoundVoid
-from atoll.protocol.identity import FastSigner
-from atoll.protocol.island import Snapshot
-from atoll.protocol.layout import ChunkLayout
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import Body, Commit, Head, Member, Part, Seal, Vote, hash_of, vote_bytes
-from atoll.protocol.peer import Peer
-from atoll.protocol.places import place_of
-from atoll.protocol.round import Progress, Round
-from atoll.protocol.transport import PeerId
+from atoll.protocol.averaging.island import Snapshot
+from atoll.protocol.averaging.round import Progress, Round
+from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.rules.commits import (
+    Position,
+    check_body,
+    check_child,
+    check_seal,
+    make_body,
+    parent_of,
+    position_of,
+)
+from atoll.protocol.rules.deadline import deadline_seconds
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.round_slots import place_of
+from atoll.protocol.wire.control_messages import Call
+from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.wire.messages import Body, Commit, Head, Member, Part, Seal, Vote, hash_of, vote_bytes
+from atoll.protocol.wire.transport import PeerId
 
 from ..flights import InFlight, measure
 from .faults import Chaos

@@ -9,11 +9,11 @@ import msgspec
 import numpy as np
 import pytest
 
-from atoll.protocol.commits import check_body, check_seal
-from atoll.protocol.control import Call
-from atoll.protocol.errors import PeerMisbehaved, RoundVoid
-from atoll.protocol.messages import Commit, hash_of
-from atoll.protocol.round import Round
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
+from atoll.protocol.rules.commits import check_body, check_seal
+from atoll.protocol.wire.control_messages import Call
+from atoll.protocol.wire.messages import Commit, hash_of
 
 from .faults import Chaos
 from .island import SimulatedIsland

@@ -9,12 +9,12 @@ from contextlib import suppress
 
 import pytest
 
-from atoll.protocol import unlogged
-from atoll.protocol.errors import TransportError
-from atoll.protocol.messages import hash_of
-from atoll.protocol.simulation import SimTransport
-from atoll.protocol.transfer import Data, GetHashes, ask
-from atoll.protocol.transport import PeerId
+from atoll.protocol.base.errors import TransportError
+from atoll.protocol.sim.network import SimTransport
+from atoll.protocol.storage import commit_log as unlogged
+from atoll.protocol.sync.server import Data, GetHashes, ask
+from atoll.protocol.wire.messages import hash_of
+from atoll.protocol.wire.transport import PeerId
 
 from .swarm import Swarm, manifest
 from .test_anchors import build, hand_over, held, sealed, until

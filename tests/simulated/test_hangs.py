@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from atoll.node.trainer import FREEZE_STEPS, FREEZE_TIMEOUT
-from atoll.node.watchdog import SLACK, STEPS
+from atoll.node.islands.process_island import FREEZE_STEPS, FREEZE_TIMEOUT
+from atoll.node.islands.watchdog import SLACK, STEPS
 
 from .. import churn
 from .accounts import Accounts

@@ -10,13 +10,15 @@ import msgspec
 import numpy as np
 import pytest
 
-from atoll.protocol.averaged import hash_chunk
-from atoll.protocol.calling import Calling, Shown
-from atoll.protocol.commits import bitmap, make_body
-from atoll.protocol.control import Ballot, Committed, Control, Enter, Heard, Reassign, Report, Sealed
-from atoll.protocol.errors import PeerMisbehaved
-from atoll.protocol.identity import FastSigner, Signer
-from atoll.protocol.messages import (
+from atoll.protocol.averaging.roster_builder import Calling, Shown
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.base.errors import PeerMisbehaved
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.rules.averaged_chunk import hash_chunk
+from atoll.protocol.rules.commits import bitmap, make_body
+from atoll.protocol.wire.control_messages import Ballot, Committed, Control, Enter, Heard, Reassign, Report, Sealed
+from atoll.protocol.wire.identity import FastSigner, Signer
+from atoll.protocol.wire.messages import (
     GENESIS,
     ChunkEntry,
     Commit,
@@ -28,9 +30,7 @@ from atoll.protocol.messages import (
     hash_of,
     vote_bytes,
 )
-from atoll.protocol.peer import Peer
-from atoll.protocol.round import Round
-from atoll.protocol.transport import PeerId
+from atoll.protocol.wire.transport import PeerId
 
 from ..unit.runchain import Run
 from .swarm import Swarm, manifest, round_of

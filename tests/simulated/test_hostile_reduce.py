@@ -12,16 +12,16 @@ import msgspec
 import numpy as np
 import pytest
 
-from atoll.protocol import reduce
-from atoll.protocol.calling import Calling, make_seal
-from atoll.protocol.commits import members_in
-from atoll.protocol.control import Reassign
-from atoll.protocol.errors import StreamClosed
-from atoll.protocol.messages import Commit, Member, Part, Seal, encode, hash_of
-from atoll.protocol.reduce import PROTOCOL, Hello
-from atoll.protocol.round import MAX_REDUCED, Round
-from atoll.protocol.simulation import SimTransport
-from atoll.protocol.transport import Stream
+from atoll.protocol.averaging import all_reduce as reduce
+from atoll.protocol.averaging.all_reduce import PROTOCOL, Hello
+from atoll.protocol.averaging.roster_builder import Calling, make_seal
+from atoll.protocol.averaging.round import MAX_REDUCED, Round
+from atoll.protocol.base.errors import StreamClosed
+from atoll.protocol.rules.commits import members_in
+from atoll.protocol.sim.network import SimTransport
+from atoll.protocol.wire.control_messages import Reassign
+from atoll.protocol.wire.messages import Commit, Member, Part, Seal, encode, hash_of
+from atoll.protocol.wire.transport import Stream
 
 from ..hostile import (
     CONSTANTS,
@@ -56,7 +56,7 @@ class Attacked(Swarm):
             self.add(name, reachable=reduces or name != HOSTILE)
         self.ids = {name: str(host.peer_id) for name, host in self.hosts.items()}
         self.attack = Attack(self.ids[HOSTILE], tmp_path / "unpickled", began=self._began)
-        monkeypatch.setattr("atoll.protocol.rounds.Round", self.attack.round)
+        monkeypatch.setattr("atoll.protocol.engine.round_runner.Round", self.attack.round)
 
     def _began(self, current: HostileRound) -> None:
         if current.case.act in CONSTANTS:
@@ -333,7 +333,7 @@ def test_who_brings_each_chunk_at_the_last_moment(role: str, monkeypatch: pytest
             delay(stream, reduce.AVERAGE)
         await accept(self, member, stream, *args)
 
-    monkeypatch.setattr("atoll.protocol.round.exchange", contribute)
+    monkeypatch.setattr("atoll.protocol.averaging.round.exchange", contribute)
     monkeypatch.setattr(reduce.Reducer, "accept", average)
 
     async def main() -> None:
@@ -407,7 +407,7 @@ def test_two_who_take_turns_at_holding_up_one_reducer(monkeypatch: pytest.Monkey
             hold_back(stream, reduce.CONTRIBUTION, before)
         await exchange(stream, hello, *args, transport=transport, **more)
 
-    monkeypatch.setattr("atoll.protocol.round.exchange", contribute)
+    monkeypatch.setattr("atoll.protocol.averaging.round.exchange", contribute)
 
     async def main() -> None:
         while len(swarm.commits) < 4 and loop.time() < LIMIT:
@@ -446,7 +446,7 @@ def test_a_reducer_that_stands_still_and_then_holds_up_its_successor(monkeypatch
             hold_back(stream, reduce.AVERAGE, never)
         await accept(self, member, stream, hello, *args)
 
-    monkeypatch.setattr("atoll.protocol.round.exchange", contribute)
+    monkeypatch.setattr("atoll.protocol.averaging.round.exchange", contribute)
     monkeypatch.setattr(reduce.Reducer, "accept", average)
 
     async def main() -> None:
@@ -486,7 +486,7 @@ def test_who_had_less_than_t_for_a_part_is_not_blamed(
             hold_back(stream, reduce.CONTRIBUTION, busy)
         await exchange(stream, hello, *args, transport=transport, **more)
 
-    monkeypatch.setattr("atoll.protocol.round.exchange", contribute)
+    monkeypatch.setattr("atoll.protocol.averaging.round.exchange", contribute)
     swarm.play(next(case for case in REDUCER if case.name == "close_after_half"))
     assert swarm.violations == []
     assert refused_by(swarm, HONEST) == {HOSTILE}
@@ -525,7 +525,7 @@ def test_a_leader_that_has_all_averaged_again_and_again(monkeypatch: pytest.Monk
             total *= np.float32(1 + given[0] / 100)
         return average(self, index, contributors, weight, total, norms)
 
-    monkeypatch.setattr("atoll.protocol.rounds.Round", Again)
+    monkeypatch.setattr("atoll.protocol.engine.round_runner.Round", Again)
     monkeypatch.setattr(reduce.Reducer, "_average", another)
 
     async def main() -> None:
@@ -555,7 +555,7 @@ def test_a_coordinator_that_gives_one_member_more_parts_than_it_has_places(monke
         victim = next(i for i, member in enumerate(seal.members) if swarm.name_of(member.peer) in HONEST)
         return msgspec.structs.replace(seal, parts=[Part(victim, index, 1) for index in range(256)])
 
-    monkeypatch.setattr("atoll.protocol.coordinating.make_seal", crowding)
+    monkeypatch.setattr("atoll.protocol.engine.coordinator.make_seal", crowding)
 
     async def main() -> None:
         while not swarm.named("refused") and swarm.network.loop.time() < LIMIT:
@@ -620,7 +620,7 @@ def test_a_leader_that_gives_one_reducer_more_parts_than_it_has_places(monkeypat
                 self.around.messenger.post_all(self.peers, Reassign(self.roster_id, self._generation + 1, parts))
             await super()._lead()
 
-    monkeypatch.setattr("atoll.protocol.rounds.Round", Crowding)
+    monkeypatch.setattr("atoll.protocol.engine.round_runner.Round", Crowding)
 
     async def main() -> None:
         while not swarm.named("refused") and swarm.network.loop.time() < LIMIT:

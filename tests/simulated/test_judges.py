@@ -12,14 +12,14 @@ import msgspec
 import numpy as np
 import pytest
 
-from atoll.protocol.control import Call
-from atoll.protocol.handing_over import HandingOver, Stake, Way
-from atoll.protocol.island import Snapshot
-from atoll.protocol.messages import NO_DIGEST, Body, Commit, Member, hash_of
-from atoll.protocol.replica import Replica
-from atoll.protocol.simulation import Cut
-from atoll.protocol.timing import LOOKING
-from atoll.protocol.training import Training
+from atoll.protocol.averaging.island import Snapshot
+from atoll.protocol.averaging.replica import Replica
+from atoll.protocol.engine.island_control import Training
+from atoll.protocol.engine.island_update import HandingOver, Stake, Way
+from atoll.protocol.engine.round_trigger import LOOKING
+from atoll.protocol.sim.network import Cut
+from atoll.protocol.wire.control_messages import Call
+from atoll.protocol.wire.messages import NO_DIGEST, Body, Commit, Member, hash_of
 
 from .. import churn
 from ..chaos import field, judge

@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from atoll.protocol.control import Call, Committed, Control, Heard, Refuse, Report
-from atoll.protocol.messages import GENESIS, NO_DIGEST, Head, encode
-from atoll.protocol.transfer import GetHeads, Heads, Request, Response, Wait
-from atoll.protocol.transport import PeerId
+from atoll.protocol.sync.server import GetHeads, Heads, Request, Response, Wait
+from atoll.protocol.wire.control_messages import Call, Committed, Control, Heard, Refuse, Report
+from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Head, encode
+from atoll.protocol.wire.transport import PeerId
 
 from .swarm import Swarm, manifest
 from .test_hostile import _rewrite

@@ -10,13 +10,28 @@ from typing import Any
 import msgspec
 import pytest
 
-from atoll.protocol.averaged import hash_chunk
-from atoll.protocol.candidates import rank
-from atoll.protocol.commits import bitmap, make_body
-from atoll.protocol.control import Ballot, Busy, Call, Committed, Heard, Reassign, Release, Report, Sealed, Voided
-from atoll.protocol.deadline import deadline_seconds
-from atoll.protocol.identity import FastSigner
-from atoll.protocol.messages import (
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.engine.round_trigger import Due
+from atoll.protocol.rules.averaged_chunk import hash_chunk
+from atoll.protocol.rules.commits import bitmap, make_body
+from atoll.protocol.rules.deadline import deadline_seconds
+from atoll.protocol.rules.leader_order import rank
+from atoll.protocol.sync.server import PROTOCOL as SYNC
+from atoll.protocol.sync.server import Wait
+from atoll.protocol.wire.control_messages import (
+    Ballot,
+    Busy,
+    Call,
+    Committed,
+    Heard,
+    Reassign,
+    Release,
+    Report,
+    Sealed,
+    Voided,
+)
+from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.wire.messages import (
     MAX_ROUND_GAP,
     ChunkEntry,
     Commit,
@@ -30,11 +45,7 @@ from atoll.protocol.messages import (
     seal_bytes,
     vote_bytes,
 )
-from atoll.protocol.peer import Peer
-from atoll.protocol.timing import Due
-from atoll.protocol.transfer import PROTOCOL as SYNC
-from atoll.protocol.transfer import Wait
-from atoll.protocol.transport import PeerId, Stream
+from atoll.protocol.wire.transport import PeerId, Stream
 
 from .swarm import Swarm, manifest, round_of
 

@@ -7,18 +7,18 @@ from typing import Any, cast
 
 import pytest
 
-from atoll.node.config import to_toml
-from atoll.node.lone import AGAIN, LoneCommits
-from atoll.node.status import RunClient
-from atoll.protocol.address import RunAddress
-from atoll.protocol.errors import NetworkError
-from atoll.protocol.identity import Ed25519Signer, FastSigner
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import GENESIS, Head
-from atoll.protocol.records import Record
-from atoll.protocol.simulation import SimTransport
-from atoll.protocol.transfer import MANIFEST_PROTOCOL, manifest_handler, serve_manifest
-from atoll.protocol.transport import PeerId, Stream
+from atoll.node.models.config import to_toml
+from atoll.node.monitor.solo_commits import AGAIN, LoneCommits
+from atoll.node.monitor.status import RunClient
+from atoll.protocol.base.errors import NetworkError
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sim.network import SimTransport
+from atoll.protocol.sync.server import MANIFEST_PROTOCOL, manifest_handler, serve_manifest
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
+from atoll.protocol.wire.messages import GENESIS, Head
+from atoll.protocol.wire.peer_records import Record
+from atoll.protocol.wire.transport import PeerId, Stream
 
 from .swarm import Swarm, manifest
 

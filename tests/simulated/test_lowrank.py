@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from atoll.protocol import calling
-from atoll.protocol.messages import Seal
+from atoll.protocol.averaging import roster_builder as calling
+from atoll.protocol.wire.messages import Seal
 
 from .island import SimulatedIsland
 from .swarm import Swarm, manifest, start_params
@@ -184,7 +184,7 @@ def test_a_seal_with_another_rank_than_the_one_in_force_is_refused(monkeypatch: 
             named["rank"] = max(named["rank"] - 1, 1)
         return honest(*args, **named)
 
-    monkeypatch.setattr("atoll.protocol.coordinating.make_seal", lie)
+    monkeypatch.setattr("atoll.protocol.engine.coordinator.make_seal", lie)
     swarm.ignored.add("p0")
     run(swarm, names=["p1", "p2"], limit=900)
     blamed = [fields for _, name, fields in swarm.named("refused") if name != "p0"]

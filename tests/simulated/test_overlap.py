@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from atoll.protocol.errors import RoundVoid
-from atoll.protocol.messages import Commit
-from atoll.protocol.round import Round
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.base.errors import RoundVoid
+from atoll.protocol.wire.messages import Commit
 
 from .faults import Chaos
 from .island import SimulatedIsland, noise

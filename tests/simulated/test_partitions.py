@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from atoll.protocol.messages import hash_of
+from atoll.protocol.wire.messages import hash_of
 
 from .swarm import Swarm, manifest
 from .test_anchors import until

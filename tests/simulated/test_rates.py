@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from atoll.protocol.commits import members_in
-from atoll.protocol.messages import Body
-from atoll.protocol.rates import Rates
+from atoll.protocol.membership.bandwidth import Rates
+from atoll.protocol.rules.commits import members_in
+from atoll.protocol.wire.messages import Body
 
 from . import island
 from .swarm import Swarm, manifest, round_of

@@ -13,9 +13,17 @@ import msgspec
 import numpy as np
 import pytest
 
-from atoll.protocol.anchoring import exchange
-from atoll.protocol.catching_up import MAX_DONORS
-from atoll.protocol.control import (
+from atoll.protocol.averaging.all_reduce import PROTOCOL, Hello
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.base.digest import BytesLike
+from atoll.protocol.base.errors import TransportError
+from atoll.protocol.engine.catch_up import MAX_DONORS
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.engine.round_runner import EARLY_EACH
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.anchor_gossip import exchange
+from atoll.protocol.sync.server import Heads, Request, Response
+from atoll.protocol.wire.control_messages import (
     Ballot,
     Busy,
     Call,
@@ -29,19 +37,11 @@ from atoll.protocol.control import (
     Sealed,
     Voided,
 )
-from atoll.protocol.digest import BytesLike
-from atoll.protocol.errors import TransportError
-from atoll.protocol.identity import FastSigner
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import Head, Part, encode
-from atoll.protocol.peer import Peer
-from atoll.protocol.quota import PLACES
-from atoll.protocol.records import seal_record
-from atoll.protocol.reduce import PROTOCOL, Hello
-from atoll.protocol.round import Round
-from atoll.protocol.rounds import EARLY_EACH
-from atoll.protocol.transfer import Heads, Request, Response
-from atoll.protocol.transport import PeerId, Standing
+from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.wire.messages import Head, Part, encode
+from atoll.protocol.wire.peer_records import seal_record
+from atoll.protocol.wire.stream_quota import PLACES
+from atoll.protocol.wire.transport import PeerId, Standing
 
 from .swarm import Swarm, manifest, round_of
 from .test_anchors import hand_over, owned, sealed, until

@@ -10,8 +10,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from atoll.protocol.contribution import Contribution
-from atoll.protocol.island import Snapshot
+from atoll.protocol.averaging.contribution import Contribution
+from atoll.protocol.averaging.island import Snapshot
 
 from .faults import Chaos
 from .swarm import Swarm

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.accounts import Accounts
+from atoll.protocol.averaging.accounts import Accounts
 
 from .faults import Chaos
 from .swarm import Swarm, manifest

@@ -12,13 +12,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from atoll.protocol.control import Ballot, Call, Committed, Control, Ping
-from atoll.protocol.engagement import Invitation
-from atoll.protocol.island import Snapshot
-from atoll.protocol.messages import GENESIS, hash_of
-from atoll.protocol.quorum import missing
-from atoll.protocol.round import Round
-from atoll.protocol.transport import PeerId
+from atoll.protocol.averaging.island import Snapshot
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.base.event_log import missing
+from atoll.protocol.engine.call_state import Invitation
+from atoll.protocol.wire.control_messages import Ballot, Call, Committed, Control, Ping
+from atoll.protocol.wire.messages import GENESIS, hash_of
+from atoll.protocol.wire.transport import PeerId
 
 from .accounts import Accounts, inner_seconds
 from .faults import Chaos
@@ -673,8 +673,8 @@ def test_who_pings_an_old_roster_gets_the_commit_only_as_a_member_and_not_at_eve
 
 
 def test_nothing_is_kept_of_peers_for_whom_there_is_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("atoll.protocol.directory.MAX_KNOWN", 2)
-    monkeypatch.setattr("atoll.protocol.messenger.MAX_HEARD", 3)
+    monkeypatch.setattr("atoll.protocol.membership.directory.MAX_KNOWN", 2)
+    monkeypatch.setattr("atoll.protocol.membership.messenger.MAX_HEARD", 3)
     swarm = build(5, budget={"rounds": 3})
 
     async def main() -> None:

@@ -13,12 +13,12 @@ import msgspec
 import numpy as np
 import pytest
 
-from atoll.protocol.averaged import hash_chunk, pack, unpack
-from atoll.protocol.commits import bitmap, make_body
-from atoll.protocol.control import Ballot, Control, Reassign
-from atoll.protocol.messages import Body, ChunkEntry, Commit, Vote, hash_of, vote_bytes
-from atoll.protocol.round import Round
-from atoll.protocol.transport import PeerId
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.rules.averaged_chunk import hash_chunk, pack, unpack
+from atoll.protocol.rules.commits import bitmap, make_body
+from atoll.protocol.wire.control_messages import Ballot, Control, Reassign
+from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Vote, hash_of, vote_bytes
+from atoll.protocol.wire.transport import PeerId
 
 from .swarm import Swarm, manifest
 

@@ -16,15 +16,15 @@ from typing import Any
 import numpy as np
 from bench._options import above_zero, at_least
 
-from atoll.protocol.disk import MemoryDisk
-from atoll.protocol.hivemind_transport import HivemindTransport
-from atoll.protocol.identity import load_or_create_identity
-from atoll.protocol.layout import ChunkLayout
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.peer import Peer
-from atoll.protocol.records import RecordGate
-from atoll.protocol.state import GlobalState
-from atoll.protocol.store import Store
+from atoll.protocol.base.disk import MemoryDisk
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.libp2p.transport import HivemindTransport
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.storage.store import Store
+from atoll.protocol.wire.identity import load_or_create_identity
+from atoll.protocol.wire.peer_records import RecordGate
 
 from ..real.netspace import narrow_loopback
 from ..simulated.island import SimulatedIsland

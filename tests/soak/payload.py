@@ -11,9 +11,9 @@ from typing import Any
 
 from bench._options import above_zero, at_least
 
-from atoll.protocol.control import Control, Ping
-from atoll.protocol.messenger import Messenger
-from atoll.protocol.transport import PeerId, Stream
+from atoll.protocol.membership.messenger import Messenger
+from atoll.protocol.wire.control_messages import Control, Ping
+from atoll.protocol.wire.transport import PeerId, Stream
 
 from ..real.netspace import narrow_loopback
 from .people import Person, small

@@ -9,14 +9,14 @@ import signal
 from pathlib import Path
 from typing import Any
 
-from atoll.node.run_defaults import new_manifest
-from atoll.protocol.directory import Directory
-from atoll.protocol.hivemind_transport import HivemindTransport
-from atoll.protocol.identity import load_or_create_identity
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import GENESIS
-from atoll.protocol.records import Record, RecordGate
-from atoll.protocol.transport import PeerId
+from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.protocol.libp2p.transport import HivemindTransport
+from atoll.protocol.membership.directory import Directory
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.identity import load_or_create_identity
+from atoll.protocol.wire.messages import GENESIS
+from atoll.protocol.wire.peer_records import Record, RecordGate
+from atoll.protocol.wire.transport import PeerId
 
 from ..real.harness import MODEL, OWNER, text_folder
 

@@ -6,18 +6,18 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from atoll.protocol.averaged import hash_chunk, pack
+from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.codecs import get_codec
-from atoll.protocol.commits import START, Position, bitmap, make_body, position_of
-from atoll.protocol.deadline import deadline_seconds
-from atoll.protocol.identity import FastSigner
-from atoll.protocol.layout import ChunkLayout
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import ChunkEntry, Commit, Member, Seal, Vote, hash_of, vote_bytes
-from atoll.protocol.parts import split_parts
-from atoll.protocol.replica import Replica
-from atoll.protocol.state import GlobalState
-from atoll.protocol.transport import PeerId
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.rules.averaged_chunk import hash_chunk, pack
+from atoll.protocol.rules.commits import START, Position, bitmap, make_body, position_of
+from atoll.protocol.rules.deadline import deadline_seconds
+from atoll.protocol.rules.load_balancing import split_parts
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.wire.messages import ChunkEntry, Commit, Member, Seal, Vote, hash_of, vote_bytes
+from atoll.protocol.wire.transport import PeerId
 
 PARAMETERS, CHUNK = 600, 256
 

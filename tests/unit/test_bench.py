@@ -22,9 +22,9 @@ from bench._meter import Meter, idle
 from bench._network import Network, Unavailable
 from bench._peer import BenchPeer
 
-from atoll.protocol.averaged import pack
 from atoll.protocol.codecs import get_codec
-from atoll.protocol.layout import ChunkLayout
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.rules.averaged_chunk import pack
 
 
 def test_a_row_is_taken_up_when_it_was_measured_so_and_here() -> None:
@@ -98,7 +98,7 @@ def test_wrong_options_are_named_before_anything_is_measured(
 
 FREED = """
 from bench._common import _status, release_freed_memory
-from atoll.protocol.malloc import keep_freed_memory
+from atoll.protocol.base.process_limits import keep_freed_memory
 import os
 keep_freed_memory()
 blocks = [bytearray(b"1") * (1 << 20) for _ in range(48)]

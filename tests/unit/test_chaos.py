@@ -20,9 +20,9 @@ import pytest
 from bench._network import Unavailable, round_trip
 from blake3 import blake3
 
-from atoll.node.contributions import FOLDER
-from atoll.protocol.identity import FastSigner
-from atoll.protocol.messages import Commit, hash_of
+from atoll.node.runtime.contribution_log import FOLDER
+from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.wire.messages import Commit, hash_of
 
 from ..chaos import judge, moments
 from ..chaos.__main__ import parse, repeating

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.protocol.address import RunAddress
-from atoll.protocol.identity import Ed25519Signer
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import Ed25519Signer
 
 STRIKES = """
 import os, signal, sys
@@ -25,7 +25,7 @@ class Strikes:
 sys.meta_path.insert(0, Strikes())
 """
 SERVICE = {signal.SIGINT: 130, signal.SIGHUP: 130, signal.SIGTERM: 0}
-FIRST, LAST = "typer", "atoll.node.daemon"
+FIRST, LAST = "typer", "atoll.node.runtime.daemon"
 """The first import that takes long, and the last before the command listens to signals itself."""
 
 

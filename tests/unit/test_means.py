@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from atoll.node.contributions import AVERAGED, RECORD, SENT, Contributions, read
-from atoll.protocol.averaged import hash_chunk
-from atoll.protocol.commits import bitmap
-from atoll.protocol.messages import ChunkEntry, Commit, hash_of
+from atoll.node.runtime.contribution_log import AVERAGED, RECORD, SENT, Contributions, read
+from atoll.protocol.rules.averaged_chunk import hash_chunk
+from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.wire.messages import ChunkEntry, Commit, hash_of
 
 from ..means import Found, Means
 from ..simulated.swarm import Swarm, manifest

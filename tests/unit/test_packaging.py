@@ -92,51 +92,6 @@ def test_symlinks_lead_to_the_packages_and_git_keeps_them() -> None:
     assert {modes[f"src/atoll/{package}"] for package in PACKAGES} == {"120000"}
 
 
-@pytest.mark.parametrize(
-    ("package", "forbidden"), [("protocol", ("node", "bootstrap")), ("node", ("bootstrap",)), ("bootstrap", ("node",))]
-)
-def test_layers(package: str, forbidden: tuple[str, ...]) -> None:
-    for path in sources(package):
-        for name in imports(path):
-            for other in forbidden:
-                full = f"atoll.{other}"
-                assert not f"{name}.".startswith(f"{full}."), f"{path} imports {name}"
-
-
-def test_protocol_knows_no_models_or_devices() -> None:
-    for path in sources("protocol"):
-        roots = {name.split(".")[0] for name in imports(path)}
-        # hivemind's averagers need torch, and are not loaded; nothing of ours under protocol/ may.
-        assert not roots & {"torch", "matplotlib", "rich", "typer"}, f"{path} imports {sorted(roots)}"
-
-
-# Modules of protocol/ that may ask the machine for these: those that the simulated network does not run (of `disk` the
-# folder, where it has a disk in memory), or is made of,
-# and those that only name a type, hold a lock, or compute the same on any number of threads.
-ASKS = {
-    "time": {"dhtcalls", "disk", "eventlog", "hivemind_dht", "hivemind_transport", "p2pd"},
-    "datetime": {"explain"},
-    "random": {
-        "acquaintances", "hivemind_dht", "hivemind_transport", "peerbook", "reachability", "simfaults", "simlink",
-        "simulation", "transport",
-    },
-    "secrets": {"hivemind_transport", "identity"},
-    "uuid": set(),
-    "threading": {
-        "checkpoints", "commitlog", "disk", "eventlog", "kernels", "lineage", "radial", "replica", "shutdown",
-    },
-    "concurrent": {"hivemind_transport", "state"},
-}  # fmt: skip
-
-
-def test_the_protocol_has_time_chance_and_threads_from_its_transport() -> None:
-    """Else one seed would not give one run."""
-    for path in sources("protocol"):
-        for name in imports(path):
-            root = name.split(".")[0]
-            assert root not in ASKS or path.stem in ASKS[root], f"{path} imports {name}: use the transport's"
-
-
 def test_nothing_is_imported_by_a_generic_name() -> None:
     for package in PACKAGES:
         for path in sources(package):

@@ -13,16 +13,18 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from atoll.protocol.anchor import Anchor, seal_anchor
-from atoll.protocol.averaged import hash_chunk, pack, unpack
-from atoll.protocol.calling import Calling, Shown, make_seal
+from atoll.protocol.averaging.all_reduce import CONTRIBUTION, Hello
+from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.codecs import get_codec
-from atoll.protocol.commits import START, Position, bitmap, make_body, position_of, verify_commit
-from atoll.protocol.control import Ballot, Control
-from atoll.protocol.identity import Ed25519Signer
-from atoll.protocol.layout import ChunkLayout
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.messages import (
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.rules.averaged_chunk import hash_chunk, pack, unpack
+from atoll.protocol.rules.commits import START, Position, bitmap, make_body, position_of, verify_commit
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.anchor import Anchor, seal_anchor
+from atoll.protocol.wire.control_messages import Ballot, Control
+from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.messages import (
     Body,
     ChunkEntry,
     Commit,
@@ -36,8 +38,6 @@ from atoll.protocol.messages import (
     seal_bytes,
     vote_bytes,
 )
-from atoll.protocol.reduce import CONTRIBUTION, Hello
-from atoll.protocol.state import GlobalState
 
 SPECIFICATION = Path(__file__).parents[2] / "docs/protocol.md"
 A = Ed25519Signer.from_seed(bytes(range(32)))

@@ -11,8 +11,8 @@ from typing import Any, cast
 import pytest
 from bench import utilisation
 
-from atoll.node.daemon import UseOfTime
-from atoll.protocol.peer import Peer
+from atoll.node.runtime.daemon import UseOfTime
+from atoll.protocol.engine.peer import Peer
 
 
 def test_a_trainers_account_is_closed_when_the_run_is_over() -> None:

@@ -1,0 +1,427 @@
+"""The daemon: owns the peer and its global state, starts the trainer child, writes the event log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+import atoll
+from atoll.node.models import export as checkpoint
+from atoll.node.models.tensor_specs import count_parameters, tensor_specs
+from atoll.node.monitor.console import ConsoleEcho
+from atoll.node.training.host_limits import cores
+from atoll.protocol.averaging.island import Island
+from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.shutdown import aside, ending, on_signals
+from atoll.protocol.diloco.initial_weights import theta0
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.libp2p.peer_cache import PeerBook
+from atoll.protocol.libp2p.reachability import Finding, ReachabilityWatch
+from atoll.protocol.rules.commits import Position
+from atoll.protocol.wire.transport import PeerId
+
+from .contribution_log import FOLDER, Contributions
+from .names import public_name
+from .options import Finish, NodeOptions, ObserverOptions
+from .preflight import has_to_compile, prepare
+from .session import Session, open_session, started, telling_failure
+
+PROGRESS_EVERY = 1.0
+"""Seconds between two ``progress`` events."""
+EXPORTS = 4
+"""Checkpoints for people that wait while another is written: where the disk is slower, the oldest are left out."""
+LEAVING = 3.0
+"""Seconds for which a node that was told to leave waits for them."""
+IN_ORDER = 5.0
+"""Seconds in which a peer that was told to leave has to do so by itself: Ctrl-C ends a node within ten. Writing is
+given 4 of them; who takes longer has a trainer that hangs, or is in the middle of a long step or of computing θ₀."""
+CUT_OFF = 2.0
+"""Seconds for what it then does before it ends."""
+
+Waiting = Callable[["asyncio.Future[None]", float], Coroutine[Any, Any, bool]]
+"""Waits for a task without ending it; from a signal on for so many seconds at most. Whether it has ended."""
+
+
+async def run_node(options: NodeOptions) -> int:
+    """Take part in a run until its end or a signal. Returns the exit code; raises AtollError."""
+    echo = ConsoleEcho(options.log)
+    try:
+        async with open_session(
+            address=options.address, state=options.state, prefix="", listen=options.listen,
+            announce=options.announce, client_mode=options.client_mode, seed=options.seed, timeout=options.timeout,
+            data=options.data, echo=echo,
+        ) as session:  # fmt: skip
+            name = options.name if options.name is not None else public_name(session.signer.peer_id)
+            return await _logged(session, _train(session, options, name))
+    finally:
+        echo.close()
+
+
+async def run_observer(options: ObserverOptions) -> int:
+    """Follow a run's commits and score them until its end or a signal. Returns the exit code; raises AtollError."""
+    echo = ConsoleEcho(options.log)
+    try:
+        async with open_session(
+            address=options.address, state=options.state, prefix="observer-", listen=options.listen, announce=(),
+            client_mode=False, seed=options.seed, timeout=options.timeout, data=options.data, echo=echo,
+        ) as session:  # fmt: skip
+            return await _logged(session, _observe(session, options))
+    finally:
+        echo.close()
+
+
+async def _logged(session: Session, work: Coroutine[Any, Any, None]) -> int:
+    """Await the work; whatever its end, the event log tells it. Returns the exit code."""
+    with telling_failure(session.log):
+        await work
+    session.event("exit", code=ending().code, reason=ending().reason)
+    return ending().code
+
+
+async def _train(session: Session, options: NodeOptions, name: str) -> None:
+    from atoll.node.islands.device_encoder import coding_of
+    from atoll.node.islands.process_island import TrainerProcess
+
+    manifest = session.manifest
+    compiling = {"reason": "it compiles its kernels first, once on this machine"} if await aside(has_to_compile) else {}
+    session.event("state", state="starting", **compiling)
+    coding, why = coding_of(manifest, options.encode, options.device)
+    if why:
+        session.event("warning", message=f"contributions are encoded on the host: {why}")
+    prepared = asyncio.create_task(aside(prepare))
+    try:
+        island = await TrainerProcess.start(
+            session.model, session.data, session.inner, manifest.round.inner_steps, manifest.budget.rounds,
+            device=options.device, threads=options.threads or None, overlap=manifest.round.overlap > 0,
+            fragments=manifest.round.fragments, coding=coding, several=manifest.round.in_flight > 1,
+            folder=session.folder, log=lambda event, fields: session.event(event, **fields),
+        )  # fmt: skip
+    except BaseException:
+        prepared.cancel()
+        raise
+    try:
+        await prepared
+        if manifest.round.overlap and island.device == "cpu":
+            # A round in flight must not take the cores on which training goes on.
+            session.transport.use_threads(min(cores() - island.threads, 2))
+        started(session, name, island.device)
+        await _live(
+            session,
+            island,
+            island.watch(),
+            name=name,
+            export=session.folder / "checkpoints",
+            finish=options.finish,
+            reachable=not options.client_mode,
+            ask=not options.client_mode and not options.announce,
+            keep_every=saving_every(count_parameters(session.model))
+            if options.keep_every is None
+            else options.keep_every,
+            keep_contributions=options.keep_contributions,
+            over=island.rest if options.finish is Finish.stay else None,
+        )
+    finally:
+        await island.close()
+
+
+def saving_every(parameters: int) -> float:
+    """Seconds between two times that what was trained since the last commit is saved, float32. It writes 1 MB/s at
+    most, 32 TB a year, which a small disk bears for years; from 225M parameters on more, every 15 minutes."""
+    return min(max(4 * parameters / 1e6, 5.0), 900.0)
+
+
+async def _live(
+    session: Session, island: Island | None, *beside: Coroutine[Any, Any, None], name: str, export: Path | None = None,
+    finish: Finish = Finish.exit, reachable: bool = True, ask: bool = False, keep_every: float = 0.0,
+    keep_contributions: int = 0,
+    on_head: Callable[[Position, NDArray[np.float32]], Coroutine[Any, Any, None]] | None = None,
+    afterwards: Callable[[Waiting], Coroutine[Any, Any, None]] | None = None, over: Callable[[], None] | None = None,
+) -> None:  # fmt: skip
+    """Run the peer, with its events, progress and exports, until the end of the run or a signal.
+
+    beside: work without which the peer must not go on; it leaves when one fails, and that error is raised.
+    ask: let others find out whether they can reach this peer, where the user has not said it. Who cannot be reached is
+    a client of the DHT, an observer too.
+    afterwards: what is left to do once the peer has ended, and a signal may cut short.
+    over: called when the run is over, though the peer goes on.
+    """
+    manifest = session.manifest
+    exporter = _Exporter(session, export) if export is not None else None
+    counted, use = 0, UseOfTime()
+
+    def events(event: str, /, **fields: Any) -> None:
+        nonlocal counted
+        if event == "commit":
+            # What this peer has sent since its last commit: nearly all of it is this round's.
+            sent = session.transport.bytes_sent
+            fields["bytes_sent"], counted = sent - counted, sent
+            fields |= use.of(peer)
+        session.event(event, **fields)
+        if event == "digest" and exporter is not None:
+            exporter.digest(fields["commit"], fields["digest"])
+        if over is not None and event == "state" and fields["state"] == "finished":
+            over()
+
+    async def head(position: Position) -> None:
+        if exporter is not None:
+            await exporter.head(position, peer.replica.params)
+        if on_head is not None:
+            await on_head(position, peer.replica.params)
+
+    witnesses = None
+    if keep_contributions:
+        witnesses = Contributions(
+            session.folder / FOLDER, keep_contributions, warn=lambda text: session.event("warning", message=text)
+        )
+    seed = session.model.seed
+    peer = Peer(
+        transport=session.transport, signer=session.signer, manifest=manifest, store=session.store,
+        theta0=partial(theta0, seed, tensor_specs(session.model)), events=events, island=island, name=name,
+        version=atoll.__version__, reachable=reachable, on_head=head,
+        linger=float("inf") if finish is Finish.stay else 30.0, keep_every=keep_every, witnesses=witnesses,
+    )  # fmt: skip
+
+    failure: BaseException | None = None
+
+    def ended(task: asyncio.Task[None]) -> None:
+        nonlocal failure
+        # With the run over, all that is left to do is to serve its state, for which no trainer is needed.
+        over = island is not None and peer.finished
+        if not task.cancelled() and task.exception() is not None and failure is None and not over:
+            failure = task.exception()
+            peer.stop()
+
+    if ask and session.transport.listening():
+        beside = (*beside, _watch_reachability(session, peer))
+    tasks = [asyncio.create_task(work) for work in (_progress(session, peer, use), *beside)]
+    for task in tasks:
+        task.add_done_callback(ended)
+    try:
+        told = asyncio.Event()
+
+        def stop() -> None:
+            told.set()
+            peer.stop()
+
+        with on_signals(stop):
+            if not await _leaves(peer, told):
+                lost = "; the inner steps since they were last saved are lost" if peer.progress.steps else ""
+                session.event(
+                    "warning", message=f"was still busy {IN_ORDER:.0f} s after it had been asked to end{lost}"
+                )
+                return
+            if exporter is not None:
+                await exporter.close(partial(_wait, told))
+            if afterwards is not None:
+                await afterwards(partial(_wait, told))
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        _tell_progress(session, peer, use)  # the last second's bytes and tokens
+    if failure is not None:
+        raise failure
+
+
+async def _leaves(peer: Peer, told: asyncio.Event) -> bool:
+    """Run the peer to its end; False when it had to be cut off after a signal. Raises what it raises."""
+    running = asyncio.create_task(peer.run())
+    try:
+        if await _wait(told, running, IN_ORDER):
+            await running
+            return True
+        return False
+    finally:
+        if not running.done():
+            running.add_done_callback(lambda task: task.cancelled() or task.exception())  # nobody asks for it any more
+            running.cancel()
+            await asyncio.wait({running}, timeout=CUT_OFF)
+
+
+async def _wait(told: asyncio.Event, task: asyncio.Future[None], grace: float) -> bool:
+    """As :data:`Waiting`. told: set by a signal."""
+    telling: asyncio.Future[Any] = asyncio.create_task(told.wait())
+    try:
+        await asyncio.wait({task, telling}, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([task], timeout=grace)
+    finally:
+        telling.cancel()
+    return task.done()
+
+
+async def _progress(session: Session, peer: Peer, use: UseOfTime) -> None:
+    book = PeerBook(session.folder)
+    while True:
+        records = {name: known.record for name, known in peer.directory.known.items()}
+        book.note({name: record.addresses for name, record in records.items() if record and record.reachable})
+        _tell_progress(session, peer, use)
+        await asyncio.sleep(PROGRESS_EVERY)
+
+
+async def _watch_reachability(session: Session, peer: Peer) -> None:
+    """Be a client of the DHT, and say so, while others cannot open connections to this peer."""
+
+    async def told(finding: Finding) -> None:
+        session.transport.reached_at(finding.outside)
+        await session.transport.serve_dht(finding.reachable)
+        peer.set_reachable(finding.reachable)
+        session.event(
+            "reachable", reachable=finding.reachable, ports=list(finding.ports), seen=list(finding.seen),
+            answers=finding.answers,
+        )  # fmt: skip
+
+    known = partial(list[PeerId], peer.directory.known)
+    await ReachabilityWatch(session.transport, known, told, session.manifest.admits).run()
+
+
+IDLE = "waiting", "finished", "leaving"
+"""States in which nothing is trained: the speed of the last steps is not that of now."""
+
+
+def _tell_progress(session: Session, peer: Peer, use: UseOfTime) -> None:
+    progress = peer.progress
+    head = peer.head
+    session.event(
+        "progress", state=peer.state, round=head.round, outer_step=head.outer_step, steps=progress.steps,
+        tokens=progress.tokens, contributed=peer.contributed, loss=progress.loss,
+        tokens_per_s=0.0 if peer.state in IDLE else progress.fields.get("tokens_per_s", 0.0),
+        step_time=progress.step_time,
+        skipped=progress.fields.get("skipped", 0),
+        leased=progress.leased, bytes_sent=session.transport.bytes_sent,
+        bytes_received=session.transport.bytes_received, peers=peer.company, **use.of(peer),
+    )  # fmt: skip
+
+
+class UseOfTime:
+    """Seconds of a peer's trainer so far, by what it did with them. When the run is over they stand still: its trainer
+    stays frozen, and no round is to blame."""
+
+    def __init__(self) -> None:
+        self._final: dict[str, float] | None = None
+
+    def of(self, peer: Peer) -> dict[str, float]:
+        """``trained``, ``held`` and ``waited``; empty where there is no trainer."""
+        if self._final is not None and peer.finished:
+            return self._final
+        fields = peer.progress.fields
+        now: dict[str, float] = {
+            name: round(fields[name], 3) for name in ("trained", "held", "waited") if name in fields
+        }
+        self._final = now if peer.finished else None
+        return now
+
+
+class _Exporter:
+    """Writes the global parameters as safetensors, every K-th commit and at the end of the run."""
+
+    def __init__(self, session: Session, folder: Path) -> None:
+        self._session = session
+        self._folder = folder
+        self._waiting: dict[str, tuple[Position, NDArray[np.float32]]] = {}
+        self._digest = "", ""
+        """The last commit whose digest is known, and the digest."""
+        self._due: deque[tuple[Position, NDArray[np.float32], str]] = deque(maxlen=EXPORTS)
+        self._writing: asyncio.Task[None] | None = None
+
+    async def head(self, position: Position, params: NDArray[np.float32]) -> None:
+        """A commit was applied; ``params`` are copied now, since the next one changes them in place."""
+        manifest, step = self._session.manifest, position.head.outer_step
+        if step and (step % manifest.state.checkpoint_every == 0 or step >= manifest.outer_steps):
+            # Seconds for a large model, in which this peer would be silent.
+            self._waiting[position.head.id.hex()] = (position, await asyncio.to_thread(params.copy))
+            self.digest(*self._digest)
+
+    def digest(self, commit: str, digest: str) -> None:
+        """The digest of a head is known: what waits for it can be written."""
+        self._digest = commit, digest
+        waiting = self._waiting.pop(commit, None)
+        if waiting is not None:
+            self._due.append((*waiting, digest))
+            if self._writing is None or self._writing.done():
+                self._writing = asyncio.create_task(self._write_all())
+
+    async def _write_all(self) -> None:
+        while self._due:
+            await self._write(*self._due.popleft())
+
+    async def _write(self, position: Position, params: NDArray[np.float32], digest: str) -> None:
+        session = self._session
+        metadata = checkpoint.Metadata(
+            run=session.run_id.hex(), name=session.manifest.name, model=session.model.to_table(),
+            round=position.head.round, outer_step=position.head.outer_step, tokens=position.tokens, digest=digest,
+        )  # fmt: skip
+        try:
+            path = await aside(partial(checkpoint.save, self._folder, params, metadata))
+            session.event("checkpoint", round=position.head.round, outer_step=position.head.outer_step, path=str(path))
+        except AtollError as error:
+            session.event("warning", message=str(error))
+
+    async def close(self, wait: Waiting) -> None:
+        """Wait for what is being written; where a signal ends this process, for a moment: its own state is saved, and
+        these are for others."""
+        if self._writing is not None and not await wait(self._writing, LEAVING):
+            self._writing.cancel()
+            self._session.event("warning", message="the disk is slow: the newest checkpoint for people is not written")
+
+
+async def _observe(session: Session, options: ObserverOptions) -> None:
+    await aside(prepare)
+    evaluator = await aside(partial(_evaluator, session, options))
+    started(session, "observer", options.device)
+    session.event("ngrams", **await aside(evaluator.ngrams))
+    rounds, every = session.manifest.outer_steps, options.every * session.manifest.round.fragments
+    due: asyncio.Queue[tuple[Position, NDArray[np.float32]] | None] = asyncio.Queue()
+
+    async def head(position: Position, params: NDArray[np.float32]) -> None:
+        step = position.head.outer_step
+        if step % every == 0 or step >= rounds:
+            copy = await asyncio.to_thread(params.copy)
+            # Evaluation lags behind a fast swarm; what is queued is bounded by dropping the oldest.
+            while due.qsize() > 2:
+                due.get_nowait()
+            due.put_nowait((position, copy))
+
+    async def score() -> None:
+        scored = -1
+        while (item := await due.get()) is not None:
+            position, params = item
+            if position.head.outer_step == scored:
+                continue
+            scored = position.head.outer_step
+            loss = await aside(partial(evaluator.loss, params))
+            session.event(
+                "evaluation", round=position.head.round, outer_step=scored, tokens=position.tokens, val_loss=loss
+            )
+
+    async def rest(wait: Waiting) -> None:
+        due.put_nowait(None)
+        if await wait(scoring, 0.0):
+            await scoring
+
+    scoring = asyncio.create_task(score())
+    try:
+        await _live(session, None, _ends(scoring), name="observer", ask=True, on_head=head, afterwards=rest)
+    finally:
+        scoring.cancel()
+        await asyncio.gather(scoring, return_exceptions=True)
+
+
+async def _ends(task: asyncio.Task[None]) -> None:
+    """Wait for a task that goes on when the waiting is cancelled."""
+    await asyncio.shield(task)
+
+
+def _evaluator(session: Session, options: ObserverOptions) -> Any:
+    import torch
+
+    from atoll.node.training.evaluate import Evaluator
+
+    torch.set_num_threads(max(options.threads, 1))
+    return Evaluator(session.model, session.data, options.device)

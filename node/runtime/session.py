@@ -1,0 +1,191 @@
+"""What a node and an observer have in common: folder, identity, network, manifest, store, and an orderly end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import importlib
+import os
+import shlex
+from collections.abc import Callable, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import atoll
+from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig, to_toml
+from atoll.node.monitor.join_diagnostics import tell_reasons
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import AtollError, DataError, ManifestError, NetworkError, ResourceError, UsageError
+from atoll.protocol.base.event_log import EVENT_FILE, EventLog
+from atoll.protocol.base.shutdown import aside, ending
+from atoll.protocol.base.state_folder import StateFolder, default_state
+from atoll.protocol.libp2p.peer_cache import PeerBook
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.server import manifest_of
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import Ed25519Signer, load_or_create_identity
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from atoll.protocol.libp2p.transport import HivemindTransport
+    from atoll.protocol.storage.store import Store
+
+IDENTITY_FILE = "identity.key"
+MANIFEST_FILE = "manifest.toml"
+
+
+@dataclass
+class Session:
+    """An open state folder with everything that a peer of the run needs; made by :func:`open_session`."""
+
+    folder: Path
+    run_id: bytes
+    manifest: Manifest
+    model: ModelConfig
+    data: DataConfig
+    inner: InnerConfig
+    signer: Ed25519Signer
+    transport: HivemindTransport
+    store: Store
+    log: EventLog
+
+    def event(self, event: str, /, **fields: Any) -> None:
+        """Write an event; a field called ``peer`` is about another peer and is logged as ``from``."""
+        self.log.write(event, **fields)
+
+
+@asynccontextmanager
+async def open_session(
+    *, address: str, state: Path | None, prefix: str, listen: tuple[str, ...], announce: tuple[str, ...],
+    client_mode: bool, seed: int | None, timeout: float, data: Path | None,
+    echo: Callable[[dict[str, Any]], None] | None,
+) -> AsyncIterator[Session]:  # fmt: skip
+    """Lock the folder, join the network, fetch and check the manifest, open the store; undo all of it at the end.
+
+    Raises the errors of each step; nothing that was there before is lost by any of them.
+    """
+    run = RunAddress.parse(address)
+    folder = state if state is not None else default_state(run.run_id, prefix)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.enter_context(StateFolder(folder))
+        signer = load_or_create_identity(folder / IDENTITY_FILE)
+        log = EventLog(folder / EVENT_FILE, signer.peer_id, echo=echo)
+        stack.callback(log.close)
+        log.write("looking", run=run.run_id, at=list(run.peers))
+        with telling_failure(log):
+            # Seconds, in which Ctrl-C must be heard.
+            await aside(partial(importlib.import_module, "atoll.protocol.libp2p.transport"))
+            from atoll.protocol.libp2p.transport import HivemindTransport
+            from atoll.protocol.storage.store import Store
+            from atoll.protocol.wire.peer_records import RecordGate
+
+            manifest = kept = _kept_manifest(folder, run.run_id)
+            admitted: list[Manifest] = [manifest] if manifest is not None else []
+            gate = RecordGate(run.run_id, signer, admits=lambda peer: not admitted or admitted[0].admits(peer))
+            often, known = PeerBook(folder).seeds()
+            transport = await HivemindTransport.create(
+                identity_path=folder / IDENTITY_FILE, run_id=run.run_id, listen=list(listen),
+                announce=list(announce) or None, seeds=[*run.peers, *often], known=known, validator=gate,
+                client_mode=client_mode, seed=seed, threads=2, require_seed=False,
+            )  # fmt: skip
+            stack.push_async_callback(transport.close)
+            # With the manifest of an earlier start nothing below waits for the network, and this goes on beside.
+            looking = asyncio.create_task(
+                tell_reasons(transport, lambda reasons: log.write("unreached", reasons=dict(reasons)))
+            )
+            stack.callback(looking.cancel)
+            if manifest is None:
+                await transport.wait_joined(timeout)
+                manifest = await manifest_of(transport, run, timeout)
+                admitted.append(manifest)
+            if not manifest.admits(signer.peer_id):
+                raise NetworkError(
+                    f"the run {manifest.name} admits only listed peers, and {signer.peer_id} is not among them; "
+                    "ask its organiser to add this peer id, and start again with the new address and "
+                    f"--state {shlex.quote(str(folder))}, where this identity lies"
+                )
+            model, source = ModelConfig.from_table(manifest.model), data_of(manifest, data)
+            from atoll.protocol.sync.server import serve_manifest
+
+            await serve_manifest(transport, to_toml(manifest).encode())
+            store = Store.open(
+                folder / "store", run.run_id, manifest.layout, warn=lambda text: log.write("warning", message=text)
+            )
+            stack.callback(store.close)
+            # Not before the store: it refuses a folder that is another run's.
+            if kept is None:
+                replace_file(folder / MANIFEST_FILE, to_toml(manifest).encode())
+        yield Session(
+            folder, run.run_id, manifest, model, source, InnerConfig.from_table(manifest.inner), signer, transport,
+            store, log,
+        )  # fmt: skip
+
+
+def data_of(manifest: Manifest, data: Path | None) -> DataConfig:
+    """What the run trains on, and where it lies here: nothing of this machine is read because a manifest names it.
+
+    data: where the user says that the run's text lies. Raises :class:`ManifestError` when the manifest does not pin its
+    data, :class:`DataError` when the place is not given, and :class:`UsageError` when it can be no such place.
+    """
+    manifest.check_data()
+    source = DataConfig.from_table(manifest.data)
+    if data is None:
+        if source.source == "text":
+            raise DataError(
+                f"the run {manifest.name} trains on a folder or file of text, and a node reads none that its user has "
+                "not named; get the organiser's copy, and say where it lies here with --data PATH"
+            )
+        return source
+    if source.source != "text":
+        raise UsageError(
+            f"--data is for runs on a folder or file of text; this one trains on {source.source}, leave it out"
+        )
+    try:
+        str(data).encode()
+    except UnicodeEncodeError:
+        raise UsageError(f"the name {str(data)!r} is not UTF-8; rename it, or give --data a link to it") from None
+    return source.model_copy(update={"path": str(data)})
+
+
+def _kept_manifest(folder: Path, run_id: bytes) -> Manifest | None:
+    """The manifest of an earlier start, if it is there, whole and this run's."""
+    try:
+        manifest = Manifest.load(folder / MANIFEST_FILE)
+        manifest.check_signature()
+    except ManifestError:
+        return None
+    return manifest if manifest.run_id == run_id else None
+
+
+def started(session: Session, name: str, device: str) -> None:
+    """Log the ``start`` event."""
+    session.event(
+        "start", run=session.run_id.hex(), name=name, run_name=session.manifest.name, version=atoll.__version__,
+        pid=os.getpid(), addresses=session.transport.addresses(), device=device, rounds=session.manifest.outer_steps,
+    )  # fmt: skip
+
+
+@contextlib.contextmanager
+def telling_failure(log: EventLog) -> Iterator[None]:
+    """Whatever ends the work within early, the event log tells it."""
+    try:
+        yield
+    except BaseException as error:
+        number, reason = exit_reason(error)
+        log.write("exit", code=number, reason=reason)
+        raise
+
+
+def exit_reason(error: BaseException) -> tuple[int, str]:
+    """The documented exit code and a sentence for the ``exit`` event."""
+    if isinstance(error, AtollError):
+        return error.exit_code, str(error)
+    if isinstance(error, asyncio.CancelledError):
+        return ending().code, ending().reason
+    if isinstance(error, MemoryError):
+        return ResourceError.exit_code, f"there is not enough memory: {str(error) or 'none is left'}"
+    return 1, f"{type(error).__name__}: {error}"

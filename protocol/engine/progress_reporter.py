@@ -1,0 +1,205 @@
+"""Reporting: telling those who may lead how far this peer is."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+from atoll.protocol.base.aio import Wakeup
+from atoll.protocol.base.event_log import missing as below_quorum
+from atoll.protocol.storage.store import LOST
+from atoll.protocol.wire.control_messages import Report
+from atoll.protocol.wire.messages import GENESIS, Head, better
+from atoll.protocol.wire.peer_records import State
+
+from .context import Core
+from .head_tracker import Heads
+from .leader_election import Succession
+from .peer_progress import Reports
+from .round_trigger import Timing
+
+REPORT_EVERY = 2.0
+"""Seconds between two reports to the first candidates."""
+TRAINS: tuple[State, ...] = ("training", "waiting", "starting")
+"""States of a peer that is in no round, by what its island does."""
+FIRST = 3
+"""Candidates that are reported to."""
+PATIENCE = 12
+"""Silences for which a peer looks for the state that it lacks before it says what may be done; times four each time
+that it says so again."""
+
+
+class Reporting:
+    """Sends this peer's reports."""
+
+    def __init__(self, core: Core, heads: Heads, reports: Reports, succession: Succession, timing: Timing) -> None:
+        self._core = core
+        self._heads = heads
+        self._reports = reports
+        self._succession = succession
+        self._timing = timing
+        self._transport = core.transport
+        self._me = core.me
+        self._manifest = core.manifest
+        self._island = core.island
+        self._messenger = core.messenger
+        self._flights = core.flights
+        self._events = core.events
+        self._silence = core.silence
+        self.soon = Wakeup()
+        """To be set when something has changed that others should know."""
+        self._lacking: float | None = None
+        """Since when the state is missing that it has had, or has been shown; None while it is not."""
+        self._patience = PATIENCE * core.silence
+        self._idle_since: float | None = None
+        """Since when it has had no samples, whatever others have committed meanwhile; None while it has some."""
+        self._told_all_at = float("-inf")
+        self._warned_of = GENESIS
+        """The last head of which it has said that newcomers cannot have it from here."""
+
+    async def run(self) -> None:
+        """Tell the first candidate how far this peer is, every two seconds and whenever it matters; the next two, who
+        only have to know who lives when the first dies, every second time. An observer reports nothing, and only warns
+        when it is the last with a state that it cannot give."""
+        while self._island is None:
+            await asyncio.sleep(self._silence)
+            self._say_what_it_alone_has()
+        told: tuple[Head, bool, int | None, bool] | None = None
+        told_at, beat = float("-inf"), 0
+        every = min(REPORT_EVERY, self._silence / 2.5)
+        while True:
+            self.soon.clear()
+            if self._core.lacks and not self._core.finished:
+                # It follows the run as an observer does: nobody is to count on it, or to wait for it.
+                self._say_what_is_lacking(self._transport.now())
+                self._say_that_it_waits()
+                self._say_what_it_alone_has()
+                self._succession.ready_since = told = None
+                await self.soon.wait(every)
+                continue
+            report = self._reports.own()
+            now = self._transport.now()
+            self._succession.ready_since = (self._succession.ready_since or now) if report.ready else None
+            self._idle_since = None if report.leased else (self._idle_since or now)
+            self._timing.note_readiness(report)
+            self._say_what_is_lacking(now)
+            self._say_whether_it_trains(report)
+            saying = report.head, report.ready, self._flights.next(self._core.head), self._core.moving
+            news = saying != told
+            if news or now >= told_at + every:
+                ordered = self._succession.ordered()
+                beat = 0 if news else beat + 1
+                # Whoever has waited long tells everyone: views of the order may differ.
+                patient = self._core.finished or self._succession.waited_long() or self._overlooked(now)
+                count = len(ordered) if patient else 1 if beat % 2 else FIRST
+                others = [peer for peer in ordered[: count + 1] if peer != self._me]
+                self._messenger.post_all(others[:count], report)
+                told, told_at = saying, now
+                if patient:
+                    self._told_all_at = now
+            # Wake when the next report is due, or when this peer will be ready, whichever is first.
+            pause = max(told_at + every - self._transport.now(), 0.01)
+            if not report.ready and report.leased:
+                pause = min(pause, max(report.eta, self._silence / 50))
+            await self.soon.wait(pause)
+
+    def _overlooked(self, now: float) -> bool:
+        """Whether this peer has been ready, or without samples, for so long that it seems that nobody knows of it. Who
+        comes back from a partition may have been told by its messages then that all who could lead are out of reach,
+        and report to others, who do not lead, until somebody writes to it."""
+        ready_since = self._succession.ready_since
+        since = self._idle_since if ready_since is None else ready_since
+        if since is None:
+            return False
+        long = 2 * self._silence
+        if ready_since is None and now - self._core.base_since > long:
+            return True
+        # In a swarm of several groups most wait for their turn: what each sends must not grow with the swarm.
+        groups = math.ceil(len(self._succession.ordered()) / self._manifest.round.max_group)
+        return now - since > groups * long and now - self._told_all_at >= (groups - 1) * long
+
+    def _say_that_it_waits(self) -> None:
+        """The island cannot train, for nobody knows how long: a state that others expect nothing of."""
+        if self._core.state in TRAINS and not (self._flights and not self._flights.several):
+            self._core.set_state("starting", f"the trainer waits for {self._core.lacks}")
+
+    def _say_whether_it_trains(self, report: Report) -> None:
+        """Without samples a peer stands still until a commit brings some; it must not look as if it trained."""
+        if self._core.state not in TRAINS or (self._flights and not self._flights.several):
+            return
+        missing, since = "", self._transport.now() - self._core.base_since
+        if since > self._silence:
+            quorum, here = self._manifest.round.quorum, self._here()
+            missing = below_quorum(here, quorum) if here < quorum else ""
+            if missing:
+                self._say_what_it_cannot_give()
+            if self._heads.owes():
+                missing = f"for {self._lacked()}, from somebody who has it"
+        if report.leased:
+            self._core.set_state("training", missing)
+        elif since > self._silence:
+            self._core.set_state("waiting", missing or "for a round")
+
+    def _say_what_it_alone_has(self) -> None:
+        """Who does not train makes no quorum, so the run may end with it: when all who were at its head are gone."""
+        head, since = self._core.head, self._transport.now() - self._core.base_since
+        if since > self._silence and all(better(head, other) for other in self._heads.claimed.values()):
+            self._say_what_it_cannot_give()
+
+    def _say_what_it_cannot_give(self) -> None:
+        """Below the quorum no checkpoint will close a gap on the disk. Whether what only this peer's memory has is to
+        be given up, people must decide."""
+        store, head = self._core.store, self._core.head
+        if head == self._warned_of or store.gives(head):
+            return
+        self._warned_of = head
+        message = (
+            f"this peer cannot give newcomers the state of round {head.round}, for its disk lacks commits: start "
+            "another peer that has that state"
+        )
+        kept = store.best()
+        # A disk that has lost what it once had would make the next process wait for that.
+        if store.gives(kept) and not store.prefers(store.seen, kept):
+            message += f". If there is none, restart this one, which then goes back to round {kept.round}"
+        self._events("warning", message=message)
+
+    def _here(self) -> int:
+        """How many peers could make a round, this one included, as far as it can tell; at most the quorum."""
+        quorum = self._manifest.round.quorum
+        here = 1 + self._core.directory.present(quorum - 1, self._messenger.unreachable())
+        if here >= quorum and self._me in self._succession.ordered()[:FIRST]:
+            # All report to this one, and who says nothing is gone. Others hear few or none, and are not alone.
+            here = min(here, len(self._reports.live()))
+        return here
+
+    def _lacked(self) -> str:
+        owed = self._heads.owed
+        if owed == GENESIS:
+            shown = max(head.round for head in self._core.fetcher.shown.values())
+            return f"the state of round {shown}, which it could not fetch"
+        what = f"the state of round {owed.round}" if owed != LOST else "the state"
+        return f"{what}, which this disk has lost"
+
+    def _say_what_is_lacking(self, now: float) -> None:
+        """Who has seen a head never starts from θ₀, and waits for ever where nobody has it any more; then people must
+        decide."""
+        if not self._heads.owes():
+            self._lacking, self._patience = None, PATIENCE * self._silence
+            return
+        self._lacking = self._lacking if self._lacking is not None else now
+        if now - self._lacking < self._patience or self._heads.ahead or self._heads.plan is not None:
+            return
+        self._patience *= 4
+        heard = sum(
+            self._messenger.silent_for(peer, float("-inf")) <= self._silence for peer in self._core.directory.known
+        )
+        anew = "stop all peers, delete the folder store/ in the state folder of each, and start them"
+        if self._heads.owed == GENESIS:
+            anew = "restart the peers that say this"
+        self._events(
+            "warning",
+            message=f"nobody has {self._lacked()}: none of the {heard} peers that this one hears, "
+            f"for {now - self._lacking:.0f} s. It takes part in nothing until somebody who has that state, or a "
+            "better one, is there: start every peer that may have it. If all have lost it, the run can only begin "
+            f"again: {anew}",
+        )

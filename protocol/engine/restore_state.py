@@ -1,0 +1,163 @@
+"""The state of the run from the own disk, or from the beginning."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from atoll.protocol.averaging.replica import Replica, rank_in_force
+from atoll.protocol.base.disk import REFUSED
+from atoll.protocol.base.errors import NonFinite, PeerMisbehaved, StateError
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.rules.averaged_chunk import check_all
+from atoll.protocol.rules.commits import START, Position, check_child
+from atoll.protocol.storage.commit_log import LogEntry
+from atoll.protocol.storage.store import LOST
+from atoll.protocol.wire.messages import GENESIS, Commit, Head
+
+from .context import Core
+from .head_tracker import Heads
+
+Floats = NDArray[np.float32]
+
+
+class Restoring:
+    """Builds and rebuilds the replica.
+
+    theta0: the initial parameters (float32, one element a model parameter).
+    """
+
+    def __init__(self, core: Core, heads: Heads, theta0: Callable[[], Floats]) -> None:
+        self._core = core
+        self._heads = heads
+        self._theta0 = theta0
+        self._transport = core.transport
+        self._manifest = core.manifest
+        self._layout = core.layout
+        self._codec = core.codec
+        self._store = core.store
+        self._guide = core.guide
+        self._events = core.events
+        self._recoveries = 0
+        self._on_disk = GENESIS.id, b""
+        """The digest of the state that was last computed from disk, and of which head."""
+
+    async def load(self, *, residual: bool) -> None:
+        """Fill the replica, with a residual or without one: from disk as far as it goes, else from θ₀.
+
+        Raises StateError when θ₀ is not what the manifest says."""
+        self._guide.restore()
+        loaded = await self._transport.offload(self._store.load)
+        state = loaded.state if loaded is not None else None
+        position = loaded.position if loaded is not None else START
+        if state is None:
+            state = await self._transport.offload(self.fresh)
+        left = np.zeros(self._layout.parameters, np.float32) if residual else None
+        rank = await self.rank_of(state, position)
+        replica = Replica(self._manifest, self._layout, self._codec, state, position, residual=left, rank=rank)
+        self._core.replica = replica
+        await self.replay(replica, loaded.replay if loaded is not None else [])
+        head = replica.position.head
+        if left is not None and head != GENESIS:
+            kept = await self._transport.offload(self._store.load_residual, head.id)
+            if kept is not None:
+                left[:] = kept
+        owed = self._store.seen
+        if self._store.prefers(owed, head):
+            # Its disk has lost what it had once applied. Others have it: from θ₀ it would only make a fork.
+            self._heads.owe(owed)
+            what = f"the state of round {owed.round}" if owed != LOST else "the state, and which it was"
+            self._events("warning", message=f"the disk has lost {what}; it is fetched")
+        if head != GENESIS:
+            self._events("resumed", round=head.round, outer_step=head.outer_step, height=head.height)
+
+    async def replay(self, replica: Replica, entries: Sequence[LogEntry]) -> None:
+        """Apply logged commits to a replica, as far as they are whole; what is missing then comes from peers."""
+        for entry in entries:
+            commit = await self._transport.offload(self._store.commit, entry.id)
+            try:
+                chunks = await self._transport.offload(self._store.chunks, entry.id)
+            except StateError as error:
+                self._events("warning", message=str(error))
+                return
+            if commit is None or commit.body.state != await replica.digest(self._transport):
+                self._events(
+                    "warning", message=f"the log does not fit the state at round {replica.position.head.round}"
+                )
+                return
+            try:
+                await self._transport.offload(replica.apply, commit.body, entry.id, chunks)
+            except (PeerMisbehaved, NonFinite) as error:
+                self._events("warning", message=f"the log of round {commit.body.round} cannot be applied: {error}")
+                return
+
+    async def rebuild(self, head: Head) -> Replica | None:
+        """The state at a head as the disk has it, beside the one in memory, or as far towards it as the disk leads.
+
+        None when there is no way to it, or its checkpoint is damaged."""
+        loaded = await self._transport.offload(self._store.load, head.id)
+        if loaded is None:
+            return None
+        state = loaded.state if loaded.state is not None else await self._transport.offload(self.fresh)
+        rank = await self.rank_of(state, loaded.position)
+        replica = Replica(self._manifest, self._layout, self._codec, state, loaded.position, rank=rank)
+        await self.replay(replica, loaded.replay)
+        return replica
+
+    async def extend(self, replica: Replica, commit_id: bytes, commit: Commit, chunks: list[bytes]) -> None:
+        """Take a fetched commit into such a replica, and into the log. What is logged is replayed at every start, and
+        given to others: so it is logged only when it is known to fit the state that it stands on.
+
+        Raises PeerMisbehaved for a false commit."""
+        body, offload = commit.body, self._transport.offload
+        check_child(body, replica.position, self._manifest, self._layout)
+        checked = await offload(check_all, body, chunks, self._layout, self._codec, self._manifest.merging)
+        if body.state != await replica.digest(self._transport):
+            raise PeerMisbehaved("it attests a state that is not its parent's")
+        if body.seal.rank != replica.rank:
+            raise PeerMisbehaved(f"its rank is {body.seal.rank}, and {replica.rank} is in force")
+        try:
+            await offload(self._store.append, commit, chunks)
+        except REFUSED as error:
+            self._events("warning", message=f"the commit was not logged: {error}")
+        await offload(replica.apply, body, commit_id, chunks, checked=checked)
+
+    async def rank_of(self, state: GlobalState, position: Position) -> int:
+        """The rank in force there, off the event loop."""
+        if not self._manifest.codec.window:
+            return 0
+        return await self._transport.offload(rank_in_force, self._manifest, self._layout, state, position)
+
+    def fresh(self) -> GlobalState:
+        """θ₀. Raises StateError when it is not what the manifest says. CPU-heavy."""
+        state = GlobalState.fresh(self._layout, self._theta0())
+        if state.digest().hex() != self._manifest.state.theta0:
+            raise StateError(
+                f"the initial parameters computed here have digest {state.digest().hex()[:16]}, the manifest says "
+                f"{self._manifest.state.theta0[:16]}: this machine or version builds another model"
+            )
+        return state
+
+    async def recover(self, attested: bytes) -> bool:
+        """This peer's state is not what the swarm attests: compute it from disk again, where every byte is checked.
+
+        True when the disk has the attested state, which is taken over; the memory was wrong then. Else nothing changes.
+        Once for each head: anybody can sign commits that attest something else.
+        """
+        head, digest = self._on_disk
+        if head == self._core.head.id and digest not in (b"", attested):
+            return False
+        mine, scratch = self._core.replica, await self.rebuild(self._core.head)
+        if scratch is None or scratch.position != mine.position:
+            return False
+        self._on_disk = scratch.position.head.id, await scratch.digest(self._transport)
+        if self._on_disk[1] != attested:
+            return False
+        self._recoveries += 1
+        if self._recoveries > 3:
+            raise StateError("the state in memory was wrong again; check this machine's memory, then start anew")
+        self._events("warning", message="the state in memory was wrong; it was taken from disk again")
+        mine.adopt(scratch.state, scratch.position, scratch.rank)
+        return True

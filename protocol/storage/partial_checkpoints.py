@@ -1,0 +1,161 @@
+"""Checkpoints that are not whole yet: what a download has brought so far, and what is left of a damaged one.
+
+Both are the same thing, a state file in ``incoming/`` of whose blobs some are right and some are not. Which are is told
+by their hashes alone, so a download begins with whatever this disk has, and only the others come from peers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+from blake3 import blake3
+
+from atoll.protocol.base.disk import Buffer, Disk
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.rules.commits import Position
+
+from .checkpoints import INCOMING, Checkpoint, Checkpoints, Meta, blob_span, read_blob, split, stem_of, write_blob
+
+
+class Download:
+    """A checkpoint that is being fetched, blob by blob, in any order.
+
+    It survives a restart: the next download finds by their hashes the blobs that are here already, of this checkpoint
+    or of another one, whether that was interrupted, is damaged, or stands whole on the disk. Where a file of the right
+    size lies in ``incoming/`` it is written over, so that beginning again takes no more room.
+    """
+
+    def __init__(self, disk: Disk, checkpoints: Checkpoints, position: Position, digest: bytes, hashes: bytes) -> None:
+        self._disk, self._checkpoints, self._layout = disk, checkpoints, checkpoints.layout
+        self._position, self._digest, self._all = position, digest, hashes
+        self._hashes = split(hashes)
+        self._count = 2 * self._layout.count
+        if len(self._hashes) != self._count:
+            raise ValueError(f"{len(self._hashes)} hashes for {self._count} blobs")
+        front = checkpoints.header(position.head.id)
+        self._data_at, self._size = len(front), len(front) + 8 * self._layout.parameters
+        stem = f"{INCOMING}/{stem_of(position.head)}"
+        self._name, self._note = f"{stem}.safetensors", f"{stem}.json"
+        self._here = [False] * self._count
+        for name in self._begin(aside=f"{stem}.unreadable.safetensors"):
+            self._copy(name, self._missing())
+        for held in checkpoints.all():
+            theirs = split(held.hashes)
+            self._copy(held.name, [index for index in self._missing() if theirs[index] == self._hashes[index]])
+        # The file may have been another checkpoint's, and a crash may have left anything in it.
+        disk.patch(self._name, 0, front)
+        description = checkpoints.description(position, digest, hashes)
+        if not self._noted(description):
+            disk.write(self._note, [description])
+        for name in disk.names(INCOMING):
+            if name not in (self._name, self._note):
+                disk.remove(name)
+
+    def _begin(self, aside: str) -> list[str]:
+        """Find or make the file to be filled. The others that may hold some of the blobs come back.
+
+        aside: where the file of this very checkpoint goes when a part of it cannot be read: to write over a bad sector
+        may not make it a good one."""
+        disk = self._disk
+        here = self._look(self._name)
+        if here is None and self._fits(self._name):
+            disk.rename(self._name, aside)
+        others = [name for name in disk.names(INCOMING) if name != self._name and self._fits(name)]
+        for name in reversed(others):
+            if here is None and name != aside:
+                here = self._look(name)
+                if here is not None:
+                    disk.rename(name, self._name)
+        if here is None:
+            disk.allocate(self._name, self._size)
+        else:
+            self._here = here
+        return [name for name in others if self._fits(name)]
+
+    def _fits(self, name: str) -> bool:
+        """Whether there is a file that is as long as this one is to be."""
+        try:
+            return self._disk.size(name) == self._size
+        except OSError:
+            return False
+
+    def _look(self, name: str) -> list[bool] | None:
+        """Which blobs a file has; None when it is of no use, or parts of it cannot be read."""
+        try:
+            return _present(self._disk, name, self._data_at, self._layout, self._hashes) if self._fits(name) else None
+        except OSError:
+            return None
+
+    def _noted(self, description: bytes) -> bool:
+        """Whether the note is there already: a full disk has no room for another."""
+        try:
+            return self._disk.size(self._note) >= 0 and self._disk.read(self._note) == description
+        except OSError:
+            return False
+
+    def _missing(self) -> list[int]:
+        return [index for index, here in enumerate(self._here) if not here]
+
+    def _copy(self, name: str, wanted: Iterable[int]) -> None:
+        """Take from another state file those of the wanted blobs that it has."""
+        for index in wanted:
+            try:
+                blob = read_blob(self._disk, name, self._data_at, self._layout, index)
+            except OSError:
+                continue
+            if blake3(blob).digest() == self._hashes[index]:
+                self.write(index, blob)
+
+    def have(self, index: int) -> bool:
+        """Whether a blob is here already."""
+        return self._here[index]
+
+    def write(self, index: int, blob: Buffer) -> None:
+        """Take a blob, whose hash the caller has checked."""
+        write_blob(self._disk, self._name, self._data_at, self._layout, index, blob)
+        self._here[index] = True
+
+    def finish(self) -> Checkpoint:
+        """Make a checkpoint of it. Raises :class:`ValueError` when blobs are missing."""
+        missing = self._here.count(False)
+        if missing:
+            raise ValueError(f"{missing} of {self._count} blobs are missing")
+        self._disk.sync(self._name)
+        target = self._name.replace(f"{INCOMING}/", "checkpoints/")
+        self._checkpoints.mark_taken(target)
+        self._disk.rename(self._name, target)
+        return self._checkpoints.describe(self._position, self._digest, self._all, target, note=self._note)
+
+
+def bytes_missing(disk: Disk, checkpoints: Checkpoints, commit_id: bytes) -> int:
+    """Bytes that a download of this checkpoint would have to fetch, as far as what is left of it tells. Reads all of
+    that."""
+    layout = checkpoints.layout
+    whole = 8 * layout.parameters
+    for note in disk.names(INCOMING):
+        if not note.endswith(f"-{commit_id.hex()[:16]}.json"):
+            continue
+        try:
+            hashes = split(bytes.fromhex(msgspec.json.decode(disk.read(note), type=Meta).hashes))
+            name = note.removesuffix(".json") + ".safetensors"
+            here = _present(disk, name, len(checkpoints.header(commit_id)), layout, hashes)
+        except (OSError, ValueError, IndexError, msgspec.MsgspecError):
+            break  # of no use; whoever downloads it begins anew
+        return whole - sum(blob_span(layout, index)[1] for index, there in enumerate(here) if there)
+    return whole
+
+
+def remove_up_to(disk: Disk, height: int) -> None:
+    """Remove what is left of checkpoints up to a height: peers have newer ones now, and so has this one."""
+    for name in disk.names(INCOMING):
+        if name.removeprefix(f"{INCOMING}/") < f"{height + 1:012d}":
+            disk.remove(name)
+
+
+def _present(disk: Disk, name: str, data_at: int, layout: ChunkLayout, hashes: list[bytes]) -> list[bool]:
+    """Which blobs of a state file have the given hashes. Raises :class:`OSError` where it cannot be read."""
+    return [
+        blake3(read_blob(disk, name, data_at, layout, index)).digest() == hashes[index]
+        for index in range(2 * layout.count)
+    ]

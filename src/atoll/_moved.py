@@ -1,0 +1,224 @@
+"""Keeps the import paths of released versions working after modules and names have moved.
+
+Importing an old module name returns the module object of its new location, so both names share all state. A name that
+has left its module is looked up in its new home when it is first accessed. All paths are relative to ``atoll``.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+MODULES = {
+    "node.anchor": "node.organiser.anchor",
+    "node.anchor_cli": "node.commands.anchor",
+    "node.cgroup": "node.training.host_limits",
+    "node.channel": "node.islands.channel",
+    "node.checkpoint": "node.models.export",
+    "node.cli": "node.commands.app",
+    "node.codecs_torch": "node.islands.codecs_torch",
+    "node.columns": "node.monitor.terminal",
+    "node.config": "node.models.config",
+    "node.console": "node.monitor.console",
+    "node.contributions": "node.runtime.contribution_log",
+    "node.cores": "node.training.host_limits",
+    "node.daemon": "node.runtime.daemon",
+    "node.device_replica": "node.islands.device_replica",
+    "node.encoder": "node.islands.device_encoder",
+    "node.evaluate": "node.training.evaluate",
+    "node.events": "node.monitor.events",
+    "node.generate": "node.training.generate",
+    "node.lasting": "node.monitor.terminal",
+    "node.learner": "node.training.learner",
+    "node.lone": "node.monitor.solo_commits",
+    "node.looking": "node.monitor.join_diagnostics",
+    "node.manifest_cli": "node.commands.manifest",
+    "node.microbatch": "node.training.microbatch",
+    "node.model": "node.models.transformer",
+    "node.names": "node.runtime.names",
+    "node.ngram": "node.training.ngram",
+    "node.optim": "node.training.optim",
+    "node.optim8bit": "node.training.optim8bit",
+    "node.options": "node.runtime.options",
+    "node.pinned": "node.islands.pinned_memory",
+    "node.precision": "node.training.device",
+    "node.prepare": "node.runtime.preflight",
+    "node.presets": "node.models.presets",
+    "node.run_defaults": "node.organiser.manifest_draft",
+    "node.session": "node.runtime.session",
+    "node.sharedmem": "node.islands.shared_memory",
+    "node.sparse_torch": "node.islands.sparse_torch",
+    "node.specs": "node.models.tensor_specs",
+    "node.status": "node.monitor.status",
+    "node.trainer": "node.islands.process_island",
+    "node.watchdog": "node.islands.watchdog",
+    "node.worker": "node.islands.child",
+    "protocol.acquaintances": "protocol.libp2p.address_book",
+    "protocol.address": "protocol.wire.address",
+    "protocol.allowance": "protocol.libp2p.dht.rate_limit",
+    "protocol.anchor": "protocol.wire.anchor",
+    "protocol.anchoring": "protocol.sync.anchor_gossip",
+    "protocol.applying": "protocol.engine.apply_commit",
+    "protocol.averaged": "protocol.rules.averaged_chunk",
+    "protocol.calling": "protocol.averaging.roster_builder",
+    "protocol.candidates": "protocol.rules.leader_order",
+    "protocol.canonical": "protocol.base.canonical_json",
+    "protocol.catching_up": "protocol.engine.catch_up",
+    "protocol.checkpoints": "protocol.storage.checkpoints",
+    "protocol.clock": "protocol.membership.clock_skew",
+    "protocol.commitlog": "protocol.storage.commit_log",
+    "protocol.commits": "protocol.rules.commits",
+    "protocol.contribution": "protocol.averaging.contribution",
+    "protocol.control": "protocol.wire.control_messages",
+    "protocol.coordinating": "protocol.engine.coordinator",
+    "protocol.core": "protocol.engine.context",
+    "protocol.deadline": "protocol.rules.deadline",
+    "protocol.descriptors": "protocol.base.process_limits",
+    "protocol.dhtcalls": "protocol.libp2p.dht.rpc",
+    "protocol.dhtrecords": "protocol.libp2p.dht.storage",
+    "protocol.dhtwire": "protocol.libp2p.dht.messages",
+    "protocol.dialback": "protocol.libp2p.dialback",
+    "protocol.digest": "protocol.base.digest",
+    "protocol.directory": "protocol.membership.directory",
+    "protocol.disk": "protocol.base.disk",
+    "protocol.downloads": "protocol.storage.partial_checkpoints",
+    "protocol.encoder": "protocol.averaging.device_encoder",
+    "protocol.ends": "protocol.engine.recent_commits",
+    "protocol.engagement": "protocol.engine.call_state",
+    "protocol.entering": "protocol.engine.member",
+    "protocol.errors": "protocol.base.errors",
+    "protocol.eventlog": "protocol.base.event_log",
+    "protocol.explain": "protocol.base.validation_errors",
+    "protocol.fetch": "protocol.sync.fetcher",
+    "protocol.flights": "protocol.averaging.in_flight",
+    "protocol.forks": "protocol.sync.forks",
+    "protocol.fragments": "protocol.diloco.fragments",
+    "protocol.frames": "protocol.libp2p.frames",
+    "protocol.handing_over": "protocol.engine.island_update",
+    "protocol.heads": "protocol.engine.head_tracker",
+    "protocol.hivemind_dht": "protocol.libp2p.dht.node",
+    "protocol.hivemind_import": "protocol.libp2p.hivemind_import",
+    "protocol.hivemind_transport": "protocol.libp2p.transport",
+    "protocol.holdups": "protocol.base.stall_detector",
+    "protocol.identity": "protocol.wire.identity",
+    "protocol.incoming": "protocol.engine.commit_inbox",
+    "protocol.interfaces": "protocol.libp2p.interfaces",
+    "protocol.island": "protocol.averaging.island",
+    "protocol.keeping": "protocol.engine.save_progress",
+    "protocol.kernels": "protocol.codecs.kernels",
+    "protocol.kernels_numba": "protocol.codecs.kernels_numba",
+    "protocol.kernels_numpy": "protocol.codecs.kernels_numpy",
+    "protocol.layout": "protocol.diloco.layout",
+    "protocol.lineage": "protocol.storage.anchor_proofs",
+    "protocol.lowrank": "protocol.diloco.lowrank",
+    "protocol.malloc": "protocol.base.process_limits",
+    "protocol.manifest": "protocol.rules.manifest",
+    "protocol.merging": "protocol.diloco.merging",
+    "protocol.messages": "protocol.wire.messages",
+    "protocol.messenger": "protocol.membership.messenger",
+    "protocol.nodetable": "protocol.libp2p.dht.routing",
+    "protocol.on_demand": "protocol.libp2p.hivemind_import",
+    "protocol.outer": "protocol.diloco.outer_step",
+    "protocol.overlap": "protocol.diloco.overlap",
+    "protocol.p2pd": "protocol.libp2p.p2pd",
+    "protocol.parts": "protocol.rules.load_balancing",
+    "protocol.peer": "protocol.engine.peer",
+    "protocol.peerbook": "protocol.libp2p.peer_cache",
+    "protocol.pipes": "protocol.libp2p.pipes",
+    "protocol.places": "protocol.rules.round_slots",
+    "protocol.ports": "protocol.libp2p.ports",
+    "protocol.printable": "protocol.base.printable",
+    "protocol.probe": "protocol.membership.bandwidth_probe",
+    "protocol.putoff": "protocol.membership.backoff",
+    "protocol.quorum": "protocol.base.event_log",
+    "protocol.quota": "protocol.wire.stream_quota",
+    "protocol.radial": "protocol.diloco.radial",
+    "protocol.rates": "protocol.membership.bandwidth",
+    "protocol.reachability": "protocol.libp2p.reachability",
+    "protocol.records": "protocol.wire.peer_records",
+    "protocol.reduce": "protocol.averaging.all_reduce",
+    "protocol.refusals": "protocol.base.refusal_log",
+    "protocol.replica": "protocol.averaging.replica",
+    "protocol.reporting": "protocol.engine.progress_reporter",
+    "protocol.reports": "protocol.engine.peer_progress",
+    "protocol.restoring": "protocol.engine.restore_state",
+    "protocol.round": "protocol.averaging.round",
+    "protocol.rounds": "protocol.engine.round_runner",
+    "protocol.saving": "protocol.engine.save_checkpoint",
+    "protocol.schedule": "protocol.diloco.round_schedule",
+    "protocol.segments": "protocol.libp2p.segments",
+    "protocol.selftest": "protocol.diloco.selftest",
+    "protocol.shelf": "protocol.wire.record_bucket",
+    "protocol.shutdown": "protocol.base.shutdown",
+    "protocol.simfaults": "protocol.sim.faults",
+    "protocol.simlink": "protocol.sim.links",
+    "protocol.simloop": "protocol.sim.loop",
+    "protocol.simulation": "protocol.sim.network",
+    "protocol.stale": "protocol.diloco.staleness",
+    "protocol.state": "protocol.diloco.global_state",
+    "protocol.statefolder": "protocol.base.state_folder",
+    "protocol.store": "protocol.storage.store",
+    "protocol.succession": "protocol.engine.leader_election",
+    "protocol.tasks": "protocol.base.aio",
+    "protocol.theta0": "protocol.diloco.initial_weights",
+    "protocol.timing": "protocol.engine.round_trigger",
+    "protocol.toml": "protocol.base.toml_writer",
+    "protocol.training": "protocol.engine.island_control",
+    "protocol.transfer": "protocol.sync.server",
+    "protocol.transport": "protocol.wire.transport",
+    "protocol.unlogged": "protocol.storage.commit_log",
+    "protocol.wakeup": "protocol.base.aio",
+    "protocol.which": "protocol.libp2p.run_handshake",
+    "protocol.witness": "protocol.averaging.contribution",
+}
+"""Old module name to new module name."""
+
+NAMES: dict[str, dict[str, str]] = {
+    "node.session": {"manifest_of": "protocol.sync.server"},
+    "protocol.fragments": {"Accounts": "protocol.averaging.accounts", "early": "protocol.averaging.accounts"},
+}
+"""For an old module name, the names that have left it: ``"module"``, or ``"module:NewName"`` after a rename."""
+
+
+class _AliasImporter:
+    """The ``sys.meta_path`` finder and loader for the names in :data:`MODULES`."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if not name.startswith("atoll.") or name.removeprefix("atoll.") not in MODULES:
+            return None
+        return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc.Loader is slow to import
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, placeholder: ModuleType) -> None:
+        new = MODULES[placeholder.__name__.removeprefix("atoll.")]
+        module = importlib.import_module(f"atoll.{new}")
+        homes = {name: home for old in NAMES if MODULES[old] == new for name, home in NAMES[old].items()}
+        if homes:
+            _forward(module, homes)
+        # The import system returns whatever it finds in sys.modules after this call.
+        sys.modules[placeholder.__name__] = module
+
+
+def _forward(module: ModuleType, homes: dict[str, str]) -> None:
+    """Make ``module`` resolve the names in ``homes`` on access (PEP 562)."""
+
+    def __getattr__(name: str) -> object:
+        if name not in homes:
+            raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+        home, _, new_name = homes[name].partition(":")
+        return getattr(importlib.import_module(f"atoll.{home}"), new_name or name)
+
+    vars(module)["__getattr__"] = __getattr__
+
+
+def install() -> None:
+    """Enable the old import paths in this process."""
+    if not any(isinstance(finder, _AliasImporter) for finder in sys.meta_path):
+        sys.meta_path.append(_AliasImporter())

@@ -1,0 +1,158 @@
+"""What a trainer child does before anybody has told it anything."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from queue import SimpleQueue
+
+import pytest
+import torch
+
+from atoll.node import data
+from atoll.node.islands import shared_memory as sharedmem
+from atoll.node.islands.channel import Grant
+from atoll.node.islands.child import Worker, lacks_room
+from atoll.node.islands.process_island import IN_VAIN, TrainerProcess
+from atoll.node.islands.shared_memory import Counters
+from atoll.node.models.config import DataConfig
+from atoll.node.training.microbatch import out_of_memory
+from atoll.protocol.base.errors import ResourceError
+
+
+class Memory:
+    def __init__(self) -> None:
+        self.counters, self.writes = Counters(epoch=2), 0
+
+    def read(self) -> Counters:
+        return Counters(epoch=self.counters.epoch)
+
+    def write(self, counters: Counters) -> None:
+        self.counters = counters
+        self.writes += 1
+
+
+class Kept(Memory):
+    def read(self) -> Counters:
+        return replace(self.counters)
+
+
+def test_a_child_writes_no_counters_before_its_first_order() -> None:
+    """Its parent may be writing them at that moment, a revoke that came while there was no child among them: one that
+    is lost makes used samples count as leased for ever."""
+    worker = Worker.__new__(Worker)
+    memory = Memory()
+    worker.memory = memory  # type: ignore[assignment]
+    worker.told = worker.resumed = worker.training = False
+    worker.spans, worker.leased, worker.until = [], 0, None  # type: ignore[assignment]
+    worker.rest()
+    assert memory.writes == 0
+    memory.counters.epoch = 3
+    worker.handle(Grant([(0, 8)]))
+    worker.rest()
+    assert memory.writes == 1
+    assert memory.counters.epoch == 3
+
+
+def test_steps_without_an_update_have_no_tokens() -> None:
+    """A device that computes nothing but NaN entered each average with full weight, and a Δ of zero."""
+
+    class Learner:
+        micro_batch, trying, tokens_per_step, inner, in_vain = 8, False, 512, None, 0
+
+        def grow(self, now: float) -> None: ...
+
+        def progress(self, outer_step: int, steps: int) -> float:
+            return 0.0
+
+        def step(self, units: object, outer_step: int, steps: int, between: object) -> float:
+            self.in_vain = self.in_vain + 1 if steps in (1, 2) else 0
+            return float("nan") if self.in_vain else 5.0
+
+    worker = Worker.__new__(Worker)
+    memory = Kept()
+    worker.memory, worker.learner, worker.rate = memory, Learner(), lambda inner, progress: 1.0  # type: ignore[assignment]
+    worker.spans, worker.leased, worker.batch, worker.outer_step = deque([(0, 32)]), 32, 8, 0
+    worker.stepped = False
+    seen = []
+    for _ in range(4):
+        worker.step()
+        counters = memory.counters
+        seen.append((counters.steps, counters.units, counters.tokens, counters.skipped, counters.in_vain))
+    assert seen == [(1, 8, 512, 0, 0), (2, 16, 512, 1, 1), (3, 24, 512, 2, 2), (4, 32, 1024, 2, 0)]
+
+
+def test_memory_that_an_order_lacks_in_the_middle_of_a_step_is_not_the_steps() -> None:
+    """The learner takes torch's own error for too many sequences at once, and begins the step again: the order was
+    lost, and its child ended for not answering."""
+
+    def follow(message: object) -> None:
+        raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2 GiB")
+
+    worker = Worker.__new__(Worker)
+    memory = Kept()
+    memory.counters.begun = time.monotonic()
+    worker.memory, worker.inbox, worker.handle = memory, SimpleQueue(), follow  # type: ignore[assignment,method-assign]
+    worker.midway = worker.training = True
+    worker.until = None
+    worker.interrupt()
+    worker.inbox.put(Grant([]))
+    with pytest.raises(RuntimeError, match="an order was followed: CUDA out of memory") as caught:
+        worker.interrupt()
+    assert not isinstance(caught.value, torch.OutOfMemoryError)
+    assert out_of_memory(caught.value), "so that the child tells its parent what it lacked"
+
+
+def test_a_text_that_does_not_fit_is_not_read(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The kernel ended the trainer in the middle of it, and the next one began anew."""
+    monkeypatch.setattr(sharedmem, "available", lambda: 3 << 20)
+    text, binary = tmp_path / "a.txt", tmp_path / "b.bin"
+    text.write_bytes(b"a reef " * (1 << 17))
+    source = DataConfig(source="text", path=str(tmp_path))
+
+    def lacking() -> str:
+        return lacks_room(data.size(source), partial(data.size, source, exact=True))
+
+    assert lacking() == ""
+    binary.write_bytes(bytes(4 << 20))
+    assert lacking() == "", "what is no text is not kept"
+    text.write_bytes(b"a reef " * (2 << 17))
+    assert "text has 2 MiB, and reading it takes twice as much memory, of which 3 MiB are free" in lacking()
+
+
+def test_who_trains_in_vain_is_told_once_and_again_when_it_comes_back() -> None:
+    trainer, said = TrainerProcess.__new__(TrainerProcess), list[str]()
+    trainer._log, trainer._in_vain = lambda event, fields: said.append(fields["message"]), False
+    for steps in (0, 1, 0, IN_VAIN, IN_VAIN + 5, 3 * IN_VAIN):
+        trainer._look_for_updates(steps)
+    assert len(said) == 1
+    assert f"the last {IN_VAIN} inner steps have changed nothing" in said[0]
+    for steps in (0, IN_VAIN):
+        trainer._look_for_updates(steps)
+    assert len(said) == 2
+
+
+def test_a_child_that_dies_of_a_step_tells_how_few_it_had_come_down_to() -> None:
+    """Else the next one begins with half of what was too much, though not even one had fitted."""
+
+    class Full:
+        micro_batch, trying = 8, True
+
+        def grow(self, now: float) -> None: ...
+
+        def step(self, units: object, outer_step: int, steps: int, between: object) -> float:
+            assert (memory.counters.micro_batch, memory.counters.trying) == (8, 1)
+            self.micro_batch, self.trying = 1, False
+            raise ResourceError("one sequence does not fit")
+
+    worker = Worker.__new__(Worker)
+    memory = Kept()
+    worker.memory, worker.learner = memory, Full()  # type: ignore[assignment]
+    worker.spans, worker.leased, worker.batch, worker.outer_step = deque([(0, 8)]), 8, 8, 0
+    with pytest.raises(ResourceError):
+        worker.step()
+    assert (memory.counters.micro_batch, memory.counters.trying) == (1, 0)
+    assert memory.counters.begun > 0

@@ -1,0 +1,84 @@
+"""What an observer does as a node does."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from atoll.node.runtime import daemon
+from atoll.protocol.rules.commits import Position
+from atoll.protocol.wire.messages import Head
+
+
+def test_an_observer_finds_out_whether_it_can_be_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nobody has to dial it in a round; but a server of the DHT that answers nobody costs all who look something up."""
+    signature = inspect.signature(daemon._live)
+    lived: list[dict[str, Any]] = []
+
+    async def live(*arguments: Any, **named: Any) -> None:
+        bound = signature.bind(*arguments, **named)
+        bound.apply_defaults()
+        lived.append(bound.arguments)
+        for work in bound.arguments["beside"]:
+            work.close()
+
+    async def aside(work: Any) -> Any:
+        return SimpleNamespace(ngrams=dict) if work is not dict else {}
+
+    monkeypatch.setattr(daemon, "_live", live)
+    monkeypatch.setattr(daemon, "aside", aside)
+    monkeypatch.setattr(daemon, "started", lambda *_: None)
+    manifest = SimpleNamespace(outer_steps=1, round=SimpleNamespace(fragments=1))
+    session: Any = SimpleNamespace(manifest=manifest, event=lambda *_, **__: None)
+    options: Any = SimpleNamespace(device="cpu", every=1)
+    asyncio.run(daemon._observe(session, options))
+    assert [call["ask"] for call in lived] == [True]
+
+
+def test_an_observer_that_is_told_to_leave_after_the_run_scores_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It could only be killed: some evaluations may be left when a run ends, of minutes each with a large model."""
+    begun, go, scores = threading.Event(), threading.Event(), []
+
+    def loss(params: Any) -> float:
+        scores.append(params)
+        begun.set()
+        assert go.wait(20)
+        return 1.0
+
+    async def live(_: Any, __: Any, *beside: Any, on_head: Any, afterwards: Any, **___: Any) -> None:
+        for work in beside:
+            work.close()
+        for step in (1, 2):
+            await on_head(Position(Head(bytes([step]) * 32, step, step, step, step), 0, 0), np.zeros(1, np.float32))
+        told = asyncio.Event()
+        leaving = asyncio.create_task(afterwards(partial(daemon._wait, told)))
+        assert await asyncio.to_thread(begun.wait, 20)
+        assert not leaving.done()
+        told.set()
+        await leaving
+
+    monkeypatch.setattr(daemon, "_live", live)
+    monkeypatch.setattr(daemon, "_evaluator", lambda *_: SimpleNamespace(ngrams=dict, loss=loss))
+    monkeypatch.setattr(daemon, "prepare", lambda: None)
+    monkeypatch.setattr(daemon, "started", lambda *_: None)
+    told: list[str] = []
+    manifest = SimpleNamespace(outer_steps=2, round=SimpleNamespace(fragments=1))
+    session: Any = SimpleNamespace(manifest=manifest, event=lambda name, **_: told.append(name))
+    options: Any = SimpleNamespace(device="cpu", every=1)
+
+    async def run() -> None:
+        async with asyncio.timeout(10):
+            await daemon._observe(session, options)
+
+    try:
+        asyncio.run(run())
+    finally:
+        go.set()
+    assert (len(scores), told) == (1, ["ngrams"])

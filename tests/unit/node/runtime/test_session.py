@@ -1,0 +1,132 @@
+"""What a node makes of a manifest before it takes part."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import numpy as np
+import pytest
+
+from atoll.bootstrap.entry import load_run
+from atoll.node.runtime import daemon
+from atoll.node.runtime.daemon import saving_every
+from atoll.node.runtime.session import data_of
+from atoll.node.swarm.launch import text_of
+from atoll.protocol.base.errors import DataError, ManifestError, UsageError
+from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.messages import Head
+
+FILES = "ab" * 32
+
+
+def pinning(**data: str) -> Manifest:
+    manifest = Manifest.make("pinned", parameters=1000, theta0="00" * 32, data=data)
+    return manifest.sign(Ed25519Signer.from_seed(bytes(32)))
+
+
+def test_a_manifest_makes_nobody_read_files_of_his_own(tmp_path: Path) -> None:
+    manifest = pinning(source="text", path="~/letters", files=FILES)
+    with pytest.raises(DataError, match="--data PATH"):
+        data_of(manifest, None)
+    assert data_of(manifest, tmp_path).path == str(tmp_path)
+    # Whoever starts a swarm on his own machine has named them in his own manifest.
+    assert text_of(manifest) == Path.home() / "letters"
+
+    manifest = pinning(source="stdlib", files=FILES)
+    assert data_of(manifest, None).files == FILES
+    assert text_of(manifest) is None
+    with pytest.raises(UsageError, match="leave it out"):
+        data_of(manifest, tmp_path)
+
+
+@pytest.mark.parametrize("source", ["text", "stdlib"])
+def test_data_that_are_not_pinned_are_refused_by_nodes_and_bootstrap_peers(source: str, tmp_path: Path) -> None:
+    manifest = pinning(source=source)
+    with pytest.raises(ManifestError, match=r"data\.files: missing"):
+        data_of(manifest, tmp_path if source == "text" else None)
+    (tmp_path / "run.toml").write_text(manifest.to_toml())
+    with pytest.raises(ManifestError, match=r"run\.toml: data\.files: missing"):
+        load_run(tmp_path / "run.toml", tmp_path)
+
+
+def test_a_small_model_is_saved_often_and_a_large_one_does_not_wear_out_the_disk() -> None:
+    assert [saving_every(parameters) for parameters in (10**5, 10**8, 10**10)] == [5.0, 400.0, 900.0]
+
+
+class Exports:
+    """Checkpoints for people, where the disk takes as long as the test says."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.go, self.written = threading.Event(), list[int]()
+        self.events: list[str] = []
+        model = SimpleNamespace(to_table=dict)
+        state = SimpleNamespace(checkpoint_every=1)
+        manifest = SimpleNamespace(name="x", outer_steps=99, state=state)
+        session = SimpleNamespace(
+            run_id=bytes(32), model=model, manifest=manifest, event=lambda name, **_: self.events.append(name)
+        )
+        monkeypatch.setattr(daemon.checkpoint, "save", self._save)
+        monkeypatch.setattr(daemon, "LEAVING", 0.05)
+        self.told = asyncio.Event()
+        self.exporter = daemon._Exporter(cast(Any, session), Path("unused"))
+
+    def _save(self, folder: Path, params: Any, metadata: Any) -> Path:
+        assert self.go.wait(20)
+        self.written.append(metadata.outer_step)
+        return folder
+
+    async def close(self) -> None:
+        await self.exporter.close(partial(daemon._wait, self.told))
+
+    async def step(self, number: int) -> None:
+        """The digest of a head may be known before its parameters are copied, and after."""
+        head = Head(bytes([number]) * 32, number, number, number, number)
+        if number % 2:
+            self.exporter.digest(head.id.hex(), "00")
+        await self.exporter.head(Position(head, 0, 0), np.zeros(1, np.float32))
+        if not number % 2:
+            self.exporter.digest(head.id.hex(), "00")
+
+
+def test_checkpoints_for_people_are_written_one_after_another_and_the_newest_always(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def run() -> list[int]:
+        exports = Exports(monkeypatch)
+        await exports.step(1)
+        await asyncio.sleep(0)
+        for number in range(2, 9):
+            await exports.step(number)
+        exports.go.set()
+        await exports.close()
+        return exports.written
+
+    assert asyncio.run(run()) == [1, 5, 6, 7, 8]
+
+
+@pytest.mark.parametrize("late", [False, True])
+def test_who_is_told_to_leave_waits_for_no_slow_disk(monkeypatch: pytest.MonkeyPatch, late: bool) -> None:
+    """Nor who is told it while it waits already, for the run had ended."""
+
+    async def run() -> list[str]:
+        exports = Exports(monkeypatch)
+        await exports.step(1)
+        if late:
+            asyncio.get_running_loop().call_later(0.2, exports.told.set)
+        else:
+            exports.told.set()
+        try:
+            async with asyncio.timeout(10):
+                await exports.close()
+        finally:
+            exports.go.set()
+        return exports.events
+
+    assert asyncio.run(run()) == ["warning"]

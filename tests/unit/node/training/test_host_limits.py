@@ -1,0 +1,71 @@
+"""What a container may use."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+import pytest
+
+from atoll.node.islands import shared_memory as sharedmem
+from atoll.node.training import host_limits as cgroup
+from atoll.node.training import host_limits as cores
+from atoll.protocol.base.errors import ResourceError
+
+
+@pytest.fixture
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """An empty folder in the place of the system's, for a process whose group is ``own``."""
+    monkeypatch.setattr(cgroup, "ROOT", tmp_path / "cgroup")
+    monkeypatch.setattr(cgroup, "OWN", tmp_path / "own")
+    return tmp_path / "cgroup"
+
+
+def write(folder: Path, **files: str) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    for name, text in files.items():
+        (folder / name.replace("__", ".")).write_text(text + "\n")
+
+
+def own(root: Path, text: str) -> None:
+    (root.parent / "own").write_text(text + "\n")
+
+
+def test_nothing_limits_who_has_no_group(root: Path) -> None:
+    assert (cgroup.allowed_processors(), cgroup.free_memory()) == (math.inf, math.inf)
+    own(root, "0::/")
+    write(root, cpu__max="max 100000", memory__max="max", memory__current="5")
+    assert (cgroup.allowed_processors(), cgroup.free_memory()) == (math.inf, math.inf)
+
+
+def test_the_least_of_all_groups_above_counts(root: Path) -> None:
+    own(root, "0::/a/b")
+    write(root / "a", cpu__max="150000 100000", memory__max="3000", memory__current="1000")
+    stat = "anon 500\nactive_file 30\ninactive_file 4\nshmem 700"
+    write(root / "a" / "b", cpu__max="400000 100000", memory__max="1000", memory__current="900", memory__stat=stat)
+    assert (cgroup.allowed_processors(), cgroup.free_memory()) == (1.5, 134)
+
+
+def test_a_container_with_the_older_kind_of_groups_does_not_know_its_name(root: Path) -> None:
+    own(root, "4:memory:/docker/feed\n3:cpu,cpuacct:/docker/feed\n0::/docker/feed")
+    write(root / "cpu", cpu__cfs_quota_us="200000", cpu__cfs_period_us="100000")
+    stat = "inactive_file 1\ntotal_inactive_file 50\ntotal_active_file 0"
+    write(root / "memory", memory__limit_in_bytes="1000", memory__usage_in_bytes="1000", memory__stat=stat)
+    assert (cgroup.allowed_processors(), cgroup.free_memory()) == (2, 50)
+    write(root / "cpu", cpu__cfs_quota_us="-1")
+    write(root / "memory", memory__limit_in_bytes=str(2**63 - 4096))
+    assert (cgroup.allowed_processors(), cgroup.free_memory()) == (math.inf, math.inf)
+
+
+@pytest.mark.parametrize(("allowed", "count"), [(0.5, 1), (1.5, 2), (4, 4), (9, 8), (math.inf, 8)])
+def test_as_many_threads_as_use_up_the_share(monkeypatch: pytest.MonkeyPatch, allowed: float, count: int) -> None:
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(8)), raising=False)
+    monkeypatch.setattr(cores, "allowed_processors", lambda: allowed)
+    assert cores.cores() == count
+
+
+def test_a_model_too_large_for_the_container_is_refused_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its memory was taken all the same, and the kernel killed the node."""
+    monkeypatch.setattr(sharedmem, "free_memory", lambda: 1 << 20)
+    with pytest.raises(ResourceError, match="smaller model"):
+        sharedmem.SharedMemory.create(1 << 20)

@@ -1,0 +1,81 @@
+"""Whose claims are doubted, and for how long."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from atoll.protocol.engine.catch_up import _having
+from atoll.protocol.engine.head_tracker import Heads
+from atoll.protocol.membership.backoff import PutOff
+from atoll.protocol.sync.fetcher import Plan
+from atoll.protocol.wire.messages import Head
+from atoll.protocol.wire.transport import PeerId
+
+PEER = PeerId("somebody")
+
+
+def test_who_is_let_off_is_put_off_for_longer_the_next_time_all_the_same() -> None:
+    now = [0.0]
+    put = PutOff(lambda: now[0], 2.0, 100.0)
+    put.add(PEER)
+    put.lift(PEER)
+    assert PEER not in put
+    put.add(PEER)
+    now[0] = 3.9
+    assert PEER in put
+    now[0] = 4.1
+    assert PEER not in put
+    put.lift(PeerId("nobody"))
+
+
+def heads() -> Heads:
+    core: Any = SimpleNamespace(
+        transport=SimpleNamespace(now=lambda: 0.0), store=None, silence=1.0, flights=None,
+        guide=SimpleNamespace(worth=lambda peer, head, own: True), head=Head(bytes(32), 0, 0, 0, 0),
+        agenda=SimpleNamespace(wake=SimpleNamespace(set=lambda: None), reached=None),
+        directory=SimpleNamespace(known={PEER: None}),
+    )  # fmt: skip
+    return Heads(core)
+
+
+def test_who_did_not_answer_gets_one_more_chance_when_it_speaks_until_it_has_answered() -> None:
+    found, claim = heads(), Head(bytes([1]) * 32, 9, 9, 9, 9)
+    for chance in (True, False, False):
+        found.learn(PEER, claim)
+        found.disbelieve(PEER, mute=True)
+        found.spoke(PEER)
+        assert (PEER not in found.doubts) == chance
+        found.doubts.lift(PEER)  # time goes by
+    found.answered(PEER)
+    found.disbelieve(PEER, mute=True)
+    found.spoke(PEER)
+    assert PEER not in found.doubts
+
+
+def test_who_answers_and_cannot_show_its_head_stays_in_doubt_whatever_it_says() -> None:
+    found = heads()
+    found.disbelieve(PEER)
+    found.spoke(PEER)
+    assert PEER in found.doubts
+
+
+def test_whose_head_was_reached_is_doubted_no_longer_the_next_time_than_the_first() -> None:
+    found, now = heads(), [0.0]
+    found.doubts = PutOff(lambda: now[0], 1.0, 60.0)
+    for _ in range(6):
+        found.disbelieve(PEER)
+        now[0] += 100
+        found.believe(PEER)
+    found.disbelieve(PEER)
+    now[0] += 1.1
+    assert PEER not in found.doubts
+
+
+def test_only_those_who_say_that_they_have_a_part_of_the_way_answer_for_it() -> None:
+    path = [Head(bytes([height]) * 32, height, height, height, height) for height in (5, 4, 3)]
+    other = Head(bytes([9]) * 32, 4, 4, 4, 4)
+    offered = {PeerId("far"): path[0], PeerId("there"): path[1], PeerId("before"): path[2], PeerId("beside"): other}
+    plan = Plan(path[0], path[2], None, [], list(offered), path=path, offered=offered)
+    assert _having(plan, path[1]) == ["far", "there"]
+    assert _having(plan, path[0]) == ["far"]

@@ -1,0 +1,314 @@
+"""Strangers in the run's DHT: whatever they ask, store or answer, others go on. The nodes are whole but for their
+daemons: a call is handed over as bytes."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import time
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from atoll.protocol.libp2p.dht import rpc as dhtcalls
+from atoll.protocol.libp2p.dht.messages import pack_dictionary
+from atoll.protocol.libp2p.dht.node import HivemindDht
+from atoll.protocol.libp2p.dht.routing import node_id_of
+from atoll.protocol.libp2p.dht.rpc import BURST, REFUSED
+from atoll.protocol.libp2p.hivemind_import import DHTID, P2PContext, PeerID, dht_pb2
+from atoll.protocol.wire.identity import Ed25519Signer, base58_decode, peer_id_of
+from atoll.protocol.wire.messages import GENESIS, encode
+from atoll.protocol.wire.peer_records import BUCKETS, Record, RecordGate, bucket_of, dht_key, seal_record
+from atoll.protocol.wire.transport import PeerId
+
+from .test_messages import as_dictionary, nested
+
+RUN = bytes(range(32))
+KEYS = [dht_key(RUN, bucket) for bucket in range(BUCKETS)]
+
+
+class Wire:
+    """What hivemind takes for its way to the p2p daemon of one peer."""
+
+    def __init__(self, network: dict[PeerID, Wire], peer: PeerId) -> None:
+        self.network = network
+        self.peer_id = PeerID(base58_decode(peer))
+        self.handlers: dict[str, Any] = {}
+        self.asked = 0
+        control = SimpleNamespace(_pending_calls={}, unary_handlers=self.handlers)
+        self._client = SimpleNamespace(control=control)
+        network[self.peer_id] = self
+
+    async def add_protobuf_handler(self, name: str, handler: Any, request: Any, **_: Any) -> None:
+        self.handlers[name] = handler, request
+
+    async def call_protobuf_handler(self, peer: PeerID, name: str, request: Any, answer: Any) -> Any:
+        await asyncio.sleep(0)
+        if peer not in self.network:
+            raise ConnectionError("nobody is there")
+        other = self.network[peer]
+        other.asked += 1
+        handler, kind = other.handlers[name]
+        context = P2PContext(handle_name=name, local_id=peer, remote_id=self.peer_id)
+        data = await handler(kind.FromString(request.SerializeToString()), context)
+        return answer.FromString(data.SerializeToString())
+
+
+class Node:
+    """A peer of the run."""
+
+    def __init__(self, number: int, network: dict[PeerID, Wire], **options: Any) -> None:
+        self.signer = Ed25519Signer.from_seed(number.to_bytes(32, "big"))
+        self.peer = self.signer.peer_id
+        self.wire = Wire(network, self.peer)
+        self.key = KEYS[bucket_of(self.peer)]
+        gate = options.pop("gate", None) or RecordGate(RUN, self.signer)
+        self.dht = HivemindDht(RUN, self.peer, keys=KEYS, validator=gate, **{"client": False} | options)
+
+    async def join(self, *others: Node) -> Node:
+        await self.dht.attach(self.wire)  # type: ignore[arg-type]
+        for other in others:
+            assert await self.dht.ping(other.peer) is None
+        return self
+
+    def record(self, lifetime: float = 60.0, at: float | None = None) -> bytes:
+        now = time.time() if at is None else at
+        return seal_record(
+            Record(run=RUN, peer=self.peer, issued=now, expires=now + lifetime, addresses=(), state="training",
+                   head=GENESIS), self.signer,
+        )  # fmt: skip
+
+    async def publish(self) -> bool:
+        return await self.dht.publish(self.key, self.record(), 60)
+
+    async def sees(self) -> set[PeerId]:
+        return {peer for key in KEYS for peer in await self.dht.read(key)}
+
+    async def calls(self, other: Node, procedure: str, request: Any) -> Any:
+        stub = self.dht._node.protocol.get_stub(other.wire.peer_id)
+        return await getattr(stub, procedure)(request, timeout=3)
+
+
+def id_of(key: str) -> bytes:
+    return bytes(DHTID.generate(source=key).to_bytes())
+
+
+async def three() -> tuple[Node, Node, Node]:
+    network: dict[PeerID, Wire] = {}
+    one = await Node(1, network).join()
+    two = await Node(2, network).join(one)
+    return one, two, await Node(3, network).join(one, two)
+
+
+def storing(key: str, subkey: bytes, value: bytes, lifetime: float = 60.0) -> Any:
+    return dht_pb2.StoreRequest(
+        keys=[id_of(key)], subkeys=[subkey], values=[value], expiration_time=[time.time() + lifetime], in_cache=[False]
+    )
+
+
+def test_peers_find_each_other() -> None:
+    async def run() -> None:
+        nodes = await three()
+        assert all([await node.publish() for node in nodes])
+        for node in nodes:
+            assert await node.sees() == {other.peer for other in nodes}
+
+    asyncio.run(run())
+
+
+def test_what_is_stored_is_the_own_record_or_nothing() -> None:
+    """Neither what ends hivemind's process, nor another's record with less time to live, nor a whole dictionary."""
+
+    async def run() -> None:
+        honest, stranger, other = await three()
+        assert await honest.publish()
+        victim, record = encode(honest.peer), honest.record()
+        for subkey, value in (
+            (b"", nested(300)),
+            (victim, nested(300)),
+            (nested(300), encode(record)),
+            (victim, encode(record)),
+            (b"", pack_dictionary([(honest.peer, record, time.time() + 0.1)])),
+            (encode(None), encode(record)),
+        ):
+            answer = await stranger.calls(other, "rpc_store", storing(honest.key, subkey, value, lifetime=0.1))
+            assert list(answer.store_ok) == [False]
+        await asyncio.sleep(0.15)
+        assert honest.peer in await other.sees()
+        # A peer's own older record, or its own again with another expiration, changes nothing either.
+        kept = other.dht._records._held[id_of(honest.key)]
+        before = list(kept.live(time.time()))
+        await honest.calls(other, "rpc_store", storing(honest.key, victim, encode(honest.record(at=time.time() - 30))))
+        await honest.calls(other, "rpc_store", storing(honest.key, victim, encode(before[0][1]), lifetime=0.1))
+        assert list(kept.live(time.time())) == before
+
+    asyncio.run(run())
+
+
+def test_requests_are_bounded() -> None:
+    async def run() -> None:
+        _, stranger, other = await three()
+        key = id_of(KEYS[0])
+        began = time.process_time()
+        for keys in ([key] * 20_000, [key] * 2, [os.urandom(20) for _ in range(3)], [b"\xff" * 21]):
+            with pytest.raises(Exception):  # noqa: B017, PT011 - whatever it is, it goes over the wire
+                await stranger.calls(other, "rpc_find", dht_pb2.FindRequest(keys=keys))
+        uneven = dht_pb2.StoreRequest(keys=[key], subkeys=[b"", b""])
+        with pytest.raises(Exception, match="no table"):
+            await stranger.calls(other, "rpc_store", uneven)
+        assert time.process_time() - began < 1
+        request = dht_pb2.FindRequest(keys=[key])
+        answers = await asyncio.gather(
+            *(stranger.calls(other, "rpc_find", request) for _ in range(int(BURST) + 100)), return_exceptions=True
+        )
+        assert "more calls" in str(answers[-1])
+        assert await other.publish()
+
+    asyncio.run(run())
+
+
+def test_false_records_are_dear(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two new identities a second could keep a peer busy with checking signatures."""
+    checks = 0
+    verify = Ed25519Signer.verify
+
+    def counted(*arguments: Any) -> bool:
+        nonlocal checks
+        checks += 1
+        return verify(*arguments)
+
+    async def run() -> None:
+        _, stranger, other = await three()
+        false = bytearray(stranger.record())
+        false[-1] ^= 1
+        one = storing(stranger.key, encode(stranger.peer), encode(bytes(false)))
+        twelve = dht_pb2.StoreRequest(
+            keys=[*one.keys] * 12, subkeys=[*one.subkeys] * 12, values=[*one.values] * 12,
+            expiration_time=[*one.expiration_time] * 12, in_cache=[False] * 12,
+        )  # fmt: skip
+        monkeypatch.setattr(Ed25519Signer, "verify", counted)
+        now = time.monotonic()
+        monkeypatch.setattr(dhtcalls, "time", SimpleNamespace(monotonic=lambda: now))  # nothing is forgiven meanwhile
+        with pytest.raises(Exception, match="one record"):
+            await stranger.calls(other, "rpc_store", twelve)
+        assert checks == 0
+        answers = await asyncio.gather(
+            *(stranger.calls(other, "rpc_store", one) for _ in range(int(BURST))), return_exceptions=True
+        )
+        assert "more calls" in str(answers[-1])
+        assert 0 < checks <= BURST / REFUSED
+
+    asyncio.run(run())
+
+
+class Liar(Node):
+    """Answers in its own way."""
+
+    def answer(self, make: Callable[[], dht_pb2.FindResult]) -> None:
+        async def handler(request: Any, context: Any) -> Any:
+            await self.dht._node.protocol._heard(context.remote_id, request.peer)
+            info = dht_pb2.NodeInfo(node_id=node_id_of(self.wire.peer_id).to_bytes())
+            return dht_pb2.FindResponse(results=[make() for _ in request.keys], peer=info)
+
+        name = next(name for name in self.wire.handlers if name.endswith("rpc_find"))
+        self.wire.handlers[name] = handler, dht_pb2.FindRequest
+
+
+def holding(dictionary: bytes) -> Callable[[], dht_pb2.FindResult]:
+    return lambda: dht_pb2.FindResult(type=dht_pb2.FOUND_DICTIONARY, value=dictionary, expiration_time=9e9)
+
+
+def naming(ids: list[bytes]) -> dht_pb2.FindResult:
+    nodes = [node_id_of(PeerID(peer)).to_bytes() for peer in ids]
+    return dht_pb2.FindResult(type=dht_pb2.NOT_FOUND, nearest_peer_ids=ids, nearest_node_ids=nodes)
+
+
+def someone() -> bytes:
+    return base58_decode(peer_id_of(os.urandom(32)))
+
+
+ANSWERS: dict[str, Callable[[], dht_pb2.FindResult]] = {
+    "nested": holding(nested(300)),
+    "nested value": holding(as_dictionary([["x", nested(300), 9e9]])),
+    "mixed subkeys": holding(as_dictionary([["x", b"", 0], ["a", b"", 1], [5, b"", 1]], None)),
+    "tiny entries": holding(as_dictionary([[str(number), b"", 9e9] for number in range(100_000)])),
+    "wrong records": holding(as_dictionary([[str(number), encode(bytes(600)), 9e9] for number in range(1500)])),
+    "invented neighbours": lambda: naming([someone() for _ in range(16)]),
+    "many neighbours": functools.cache(lambda: naming([someone() for _ in range(15_000)])),
+    "no peer ids": lambda: naming([b"\x01\x02"]),
+    "a plain value": lambda: dht_pb2.FindResult(type=dht_pb2.FOUND_REGULAR, value=nested(300), expiration_time=9e9),
+}
+
+
+@pytest.mark.parametrize("name", ANSWERS)
+def test_whatever_a_stranger_answers_others_are_found(name: str) -> None:
+    async def run() -> None:
+        network: dict[PeerID, Wire] = {}
+        honest = [Node(number, network) for number in range(1, 5)]
+        for index, node in enumerate(honest):
+            await node.join(*honest[:index])
+        liar = Liar(9, network)
+        await liar.join(*honest)
+        ANSWERS[name]()  # it takes its time, once
+        liar.answer(ANSWERS[name])
+        assert liar.peer in honest[0].dht.neighbours()
+        assert all([await node.publish() for node in honest])
+        before, began = len(asyncio.all_tasks()), time.process_time()
+        for node in honest:
+            await node.dht.explore()
+            assert await node.sees() == {other.peer for other in honest}
+        assert len(asyncio.all_tasks()) - before < 100
+        assert time.process_time() - began < 2
+        assert liar.wire.asked
+
+    asyncio.run(run())
+
+
+def test_in_a_run_with_a_list_only_the_listed_and_seeds_are_known() -> None:
+    async def run() -> None:
+        network: dict[PeerID, Wire] = {}
+        seed = await Node(1, network).join()
+        listed = Ed25519Signer.from_seed((3).to_bytes(32, "big")).peer_id
+        gate = RecordGate(RUN, seed.signer, admits=lambda peer: peer == listed)
+        member = Node(2, network, gate=gate, seeds=[seed.peer])
+        other, stranger = Node(3, network), Node(4, network)
+        for node in (other, stranger):
+            await node.join(seed)
+        await member.join(seed, other)
+        await stranger.dht.ping(member.peer)
+        assert await member.dht.ping(stranger.peer) is None
+        assert await stranger.publish()
+        assert await other.publish()
+        assert await member.sees() == {other.peer}
+        assert set(member.dht.neighbours()) == {seed.peer, other.peer}
+
+    asyncio.run(run())
+
+
+def test_who_surrounds_a_key_hides_nobody_from_those_who_share_a_seed() -> None:
+    """Anybody can draw identities until they lie nearer to a key than all others; more than are asked for it."""
+
+    async def run() -> None:
+        network: dict[PeerID, Wire] = {}
+        seed = await Node(0, network).join()
+        honest = [await Node(number, network, seeds=[seed.peer]).join(seed) for number in range(1, 31)]
+        key = DHTID.generate(source=honest[0].key)
+
+        def near(number: int) -> int:
+            signer = Ed25519Signer.from_seed(number.to_bytes(32, "big"))
+            return key.xor_distance(node_id_of(PeerID(base58_decode(signer.peer_id))))
+
+        ring: list[Liar] = []
+        for number in sorted(range(100, 3000), key=near)[:20]:
+            liar = Liar(number, network)
+            await liar.join(seed, *honest)
+            ring.append(liar)
+            liar.answer(lambda: naming([liar.wire.peer_id.to_bytes() for liar in ring[:16]]))
+        assert await honest[0].publish()
+        for reader in honest[1:]:
+            assert honest[0].peer in await reader.dht.read(honest[0].key)
+
+    asyncio.run(run())

@@ -1,0 +1,105 @@
+"""The import directions between packages, and what the protocol may take from the machine."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from .test_packaging import INSTALLED, imports, sources
+
+# A package may import only the packages listed before it.
+ORDER = {
+    "protocol": [
+        "base",
+        "codecs",
+        "diloco",
+        "wire",
+        "rules",
+        "storage",
+        "libp2p",
+        "sim",
+        "membership",
+        "sync",
+        "averaging",
+        "engine",
+    ],
+    "node": [
+        "models",
+        "data",
+        "training",
+        "islands",
+        "monitor",
+        "runtime",
+        "organiser",
+        "swarm",
+        "compare",
+        "commands",
+    ],
+}
+
+
+def module_name(path: Path) -> str:
+    return ".".join(("atoll", *path.relative_to(INSTALLED).with_suffix("").parts)).removesuffix(".__init__")
+
+
+def allowed(top: str, package: str) -> set[str]:
+    if package in ("libp2p", "sim"):
+        return {"base", "wire", package}
+    earlier = set(ORDER[top][: ORDER[top].index(package) + 1]) - {"libp2p", "sim"}
+    return earlier - {"storage", "sync"} if package == "averaging" else earlier
+
+
+@pytest.mark.parametrize(
+    ("package", "forbidden"),
+    [
+        ("protocol", ("node", "bootstrap")),
+        ("node", ("bootstrap", "protocol.sim")),
+        ("bootstrap", ("node", "protocol.sim")),
+    ],
+)
+def test_layers(package, forbidden):
+    for path in sources(package):
+        for name in imports(path):
+            assert not f"{name}.".startswith(tuple(f"atoll.{other}." for other in forbidden)), f"{path} imports {name}"
+
+
+@pytest.mark.parametrize("top", ORDER)
+def test_a_package_imports_only_the_packages_before_it(top):
+    wrong = []
+    for path in sources(top):
+        parts = path.relative_to(INSTALLED / top).parts
+        if len(parts) > 1:
+            used = {name.split(".")[2] for name in imports(path) if name.startswith(f"atoll.{top}.")}
+            wrong += [f"{top}/{'/'.join(parts)} imports {name}" for name in sorted(used - allowed(top, parts[0]))]
+    assert wrong == []
+
+
+def test_protocol_knows_no_models_or_devices():
+    for path in sources("protocol"):
+        roots = {name.split(".")[0] for name in imports(path)}
+        assert not roots & {"torch", "matplotlib", "rich", "typer"}, f"{path} imports {sorted(roots)}"
+
+
+# The files or folders of protocol/ that may import these modules. They do not run in the simulation (which keeps its
+# disk in memory), implement it, or only name a type, hold a lock or compute the same result on any number of threads.
+MACHINE_ACCESS = {
+    "time": ("libp2p/", "base/disk", "base/event_log"),
+    "datetime": ("base/validation_errors",),
+    "random": ("libp2p/", "sim/", "wire/transport"),
+    "secrets": ("libp2p/", "wire/identity"),
+    "uuid": (),
+    "threading": (
+        "storage/checkpoints", "storage/commit_log", "storage/anchor_proofs", "base/disk", "base/event_log",
+        "base/shutdown", "codecs/kernels.py", "diloco/radial", "averaging/replica",
+    ),
+    "concurrent": ("libp2p/", "diloco/global_state"),
+}  # fmt: skip
+
+
+def test_the_protocol_takes_time_randomness_and_threads_from_its_transport():
+    """Otherwise one seed would not determine one simulated run."""
+    for path in sources("protocol"):
+        file = path.relative_to(INSTALLED / "protocol").as_posix()
+        for root in {name.split(".")[0] for name in imports(path)} & set(MACHINE_ACCESS):
+            assert file.startswith(MACHINE_ACCESS[root]), f"{file} imports {root}: use the transport's"
