@@ -34,7 +34,7 @@ class Units:
             out[chosen] = permute(within[chosen], self.windows, self.seed, int(epoch)) * self.context + shift
         return out
 
-    def batch(self, text: NDArray[np.uint8], units: NDArray[np.int64]) -> NDArray[np.int64]:
+    def batch(self, text: NDArray[np.integer], units: NDArray[np.int64]) -> NDArray[np.int64]:
         """Tokens int64 [len(units), context + 1] of the units' windows."""
         return text[self.starts(units)[:, None] + np.arange(self.context + 1)].astype(np.int64)
 

@@ -11,27 +11,19 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import BaseModel, Field, model_validator
 
 from atoll.protocol.base.errors import ManifestError
-from atoll.protocol.rules.manifest import Manifest, explain
+from atoll.protocol.rules.manifest import Manifest
 
+from .data_config import DataConfig
 from .presets import DEFAULT_PRESET, INNER, PRESETS
+from .table import Table, validated
+
+__all__ = ["DataConfig", "InnerConfig", "ModelConfig", "descriptions", "to_toml"]
 
 
-class _Table(BaseModel):
-    """A table of a manifest: scalars only, unknown keys refused."""
-
-    model_config = ConfigDict(
-        frozen=True, extra="forbid", strict=False, allow_inf_nan=False, use_attribute_docstrings=True
-    )
-
-    def to_table(self) -> dict[str, str | int | float | bool]:
-        """Every field that is set, as scalars; ``from_table`` reads it back."""
-        return self.model_dump(exclude_none=True)
-
-
-class ModelConfig(_Table):
+class ModelConfig(Table):
     """The decoder-only transformer of :mod:`atoll.node.models.transformer`."""
 
     preset: str = DEFAULT_PRESET
@@ -79,38 +71,10 @@ class ModelConfig(_Table):
         heads = table.get("heads")
         if isinstance(heads, int) and sizes["heads"] == sizes["kv_heads"]:
             sizes["kv_heads"] = heads  # queries share keys only where somebody says so
-        return _validated(cls, {**sizes, **table}, "model")
+        return validated(cls, {**sizes, **table}, "model")
 
 
-class DataConfig(_Table):
-    """Where the training bytes come from, and the hash that pins them."""
-
-    source: Literal["stdlib", "text"] = "stdlib"
-    """``stdlib``: Python's own sources, alike only where Python is exactly the same; ``text``: a folder or file."""
-    path: str | None = None
-    """Folder or file of text here, with ``source = "text"``. Nodes never go by it: they are told theirs with --data."""
-    files: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}$")
-    """BLAKE3 of the sorted list of files and their hashes; missing until pinned."""
-    python: str | None = None
-    """Version of Python whose standard library was pinned; only used to explain a mismatch."""
-    count: int | None = Field(default=None, ge=0)
-    """Number of files pinned; only used to explain a mismatch."""
-    unit: Literal["sequence"] = "sequence"
-    """What one sample unit of a lease is."""
-
-    @model_validator(mode="after")
-    def _consistent(self) -> Self:
-        if self.source == "stdlib" and self.path is not None:
-            raise ValueError('path is only for source = "text"; remove it, or write source = "text"')
-        return self
-
-    @classmethod
-    def from_table(cls, table: Mapping[str, Any]) -> DataConfig:
-        """Raises :class:`ManifestError`."""
-        return _validated(cls, table, "data")
-
-
-class InnerConfig(_Table):
+class InnerConfig(Table):
     """The inner optimizer. Rates are peaks; :func:`atoll.node.training.optim.rate` gives the factor at a moment of the
     run."""
 
@@ -142,7 +106,7 @@ class InnerConfig(_Table):
     @classmethod
     def from_table(cls, table: Mapping[str, Any]) -> InnerConfig:
         """Raises :class:`ManifestError`."""
-        return _validated(cls, table, "inner")
+        return validated(cls, table, "inner")
 
 
 def to_toml(manifest: Manifest, auto: Collection[tuple[str, str]] = ()) -> str:
@@ -160,10 +124,3 @@ def descriptions() -> dict[str, dict[str, str]]:
         name: {key: (field.description or "").replace("``", "`") for key, field in table.model_fields.items()}
         for name, table in tables.items()
     }
-
-
-def _validated(kind: type[Any], table: Mapping[str, Any], where: str) -> Any:
-    try:
-        return kind.model_validate(dict(table))
-    except ValidationError as error:
-        raise ManifestError(explain(error, kind, where)) from None

@@ -49,7 +49,10 @@ from atoll.protocol.wire.transport import PeerId
 __all__ = ["MAX_MANIFEST", "PROTOCOL", "Manifest", "Scalar", "Scalars", "explain"]
 
 PROTOCOL = 1
-"""Version of the protocol that this package speaks."""
+"""The protocol version of a manifest that uses no newer feature, so that every release of atoll can join its run."""
+NEWEST_PROTOCOL = 2
+"""The highest protocol version that this package speaks. A manifest declares it when it uses a feature that version 1
+lacks, which makes an older node exit with a version error."""
 MAX_MANIFEST = 256 * 1024
 """Bytes of the longest manifest, as TOML and in canonical form."""
 MAX_SAFE_INTEGER = 2**53
@@ -624,9 +627,12 @@ class Manifest(_Section):
     @field_validator("protocol")
     @classmethod
     def _known_version(cls, value: int) -> int:
-        if value != PROTOCOL:
+        if not PROTOCOL <= value <= NEWEST_PROTOCOL:
             newer = "update atoll to take part" if value > PROTOCOL else "an older atoll is needed to take part"
-            raise VersionError(f"the run speaks protocol version {value}, and this atoll speaks {PROTOCOL}; {newer}")
+            raise VersionError(
+                f"the run speaks protocol version {value}, and this atoll speaks {PROTOCOL} to {NEWEST_PROTOCOL}; "
+                f"{newer}"
+            )
         return value
 
     @field_validator("name")

@@ -114,7 +114,7 @@ WRONG: list[tuple[str, str, int, list[str]]] = [
     ("silence = 2.0", "silence = nan", MANIFEST, ["round.silence", "finite"]),
     ("quorum = 2", "quorum = 20", MANIFEST, ["quorum = 20", "max_group = 16"]),
     ("momentum = 0.6", "momentum = 0.5", MANIFEST, ["signature", "changed after signing"]),
-    ("protocol = 1", "protocol = 2", VERSION, ["version 2", "speaks 1", "update atoll"]),
+    ("protocol = 1", "protocol = 99", VERSION, ["version 99", "speaks 1", "update atoll"]),
     ("[round]", "[round", MANIFEST, ["not a TOML file"]),
 ]
 IN_THE_NODES_TABLES: list[tuple[str, str, int, list[str]]] = [

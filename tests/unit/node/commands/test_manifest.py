@@ -442,11 +442,11 @@ def test_exit_codes(hand: Path, tmp_path: Path, capsys: pytest.CaptureFixture[st
     assert run(["manifest", "new", "-o", str(tmp_path / "none" / "x.toml")]) == 6
     assert run(["manifest", "new", "-o", str(tmp_path / "x.toml"), "--quorum", "99"]) == 3
     newer = tmp_path / "newer.toml"
-    newer.write_text("protocol = 2\n")
+    newer.write_text("protocol = 99\n")
     capsys.readouterr()
     assert run(["manifest", "check", str(newer)]) == 8
-    assert "newer.toml: the run speaks protocol version 2" in capsys.readouterr().err
-    hand.write_text("protocol = 2\n" + hand.read_text())
+    assert "newer.toml: the run speaks protocol version 99" in capsys.readouterr().err
+    hand.write_text("protocol = 99\n" + hand.read_text())
     assert run(["manifest", "sign", str(hand), "--key", str(tmp_path / "k")]) == 8
 
 

@@ -1,0 +1,55 @@
+"""The data interface: the token sequences and the loss mask for sample units."""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .units import Units
+
+
+class Batch(NamedTuple):
+    """Sequences of equal length. Every token but the first of a sequence is predicted from the tokens before it."""
+
+    tokens: NDArray[np.int64]
+    """Token ids with shape [sequences, length + 1]."""
+    mask: NDArray[np.bool_] | None = None
+    """With shape [sequences, length], whether the prediction of ``tokens[:, 1:]`` counts. None means that all count."""
+
+
+class Samples(Protocol):
+    """The training and validation data of a run on one machine."""
+
+    def batch(self, units: NDArray[np.int64]) -> Batch:
+        """Return one sequence of ``context + 1`` tokens for each sample unit."""
+
+    def validation(self) -> list[Batch]:
+        """Return the held-out sequences, which are the same on every call and are never returned by :meth:`batch`."""
+
+
+class ArraySamples:
+    """Samples from token arrays that are held in memory.
+
+    Args:
+        train: The training tokens.
+        held_out: The validation tokens.
+        context: The number of predicted tokens in a sequence.
+        seed: The seed of the order in which sample units visit ``train``.
+    """
+
+    def __init__(self, train: NDArray[np.integer], held_out: NDArray[np.integer], context: int, seed: int) -> None:
+        self.train, self.held_out, self.context = train, held_out, context
+        self.units = Units(len(train), context, seed)
+
+    def batch(self, units: NDArray[np.int64]) -> Batch:
+        return Batch(self.units.batch(self.train, units))
+
+    def validation(self) -> list[Batch]:
+        """Cut the held-out tokens into windows so that every token but the first is predicted exactly once."""
+        text, context = self.held_out.astype(np.int64), self.context
+        count = max(len(text) - 1, 0) // context
+        windows = text[np.arange(count)[:, None] * context + np.arange(context + 1)]
+        rest = text[count * context :][None]
+        return [Batch(tokens) for tokens in (windows, rest) if len(tokens) and tokens.shape[1] > 1]

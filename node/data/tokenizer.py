@@ -1,0 +1,74 @@
+"""Turns text into token ids and back, either as bytes or with a Hugging Face tokenizer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+from atoll.protocol.base.errors import ConfigError
+
+
+class Tokenizer(Protocol):
+    """What data sources and text generation need from a tokenizer."""
+
+    size: int
+    """One more than the largest token id."""
+    end_of_text: int
+    """The token that follows each document."""
+
+    def encode(self, text: str) -> list[int]:
+        """Return the tokens of ``text``, without special tokens around them."""
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        """Return the text of ``tokens``."""
+
+
+class ByteTokenizer:
+    """One token for each byte of UTF-8. A NUL byte ends a document."""
+
+    size = 256
+    end_of_text = 0
+
+    def encode(self, text: str) -> list[int]:
+        return list(text.encode("utf-8", "surrogateescape"))
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        return bytes(tokens).decode("utf-8", "replace")
+
+
+class PretrainedTokenizer:
+    """A Hugging Face tokenizer, read from a local folder without running any code from it.
+
+    Raises:
+        ConfigError: The folder holds no usable tokenizer.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        from transformers import AutoTokenizer
+
+        try:
+            self.backend: Any = AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+        except Exception as error:  # transformers and tokenizers raise many types, including plain Exception.
+            reason = str(error).strip().partition("\n")[0]
+            raise ConfigError(f"the tokenizer cannot be loaded: {reason}; choose another with --tokenizer") from None
+        self.size = max(self.backend.get_vocab().values(), default=-1) + 1
+        special = (self.backend.eos_token_id, self.backend.sep_token_id, self.backend.bos_token_id)
+        end_of_text = next((token for token in special if token is not None), None)
+        if end_of_text is None:
+            raise ConfigError(
+                "the tokenizer has no end-of-text token to separate documents; set eos_token in its "
+                "tokenizer_config.json, or choose another with --tokenizer"
+            )
+        self.end_of_text: int = end_of_text
+
+    def encode(self, text: str) -> list[int]:
+        return self.backend.encode(text, add_special_tokens=False, verbose=False)
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        return self.backend.decode(list(tokens))
+
+
+def load_tokenizer(folder: Path | None) -> Tokenizer:
+    """Return the tokenizer in ``folder``, or the byte tokenizer for None."""
+    return ByteTokenizer() if folder is None else PretrainedTokenizer(folder)

@@ -1,0 +1,31 @@
+"""The base class of the manifest tables that the node interprets."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+
+from atoll.protocol.base.errors import ManifestError
+from atoll.protocol.rules.manifest import explain
+
+
+class Table(BaseModel):
+    """A table of a manifest: scalars only, unknown keys refused."""
+
+    model_config = ConfigDict(
+        frozen=True, extra="forbid", strict=False, allow_inf_nan=False, use_attribute_docstrings=True
+    )
+
+    def to_table(self) -> dict[str, str | int | float | bool]:
+        """Every field that is set, as scalars; ``from_table`` reads it back."""
+        return self.model_dump(exclude_none=True)
+
+
+def validated(kind: type[Any], table: Mapping[str, Any], where: str) -> Any:
+    """Return ``table`` as an instance of ``kind``, or raise :class:`ManifestError` that names the table ``where``."""
+    try:
+        return kind.model_validate(dict(table))
+    except ValidationError as error:
+        raise ManifestError(explain(error, kind, where)) from None
