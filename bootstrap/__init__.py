@@ -1,1 +1,4 @@
-"""Well-known peers of a run: the entry point."""
+"""The bootstrap peer, through which nodes find a run. Start at :func:`.entry.run_bootstrap`.
+
+This package may import ``atoll.protocol``, and never imports ``atoll.node``.
+"""

@@ -1,7 +1,7 @@
-"""A bootstrap peer keeps the organiser's newest anchor: it takes it from whoever brings it, and passes it on.
+"""Stores the organiser's newest anchor on a bootstrap peer, and passes it on.
 
-It has no chain of its own, so it says nothing of whose chain holds the anchor. Peers find the anchor in its record;
-those whose own records show an older one, or none, are brought it.
+A bootstrap peer has no commit chain, so it cannot tell which chains contain the anchor. It publishes the anchor in
+its own peer record, and sends it to peers whose records show an older anchor or none.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from atoll.protocol.wire.peer_records import BUCKETS, Record, dht_key, open_reco
 from atoll.protocol.wire.transport import PeerId, Transport
 
 ANCHOR_FILE = "anchor"
-"""The sealed anchor, as it travels."""
+"""The file in the state folder that holds the signed anchor in its wire format."""
 LONELY = 45.0
-"""Seconds without a record that can be believed after which a bootstrap peer looks at its clock."""
+"""Seconds without a valid record from another peer after which a bootstrap peer checks its clock."""
 
 
 class AnchorKeeper:
-    """The newest anchor, in a file of the state folder."""
+    """Keeps the newest anchor in a file in the state folder, and exchanges it with peers."""
 
     def __init__(self, transport: Transport, signer: Signer, manifest: Manifest, folder: Path, log: EventLog) -> None:
         self._transport = transport
@@ -34,7 +34,7 @@ class AnchorKeeper:
         self._path = folder / ANCHOR_FILE
         self._log = log
         self._believed = transport.now()
-        """When a record of another was last read and believed."""
+        """When a valid record of another peer was last read."""
         self.anchors = Anchors(
             transport, signer, manifest, adopted=self._adopted,
             refused=lambda peer, reason: log.write("refused", reason=reason, fault="hostile", **{"from": peer}),
@@ -43,7 +43,7 @@ class AnchorKeeper:
 
     @property
     def sealed(self) -> bytes:
-        """What stands in the own record."""
+        """The signed anchor to publish in this peer's record."""
         return self.anchors.sealed
 
     def _restore(self) -> None:
@@ -55,7 +55,9 @@ class AnchorKeeper:
             self._log.write("warning", message=f"the anchor in {self._path} cannot be read: {error.strerror}")
             return
         if not self.anchors.restore(kept):
-            self._log.write("warning", message=f"{self._path} holds no anchor of this run's owner; going on without it")
+            self._log.write(
+                "warning", message=f"{self._path} holds no anchor of this run's owner; continuing without it"
+            )
 
     def _adopted(self, anchor: Anchor, sealed: bytes) -> None:
         head = anchor.head
@@ -66,20 +68,19 @@ class AnchorKeeper:
         try:
             replace_file(self._path, sealed)
         except OSError as error:
-            # The peers of the run keep it as well.
-            self._log.write("warning", message=f"the anchor was not written down: {error.strerror}")
+            # This is not fatal, because the other peers store the anchor too.
+            self._log.write("warning", message=f"the anchor could not be saved: {error.strerror}")
 
     def lonely(self) -> bool:
-        """Whether no record of another could be believed for a while: the run may be asleep, or the own clock wrong."""
+        """Return whether no valid record was seen recently, either because the run is idle or this clock is wrong."""
         return self._transport.now() - self._believed > LONELY
 
     async def start(self) -> None:
-        """Take and give anchors from now on."""
+        """Start accepting and serving anchors."""
         await self.anchors.start()
 
     async def turn(self) -> dict[PeerId, Record]:
-        """Look into the records of the run's peers: take what is newer, bring the newest to those who lack it. Returns
-        the records."""
+        """Read and return the peers' records, adopt any newer anchor, and send the newest to peers that lack it."""
         records = await self._records()
         for peer, record in records.items():
             self.anchors.learn(record.anchor, peer)
@@ -105,7 +106,7 @@ class AnchorKeeper:
                 try:
                     found[peer] = open_record(data, self._signer, run_id, self._transport.wall(), peer)
                 except PeerMisbehaved:
-                    continue  # peers that use records say so
+                    continue  # The nodes report invalid records.
                 self._believed = self._transport.now()
                 self._transport.learn(peer, list(found[peer].addresses))
         return found

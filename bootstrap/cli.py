@@ -1,4 +1,4 @@
-"""The bootstrap's side of the command line."""
+"""The ``atoll bootstrap`` command."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 
 
@@ -49,7 +50,7 @@ def bootstrap(
             "--announce",
             envvar="ATOLL_ANNOUNCE",
             metavar="MULTIADDR",
-            help="Address under which others reach this machine, e.g. /dns4/run.example.org/tcp/31337.",
+            help="The public address of this machine, e.g. /dns4/run.example.org/tcp/31337.",
             show_default=False,
         ),
     ] = None,
@@ -59,7 +60,7 @@ def bootstrap(
             "--peer",
             envvar="ATOLL_PEERS",
             metavar="MULTIADDR",
-            help="Another bootstrap peer of the run, so that both serve one DHT: what stands behind the @ in its "
+            help="Another bootstrap peer of the run, so that both serve one DHT: the part after the @ in its "
             "address; repeatable.",
             show_default=False,
         ),
@@ -75,21 +76,41 @@ def bootstrap(
         ),
     ] = None,
     json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of the bare address.")] = False,
+    share_data: Annotated[
+        bool,
+        typer.Option(
+            "--share-data",
+            envvar="ATOLL_SHARE_DATA",
+            help="Serve the run's data files to every admitted peer, so that nodes need no --data.",
+        ),
+    ] = False,
+    data: Annotated[
+        list[Path] | None,
+        typer.Argument(
+            metavar="[PATH]...",
+            help="With --share-data: where the data is. \\[default: the paths in the manifest]",
+            show_default=False,
+        ),
+    ] = None,
 ) -> int:
-    """Start a well-known peer of a run: it serves the signed manifest and the DHT, and prints the run's address.
+    """Start a bootstrap peer, which serves a run's manifest and files, and print the run's address.
 
-    Publish that address: it is all that a volunteer needs. It stands alone on standard output; which run it is of, and
-    the command that joins it, on standard error. The peer's identity is kept in the state folder, so after a
-    restart on the same port the address is the same. The run goes on while it is away.
+    Publish the address: it is all that a volunteer needs. It is the only thing on standard output, and the command to
+    join is printed on standard error. The peer's identity is kept in the state folder, so the address stays the same
+    after a restart on the same port. The run continues while the peer is down, as long as nodes have the data they need.
 
     Examples:
 
-      atoll bootstrap --manifest run.toml --listen /ip4/0.0.0.0/tcp/31337
+      atoll bootstrap --manifest run.toml --listen /ip4/0.0.0.0/tcp/31337 --share-data
 
       atoll bootstrap -m run.toml --announce /dns4/run.example.org/tcp/31337 --address-file address
     """
     from .entry import BootstrapOptions, load_run, run_bootstrap
 
+    if data and not share_data:
+        raise UsageError(
+            f"unexpected argument {data[0]}; put --manifest before a manifest, or --share-data before data"
+        )
     run = load_run(manifest, state)
     ctx.obj["state"] = run.folder
     options = BootstrapOptions(
@@ -99,12 +120,13 @@ def bootstrap(
         peers=tuple(address.strip() for text in peer or () for address in text.split(",")),
         address_file=address_file,
         as_json=json,
+        share_data=tuple(data or ()) if share_data else None,
     )
     return run_to_end(run_bootstrap(options), service=True)
 
 
 def register(app: typer.Typer) -> None:
-    """Add the bootstrap's command to the application."""
+    """Add the ``bootstrap`` command to the application."""
     app.command(rich_help_panel="Organise a run")(bootstrap)
 
 

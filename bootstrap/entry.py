@@ -1,6 +1,6 @@
-"""A well-known peer: it serves the signed manifest, holds its part of the DHT, and lends the run an address.
+"""Runs a bootstrap peer, which serves the manifest, the pinned files and its part of the DHT at a stable address.
 
-It trains nothing and decides nothing: the run goes on while it is away, and meets it again at the same address.
+A bootstrap peer does not train or vote. The run continues while it is down, and reconnects when it returns.
 """
 
 from __future__ import annotations
@@ -22,44 +22,50 @@ from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ManifestError, ResourceError
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
 from atoll.protocol.base.printable import printable
-from atoll.protocol.base.shutdown import ending, on_signals
+from atoll.protocol.base.shutdown import aside, ending, on_signals
 from atoll.protocol.base.state_folder import StateFolder, default_state, folder_error
 from atoll.protocol.libp2p.peer_cache import PeerBook
 from atoll.protocol.libp2p.ports import reserve
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.files import FileServer, files_beside
 from atoll.protocol.wire.address import Multiaddr, RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer, load_or_create_identity
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import Record, RecordGate, bucket_of, dht_key, seal_record
 
 from .anchors import AnchorKeeper
+from .sharing import missing_files, shared_data
 
 if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
 
 IDENTITY_FILE = "identity.key"
 PORT_FILE = "port"
-"""The port of each address that it listened on, in their order: asked for any port, a bootstrap peer takes the same
-again, for which its address was published or a router forwards another one."""
+"""The file that lists the port of each listen address, in order.
+
+When any port will do, a restarted peer takes the same one again, because it has been published or forwarded.
+"""
 ADDRESS_FILE = "address"
-"""The run address that it printed last: people have it from there, so another one is told."""
+"""The file with the run address of the previous start. It is used to warn when the address changes."""
 PUBLISH_EVERY = 20.0
 EXPIRES_IN = 60.0
 PROGRESS_EVERY = 5.0
 PORT_PATIENCE = 20.0
-"""Seconds to wait for the ports of the last start: what was killed there may hold them for a moment longer."""
+"""Seconds to wait for the ports of the previous start, which a killed process may hold a little longer."""
 PORT_RETRY = 0.5
 
 
 @dataclass(frozen=True)
 class Run:
-    """A run to be served."""
+    """The run that a bootstrap peer serves."""
 
     manifest: Manifest
     toml: bytes
-    """The manifest as it is given to others."""
+    """The manifest in the form in which it is sent to peers."""
     folder: Path
-    """State folder of this bootstrap peer."""
+    """The state folder of this bootstrap peer."""
+    files: Path | None = None
+    """The folder of the files that the manifest pins."""
 
 
 @dataclass(frozen=True)
@@ -68,16 +74,20 @@ class BootstrapOptions:
     listen: tuple[str, ...]
     announce: tuple[str, ...] = ()
     peers: tuple[str, ...] = ()
-    """Other bootstrap peers of the run, multiaddresses with ``/p2p/``."""
+    """The multiaddresses of the run's other bootstrap peers, including ``/p2p/``."""
     address_file: Path | None = None
     as_json: bool = False
+    share_data: tuple[Path, ...] | None = None
+    """Where the data to serve is. An empty tuple means the paths in the manifest, and None serves no data."""
 
 
 def load_run(path: Path, state: Path | None = None) -> Run:
-    """Read a manifest that is to be served.
+    """Read and check the manifest to serve.
 
-    Raises :class:`ManifestError` when it is malformed or pins no data, :class:`SignatureError` when it is unsigned or
-    its signature does not verify, :class:`VersionError` when it is of another protocol version.
+    Raises:
+        ManifestError: The manifest is malformed or pins no data.
+        SignatureError: It is unsigned, or its signature is invalid.
+        VersionError: It needs an unsupported protocol version.
     """
     manifest = Manifest.load(path)
     try:
@@ -86,16 +96,22 @@ def load_run(path: Path, state: Path | None = None) -> Run:
     except ManifestError as error:
         raise type(error)(f"{path}: {error}") from None
     folder = state if state is not None else default_state(manifest.run_id, "bootstrap-")
-    return Run(manifest, manifest.to_toml().encode(), folder)
+    return Run(manifest, manifest.to_toml().encode(), folder, files_beside(path))
 
 
 async def run_bootstrap(options: BootstrapOptions) -> int:
-    """Serve until a signal: SIGTERM ends with code 0, Ctrl-C with 130. Raises AtollError when it cannot start."""
+    """Serve the run until a signal arrives, and return the exit code: 0 after SIGTERM, 130 after Ctrl-C.
+
+    Raises:
+        AtollError: The peer cannot start.
+    """
     run = options.run
     for text in (*options.announce, *options.peers):
         Multiaddr.parse(text)
     for text in options.listen:
         Multiaddr.parse(text, listen=True)
+    paths = options.share_data
+    shared = [] if paths is None else await aside(lambda: shared_data(run.manifest, run.files, paths, _say))
     stop = asyncio.Event()
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(StateFolder(run.folder))
@@ -110,6 +126,12 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         from atoll.protocol.sync.server import serve_manifest
 
         await serve_manifest(transport, run.toml)
+        files = FileServer(transport, run.manifest.admits)
+        for piece in shared:
+            files.add(*piece)
+        if run.files is not None:
+            files.add_folder(run.files)
+        await files.start()
         keeper = AnchorKeeper(transport, signer, run.manifest, run.folder, log)
         await keeper.start()
         clock = ClockWatch(
@@ -134,6 +156,8 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             _warn(log, "nobody but this machine can reach this address; say how others do with --announce")
         elif not options.as_json and (note := _only_near(transport.addresses())):
             _say(note)
+        if run.files is not None and (warning := missing_files(run.manifest, run.files)):
+            _warn(log, warning)
         if was := _another_address(run.folder, address):
             _warn(
                 log,
@@ -184,16 +208,17 @@ async def _open_transport(
     try:
         _keep_ports(run.folder, transport.bound())
     except OSError as error:
-        _warn(log, f"the port could not be noted ({error.strerror}): started again, this peer may have another address")
+        _warn(log, f"the port could not be saved ({error.strerror}), so this peer's address may change on a restart")
     return transport
 
 
 async def wait_for_ports(
     addresses: Sequence[str], warn: Callable[[str], None], patience: float = PORT_PATIENCE
 ) -> None:
-    """Wait until the ports of the published addresses are free. Others would do for us, and for nobody else.
+    """Wait until the ports of the published addresses are free. Nodes would not find this peer on other ports.
 
-    Raises :class:`ResourceError` when they are not free within ``patience`` seconds.
+    Raises:
+        ResourceError: The ports are still taken after ``patience`` seconds.
     """
     loop = asyncio.get_running_loop()
     deadline, warned = loop.time() + patience, False
@@ -204,7 +229,7 @@ async def wait_for_ports(
         except ResourceError as error:
             if loop.time() >= deadline:
                 raise ResourceError(
-                    f"{error}. It is the port that this run's address was published with; end who has it, or choose "
+                    f"{error}. It is the port that this run's address was published with; stop its user, or choose "
                     "another one with --listen and publish the new address"
                 ) from None
             if not warned:
@@ -219,7 +244,7 @@ def _warn(log: EventLog, message: str) -> None:
 
 
 def _say(text: str) -> None:
-    with contextlib.suppress(OSError):  # nobody reads it any more, and the run still needs this peer
+    with contextlib.suppress(OSError):  # The peer keeps serving when its standard error is closed.
         print(f"atoll: {text}", file=sys.stderr, flush=True)
 
 
@@ -228,7 +253,7 @@ def _admits(manifest: Manifest, signer: Ed25519Signer, peer: str) -> bool:
 
 
 def _ports(folder: Path) -> list[int]:
-    """The ports of the last start, in the order of its ``--listen``; none where they are not known."""
+    """Return the ports of the previous start in the order of its ``--listen`` options, if they are known."""
     try:
         ports = [int(line) for line in (folder / PORT_FILE).read_text().split()]
     except (OSError, ValueError):
@@ -237,7 +262,7 @@ def _ports(folder: Path) -> list[int]:
 
 
 def _same_ports(folder: Path, listen: tuple[str, ...]) -> tuple[str, ...]:
-    """``listen`` with the ports of the last start in the place of "any"."""
+    """Return ``listen`` with each port 0 replaced by the port of the previous start."""
     same = list(listen)
     for at, port in enumerate(_ports(folder)[: len(same)]):
         address = Multiaddr.parse(same[at], listen=True)
@@ -247,7 +272,7 @@ def _same_ports(folder: Path, listen: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _were_there(folder: Path, listen: tuple[str, ...]) -> list[str]:
-    """Those with a port of the last start, which a peer that has just died may still have."""
+    """Return the addresses that use a port of the previous start, which a dying process may still hold."""
     ports = _ports(folder)
     return [text for text in listen if Multiaddr.parse(text, listen=True).port in ports]
 
@@ -258,19 +283,19 @@ def _keep_ports(folder: Path, bound: list[str]) -> None:
 
 
 def _another_address(folder: Path, address: str) -> str:
-    """What the address of this run was at the last start, where that was another one; notes this one."""
+    """Save ``address``, and return the previous address of this run if it was different, or else ""."""
     file, was = folder / ADDRESS_FILE, ""
-    with contextlib.suppress(OSError, UnicodeDecodeError):  # a missing warning, not a missing peer
+    with contextlib.suppress(OSError, UnicodeDecodeError):  # Losing this warning must not stop the peer.
         if file.exists():
             was = file.read_text("utf-8").strip()
         if was != address:
             replace_file(file, f"{address}\n".encode())
-    same = was.partition("@")[0] == address.partition("@")[0]  # else a manifest that was signed anew: another run
+    same = was.partition("@")[0] == address.partition("@")[0]  # Another run id is another run.
     return was if same and was != address else ""
 
 
 def run_address(run: Run, signer: Ed25519Signer, own: list[str], options: BootstrapOptions) -> str:
-    """What volunteers paste. Loopback addresses are left out when there are others: nobody else could dial them."""
+    """Return the address that volunteers join with. Loopback addresses are left out if there are others."""
     if not own:
         raise ResourceError(
             "the bootstrap peer found no address under which others could reach it; give one with --announce"
@@ -287,7 +312,7 @@ def _only_here(addresses: list[str]) -> bool:
 
 
 def _only_near(addresses: list[str]) -> str:
-    """What to say to whoever publishes these addresses; empty where others can dial one, or loopback is meant."""
+    """Return a hint if all non-loopback addresses are private, or else an empty string."""
     parsed = [address for address in map(Multiaddr.parse, addresses) if not address.loopback]
     if not parsed or any(_anywhere(address) for address in parsed):
         return ""
@@ -301,7 +326,7 @@ def _anywhere(address: Multiaddr) -> bool:
     try:
         return ipaddress.ip_address(address.name).is_global
     except ValueError:
-        return True  # a name, which somebody has chosen
+        return True  # A DNS name is assumed to be public.
 
 
 def _tell(options: BootstrapOptions, address: str, signer: Ed25519Signer) -> None:
@@ -317,17 +342,17 @@ def _tell(options: BootstrapOptions, address: str, signer: Ed25519Signer) -> Non
         fields = {"address": address, "run_id": manifest.run_id.hex(), "name": manifest.name, "peer": signer.peer_id}
         print(json.dumps(fields | {"state": str(options.run.folder)}), flush=True)
     else:
-        # The address alone on standard output: scripts read it there.
+        # Standard output holds only the address, for scripts.
         with contextlib.suppress(BrokenPipeError):
             print(address, flush=True)
-        for line in _invitation(manifest, address, options.address_file):
+        for line in _invitation(manifest, address, options.address_file, is_sharing=options.share_data is not None):
             _say(line)
 
 
-def _invitation(manifest: Manifest, address: str, file: Path | None) -> list[str]:
-    """What an organiser wants to know beside the address: which run this is, and what others type to join it."""
+def _invitation(manifest: Manifest, address: str, file: Path | None, *, is_sharing: bool) -> list[str]:
+    """Return the lines that tell the organiser which run this is and how others join it."""
     begins = manifest.round.quorum
-    text = " --data PATH" if manifest.data.get("source") == "text" else ""
+    text = " --data PATH" if manifest.data.get("source") in ("text", "files", "private") and not is_sharing else ""
     lines = [
         f"this is the address of run {manifest.run_id.hex()[:12]} ({manifest.name}, rounds: {manifest.budget.rounds}); "
         f"training begins when {begins} {'nodes are' if begins > 1 else 'node is'} there",
@@ -341,7 +366,7 @@ def _invitation(manifest: Manifest, address: str, file: Path | None) -> list[str
 async def _publish(
     run: Run, signer: Ed25519Signer, transport: HivemindTransport, keeper: AnchorKeeper, log: EventLog
 ) -> None:
-    """Keep a record in the DHT, so that others see who serves the run."""
+    """Publish this peer's record in the DHT regularly, so that others can see that it serves the run."""
     key = dht_key(run.manifest.run_id, bucket_of(signer.peer_id))
     while True:
         now = transport.wall()
@@ -360,13 +385,13 @@ async def _publish(
         )
         try:
             await transport.dht.publish(key, seal_record(record, signer), EXPIRES_IN)
-        except Exception as error:  # of any kind: the address, the manifest and the DHT are needed without it
-            log.write("warning", message=f"the own record was not published: {error}")
+        except Exception as error:  # The manifest and the DHT must stay available, whatever failed.
+            log.write("warning", message=f"this peer's record could not be published: {error}")
         await asyncio.sleep(PUBLISH_EVERY)
 
 
 async def _look_at_records(keeper: AnchorKeeper, book: PeerBook) -> None:
-    """Look after the anchor, and note who is there. Beside the own record, which must not wait for slow peers."""
+    """Exchange anchors and remember reachable peers, in a separate task so that slow peers cannot delay publishing."""
     while True:
         records = await keeper.turn()
         book.note({peer: record.addresses for peer, record in records.items() if record.reachable})

@@ -1,13 +1,21 @@
-"""Training data: bytes from files, split by file into training and validation, pinned by one hash.
+"""Training data: finding, reading, pinning and sampling it. The user's view is in docs/data.md.
 
-``pin(config)`` fills in the hash when a manifest is made; ``load(config)`` reads the bytes and refuses, with the
-reason, what differs from the pin.
+Start at :func:`.loader.open_samples`, which returns the samples of any run. There are two kinds of source:
+
+- ``stdlib`` and ``text`` are raw bytes that are held in memory. The functions of this module pin and load them.
+- ``files``, ``hub`` and ``private`` are sharded. :mod:`.selection` chooses the files, :mod:`.documents` reads them,
+  :mod:`.survey` and :mod:`.hub` build the :mod:`.index` that a manifest pins, :mod:`.schedule` maps sample units to
+  shards, and :mod:`.shards` tokenises those into a :mod:`.cache`.
+
+This package may import ``atoll.node.models`` and ``atoll.protocol``.
 """
 
 from __future__ import annotations
 
 import os
 import platform
+import unicodedata
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,28 +25,41 @@ from numpy.typing import NDArray
 
 from atoll.node.models.config import DataConfig
 from atoll.protocol.base.errors import DataError
+from atoll.protocol.sync.file_list import locate_text, parse_text_list
 
 from . import stdlib, text
+from .documents import Reader
 from .holdout import File, split
+from .selection import is_clutter
+from .streams import Source
+from .survey import select_local
 
 __all__ = ["Corpus", "File", "load", "pin", "size"]
 
 
 @dataclass(frozen=True)
 class Corpus:
-    """The bytes of a run, as token arrays (uint8), documents joined by a NUL byte."""
+    """The training and validation bytes of a run. A NUL byte follows each document."""
 
     train: NDArray[np.uint8]
     validation: NDArray[np.uint8]
     files: str
-    """Hash of the file list (hex)."""
+    """The hex digest of the file list."""
     held_out: tuple[str, ...]
-    """Names of the files held out for validation; empty when the tail of the text was held out."""
+    """The names of the validation files. It is empty if the end of the text was held out instead."""
 
 
 def pin(config: DataConfig) -> DataConfig:
-    """``config`` with the hash of the files found here. Raises :class:`DataError` when there is no usable text, or
-    a private key in it."""
+    """Return ``config`` with the hash of the files on this machine. Sharded data is pinned for the byte tokenizer.
+
+    Raises:
+        DataError: There is no usable text, or there is a private key among the files.
+    """
+    if config.is_sharded:
+        from .pinning import pin_sharded
+        from .tokenizer import ByteTokenizer
+
+        return pin_sharded(config, ByteTokenizer())
     files = _read(config)
     if config.source == "text" and config.path is not None:
         text.refuse_keys(Path(config.path))
@@ -48,37 +69,47 @@ def pin(config: DataConfig) -> DataConfig:
 
 
 def size(config: DataConfig, *, exact: bool = False) -> int:
-    """About how many bytes :func:`load` reads; exact: without binary files, which takes a look into each. Raises
-    :class:`DataError` as that does."""
+    """Return about how many bytes of a ``text`` source a trainer holds in memory, or 0 for other sources.
+
+    Args:
+        config: The data.
+        exact: Leave out binary files, which requires opening each file.
+
+    Raises:
+        DataError: The files cannot be listed.
+    """
     return text.size(Path(config.path), exact) if config.source == "text" and config.path is not None else 0
 
 
-def load(config: DataConfig, context: int) -> Corpus:
-    """The corpus that ``config`` names.
+def load(config: DataConfig, context: int, listing: Path | None = None) -> Corpus:
+    """Read all local data of ``config`` into memory as bytes.
 
-    Raises :class:`DataError` for a missing folder, no text, other bytes than the pinned ones, or fewer bytes than a
-    sequence of ``context`` + 1 in either half.
+    Args:
+        config: The data. With ``source = "files"``, the documents are read without being compared with the index.
+        context: The number of predicted bytes in a sequence.
+        listing: A file that may hold the pinned file list. With it, a mismatch is reported by the file's name.
+
+    Raises:
+        DataError: The data is missing or differs from the pinned data, or either split is shorter than a sequence.
     """
-    files = _read(config)
-    found = list_hash(files)
-    if config.files is not None and found != config.files:
-        raise DataError(_mismatch(config, found, len(files)))
-    train, validation, held_out = _split(files, config)
-    for name, part in (("training", train), ("validation", validation)):
+    if config.is_sharded:
+        corpus = _load_documents(config)
+    else:
+        files = _pinned_files(config, listing)
+        train, validation, held_out = _split(files, config)
+        corpus = Corpus(train, validation, config.files or list_hash(files), held_out)
+    for name, part in (("training", corpus.train), ("validation", corpus.validation)):
         if len(part) < context + 1:
             raise DataError(
                 f"the {name} text has {len(part)} bytes, fewer than one sequence of {context + 1}; "
                 "give more text or a smaller [model] context"
             )
-    return Corpus(train, validation, found, held_out)
+    return corpus
 
 
 def list_hash(files: list[File]) -> str:
-    """One BLAKE3 (hex) over the names and the BLAKE3 of every file, in order of the names."""
-    total = blake3()
-    for file in sorted(files, key=lambda f: f.name):
-        total.update(f"{file.name}\0{blake3(file.data).hexdigest()}\n".encode("utf-8", "surrogateescape"))
-    return total.hexdigest()
+    """Return the BLAKE3 hex digest of the list of the files' names and hashes."""
+    return blake3(text.file_list({file.name: blake3(file.data).hexdigest() for file in files})).hexdigest()
 
 
 def _read(config: DataConfig) -> list[File]:
@@ -87,6 +118,54 @@ def _read(config: DataConfig) -> list[File]:
     if config.path is None:
         raise DataError('[data] source = "text" needs path = "…", a folder or a file of text')
     return text.read(Path(config.path))
+
+
+def _pinned_files(config: DataConfig, listing: Path | None) -> list[File]:
+    """Return the files under the names that they had when they were pinned."""
+    listed = listing.read_bytes() if listing is not None and listing.is_file() else b""
+    if config.path is not None and blake3(listed).hexdigest() == config.files:
+        paths = locate_text(parse_text_list(listed), [Path(config.path)])
+        return [File(name, path.read_bytes()) for name, path in paths.items()]
+    files = _read(config)
+    if config.files is None or (found := list_hash(files)) == config.files:
+        return files
+    for variant in _variants(files) if config.source == "text" else ():
+        if list_hash(variant) == config.files:
+            return variant
+    raise DataError(_mismatch(config, found, len(files)))
+
+
+def _variants(files: list[File]) -> Iterator[list[File]]:
+    """Yield what the organiser may have pinned, if this copy differs only in clutter or in the spelling of names."""
+    seen = {tuple(file.name for file in files)}
+    without_junk = [file for file in files if not is_clutter(file.name, descriptions=False)]
+    for kept in (files, without_junk, [file for file in files if not is_clutter(file.name)]):
+        raw = [os.fsencode(file.name) for file in kept]
+        for encoding in ("utf-8", "latin-1", "ascii"):
+            decoded = [name.decode(encoding, "surrogateescape") for name in raw]
+            normalised = [[unicodedata.normalize(form, name) for name in decoded] for form in ("NFC", "NFD")]
+            for names in map(tuple, (decoded, *normalised)):
+                if names not in seen:
+                    seen.add(names)
+                    yield [File(name, file.data) for name, file in zip(names, kept, strict=True)]
+
+
+def _load_documents(config: DataConfig) -> Corpus:
+    if config.source != "files":
+        raise DataError(f'data with source = "{config.source}" cannot be loaded into memory; use local files of text')
+    joined = {"train": bytearray(), "validation": bytearray()}
+    selection = select_local(config)
+    for file in selection.files:
+        for chunk in Reader().read(Source(file.name, Path(str(file.path))), file.column or ""):
+            if not chunk.text:
+                raise DataError(f"{file.name} holds conversations or tokens, which cannot be loaded as bytes; use text")
+            joined[str(file.split)] += chunk.text.encode() + b"\0" * chunk.is_last
+    names = tuple(file.name for file in selection.files if file.split == "validation")
+    if not names:
+        train, validation, _ = _split([File("", bytes(joined["train"][:-1]))], config)
+    else:
+        train, validation = (np.frombuffer(data, np.uint8) for data in joined.values())
+    return Corpus(train, validation, config.files or "", names)
 
 
 def _split(files: list[File], config: DataConfig) -> tuple[NDArray[np.uint8], NDArray[np.uint8], tuple[str, ...]]:

@@ -1,5 +1,7 @@
-"""What a run writes lies apart from its text: there it would change the text, so that nobody's is the pinned one, and a
-key would be handed to all who get a copy."""
+"""Keeps the files that a run writes out of its training data.
+
+A file written there would change the pinned data, and a key would reach everyone who is sent a copy of the folder.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +15,14 @@ from . import text
 
 
 def check_apart(data: str | Path | None, place: Path, option: str = "", *, folder: bool = False) -> None:
-    """Raise :class:`UsageError` if a file, or what is written to a folder, would be read as training text.
+    """Raise :class:`UsageError` if a file written to ``place`` would be read as training data.
 
-    data: folder or file of the text; None: there is none. option: what names the place; empty: it stands alone on the
-    command line."""
+    Args:
+        data: The folder or file of the data, or None if there is none.
+        place: The file or folder that will be written.
+        option: The option that names ``place``, for the message. It is empty for a positional argument.
+        folder: Whether ``place`` is a folder.
+    """
     other = outside(data, place, folder=folder)
     if data is None or other == place:
         return
@@ -32,7 +38,7 @@ def check_apart(data: str | Path | None, place: Path, option: str = "", *, folde
 
 
 def outside(data: str | Path | None, place: Path, *, folder: bool = False) -> Path:
-    """``place``, or if it is among the files of the text, one that is not, and that can be written to."""
+    """Return ``place`` if it is outside the data, or else a similar path that is outside and writable."""
     if data is None or not text.holds(Path(data), place / "any" if folder else place):
         return place
     root = Path(os.path.realpath(os.path.expanduser(data)))

@@ -1,9 +1,8 @@
-"""The split of files into training and validation bytes, decided by names and sizes alone.
+"""Splits in-memory files into training and validation bytes, using only their names and sizes.
 
-Files between ``SMALLEST`` and ``LARGEST`` bytes are ordered by the BLAKE3 of their name, and the first ``HELD_OUT`` of
-them are held out, whole, where that is a twentieth of the text at most. The bounds keep the whole held-out set cheap to
-score (about 160 kB of the standard library, a few CPU seconds) while many files are in it; they look at sizes, never at
-contents.
+Files of ``SMALLEST`` to ``LARGEST`` bytes are ordered by the BLAKE3 of their names, and the first ``HELD_OUT`` of
+them become the validation set. These bounds give a set with many files that is cheap to score: about 160 kB and a
+few CPU seconds for the standard library.
 """
 
 from __future__ import annotations
@@ -17,22 +16,21 @@ from numpy.typing import NDArray
 HELD_OUT = 56
 SMALLEST, LARGEST = 1 << 10, 6 << 10
 TAIL = 1 << 18
-"""Most bytes that are held out from the end of a text that has too few files."""
+"""The most bytes that are held out from the end of a text with too few files."""
 
 
 @dataclass(frozen=True)
 class File:
     name: str
-    """Path relative to the source's root, with forward slashes."""
+    """The path relative to the root of the data, with forward slashes."""
     data: bytes
 
 
 def split(files: list[File]) -> tuple[NDArray[np.uint8], NDArray[np.uint8], tuple[str, ...]]:
-    """Training bytes, validation bytes, and the names of the held-out files.
+    """Return the training bytes, the validation bytes, and the names of the validation files.
 
-    With fewer than twice ``HELD_OUT`` eligible files (one big text, say), or where these files are more than a
-    twentieth of all (a text of small files only), the last twentieth of the joined bytes is held out instead, at most
-    ``TAIL``, and no names are returned.
+    If fewer than twice ``HELD_OUT`` files have a suitable size, or the chosen files are more than a twentieth of the
+    text, the last twentieth of the joined bytes (at most ``TAIL``) is held out instead, and no names are returned.
     """
     files = sorted(files, key=lambda f: f.name)
     eligible = [f for f in files if SMALLEST <= len(f.data) <= LARGEST]
@@ -48,7 +46,7 @@ def split(files: list[File]) -> tuple[NDArray[np.uint8], NDArray[np.uint8], tupl
 
 
 def _join(files: list[File]) -> NDArray[np.uint8]:
-    """The files' bytes, each followed by a NUL."""
+    """Concatenate the files, with a NUL byte after each."""
     joined = bytearray()
     for file in files:
         joined += file.data

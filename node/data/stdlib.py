@@ -1,7 +1,7 @@
-"""The sources of the running Python's standard library: real text that every node already has.
+"""Reads the source files of Python's standard library, which is real text that every node already has.
 
-Left out: tests, what others installed, generated build settings, and the tables under ``encodings``, which are near
-duplicates of one another and would make the held-out set look too easy.
+Tests, installed packages and generated build settings are left out. So are the tables under ``encodings``, which
+nearly duplicate each other and would make the validation set too easy.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ SKIPPED_FOLDERS = frozenset(
 
 
 def folder() -> Path:
-    """Where the running Python keeps its library."""
+    """Return the folder of the running Python's standard library."""
     return Path(sysconfig.get_path("stdlib"))
 
 
@@ -29,14 +29,14 @@ def _refuse(error: OSError) -> None:
 
 
 def read() -> list[File]:
-    """Every source file. Raises :class:`DataError` when this Python comes without sources."""
+    """Return every source file, or raise :class:`DataError` if this Python was installed without them."""
     root = folder()
     files: list[File] = []
     for parent, folders, names in os.walk(root, onerror=_refuse):
         folders[:] = sorted(f for f in folders if f not in SKIPPED_FOLDERS and not f.startswith("config-"))
         for name in sorted(names):
             path = Path(parent, name)
-            # a link or generated settings differ from one build of the same version to the next
+            # Links and generated settings differ between builds of the same Python version.
             if not name.endswith(".py") or name.startswith("_sysconfigdata") or path.is_symlink():
                 continue
             try:

@@ -1,25 +1,32 @@
-"""Any folder or file of text, as bytes."""
+"""Reads a folder or file as raw bytes, for manifests with ``source = "text"``.
+
+Existing run ids depend on exactly which files this module takes, so its rules must not change.
+"""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
 
+from blake3 import blake3
+
 from atoll.protocol.base.errors import DataError, why_unreadable
+from atoll.protocol.sync.file_list import hash_range
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from .holdout import File
 
 PROBE = 8192
-"""Bytes at a file's start in which a NUL says that it is no text."""
+"""A file is binary if it has a NUL among this many bytes at its start."""
 KEY_SIZES = (68, 100)
-"""Bytes of an identity file, in libp2p's form of today and the one of before."""
+"""The sizes in bytes of an identity file in libp2p's current and older format."""
 
 
 def read(path: Path) -> list[File]:
-    """The text files under ``path`` (hidden ones and links left out), or the one file that it is.
+    """Return the text files under ``path``, or ``path`` itself if it is a file. Hidden files and links are left out.
 
-    Raises :class:`DataError` when it is missing, unreadable or holds no text.
+    Raises:
+        DataError: ``path`` is missing or unreadable, or holds no text.
     """
     path, candidates = _candidates(path)
     files: list[File] = []
@@ -36,8 +43,25 @@ def read(path: Path) -> list[File]:
 
 
 def size(path: Path, exact: bool = False) -> int:
-    """Bytes that :func:`read` will read, found without reading them; exact: and keep. Raises as that does."""
+    """Return the number of bytes that :func:`read` reads. With ``exact``, binary files are not counted."""
     return sum(file.stat().st_size for _, file in _candidates(path)[1] if not (exact and _binary(file)))
+
+
+def file_list(digests: dict[str, str]) -> bytes:
+    """Return the list of names and BLAKE3 digests whose own digest a manifest pins."""
+    return "".join(f"{name}\0{digests[name]}\n" for name in sorted(digests)).encode("utf-8", "surrogateescape")
+
+
+def matching_list(path: str | None, pinned: str | None) -> bytes | None:
+    """Return the file list of the text at ``path`` if its digest is ``pinned``, without holding the text in memory."""
+    if path is None:
+        return None
+    try:
+        files = [(name, file) for name, file in _candidates(Path(path))[1] if file.stat().st_size and not _binary(file)]
+        content = file_list({name: hash_range(file, blake3()) for name, file in files})
+    except DataError:
+        return None
+    return content if blake3(content).hexdigest() == pinned else None
 
 
 def _binary(file: Path) -> bool:
@@ -45,11 +69,11 @@ def _binary(file: Path) -> bool:
         with file.open("rb") as start:
             return b"\0" in start.read(PROBE)
     except OSError:
-        return False  # :func:`read` says why it cannot be read
+        return False  # read() reports the error.
 
 
 def holds(path: Path, file: Path) -> bool:
-    """Whether :func:`read` would take ``file`` for a part of the text under ``path``, if it is there and no binary."""
+    """Return whether a text file at ``file`` would be part of the data under ``path``."""
     file, path = Path(os.path.realpath(file)), Path(os.path.realpath(os.path.expanduser(path)))
     if not file.is_relative_to(path):
         return False
@@ -58,15 +82,17 @@ def holds(path: Path, file: Path) -> bool:
 
 
 def refuse_keys(path: Path) -> None:
-    """Raise :class:`DataError` if a private key of atoll lies in the text: all who get a copy would have it, also where
-    it is binary enough to be left out."""
+    """Raise :class:`DataError` if there is an atoll private key under ``path``.
+
+    The key is not trained on, but everyone who is sent a copy of the folder would have it.
+    """
     for _, file in _candidates(path)[1]:
         try:
             if file.stat().st_size not in KEY_SIZES:
                 continue
             Ed25519Signer.unmarshal(file.read_bytes())
         except (OSError, ValueError):
-            continue  # no key, or :func:`read` says why it cannot be read
+            continue  # It is not a key, or it is unreadable, which read() reports.
         raise DataError(
             f"{file} is a private key, and lies in the training text, which all nodes need a copy of; move it to "
             "another folder"
@@ -89,12 +115,12 @@ def _candidates(path: Path) -> tuple[Path, list[tuple[str, Path]]]:
 
 
 def _refuse(error: OSError) -> None:
-    """What may not be listed is not left out: the rest would pass for the whole, and be pinned, or differ from it."""
+    """Fail on a folder that cannot be listed, because the remaining files would be mistaken for all of the data."""
     raise error
 
 
 def _left_out(folder: str) -> bool:
-    # Each disk has a lost+found, which only its administrator may list.
+    # The root of a file system has a lost+found folder, which only the administrator may list.
     return folder.startswith(".") or folder == "lost+found"
 
 

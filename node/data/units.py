@@ -1,9 +1,9 @@
-"""From sample units to windows of text.
+"""Maps sample units to windows of an in-memory token array.
 
-A lease grants unit numbers 0, 1, 2, … of the run. Every ``windows`` units are one epoch; within it a keyed
-permutation maps units to disjoint windows one to one, so no window repeats anywhere in the swarm before the epoch
-ends, and neighbours in a lease lie far apart in the text. Each epoch shifts the grid of windows, so that sequences
-begin elsewhere. The mapping is a pure function of (seed, bytes, context): all peers agree on it.
+Leases grant the unit numbers 0, 1, 2, … of a run. An epoch has one unit for each window. Within an epoch, a keyed
+permutation maps units to disjoint windows, so no node repeats a window and consecutive units lie far apart in the
+text. Each epoch shifts the grid of windows. The mapping depends only on the seed, the length and the context, so all
+peers agree on it.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ ROUNDS = 6
 
 
 class Units:
-    """Windows of ``context`` + 1 bytes over ``length`` bytes of training text."""
+    """The windows of ``context + 1`` tokens in a training text of ``length`` tokens."""
 
     def __init__(self, length: int, context: int, seed: int) -> None:
         self.context, self.seed = context, seed
-        # a window needs one byte more than its context, and an epoch's shift takes up to context - 1
+        # A window needs one token more than its context, and the shift of an epoch needs up to context - 1.
         self.windows = max((length - context) // context, 1)
         self.shifts = min(max(length - self.windows * context, 1), context)
 
     def starts(self, units: NDArray[np.int64]) -> NDArray[np.int64]:
-        """First byte of the window of each unit."""
+        """Return the position of the first token of each unit's window."""
         epochs, within = np.divmod(units, self.windows)
         out = np.empty_like(units)
         for epoch in np.unique(epochs):
@@ -35,15 +35,15 @@ class Units:
         return out
 
     def batch(self, text: NDArray[np.integer], units: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Tokens int64 [len(units), context + 1] of the units' windows."""
+        """Return the units' windows as int64 tokens with shape [len(units), context + 1]."""
         return text[self.starts(units)[:, None] + np.arange(self.context + 1)].astype(np.int64)
 
 
 def permute(values: NDArray[np.int64], size: int, seed: int, epoch: int) -> NDArray[np.int64]:
-    """An exact permutation of 0 … size - 1, applied to ``values``.
+    """Apply a pseudorandom permutation of 0 … size - 1 to ``values``.
 
-    A balanced Feistel network over the next even power of two (its rounds are bijective whatever the round
-    function), walked along its cycles until the value is below ``size``; fewer than four walks on average.
+    The permutation is a balanced Feistel network over the next power of four, which is a bijection for any round
+    function. It is applied again while a value is ``size`` or more, fewer than four times on average.
     """
     half = max((max(size - 1, 1).bit_length() + 1) // 2, 1)
     mask = np.uint64((1 << half) - 1)

@@ -7,32 +7,61 @@ from typing import Any, Literal, Self
 
 from pydantic import Field, model_validator
 
+from .hub import REVISION
 from .table import Table, validated
+
+SHARDED = ("files", "hub", "private")
+"""The sources that are read shard by shard. They need protocol version 2."""
 
 
 class DataConfig(Table):
-    """Where the training bytes come from, and the hash that pins them."""
+    """Where the training data comes from, and the hash that pins it."""
 
-    source: Literal["stdlib", "text"] = "stdlib"
-    """``stdlib``: Python's own sources, alike only where Python is exactly the same; ``text``: a folder or file."""
+    source: Literal["stdlib", "text", "files", "hub", "private"] = "stdlib"
+    """``stdlib`` (Python's sources), ``text`` (small plain text), ``files``, ``hub``, or ``private`` (own files)."""
     path: str | None = None
-    """Folder or file of text here, with ``source = "text"``. Nodes never go by it: they are told theirs with --data."""
+    """The organiser's folder or file, or hf://NAME; | separates several. Nodes never read a local path named here."""
     files: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}$")
-    """BLAKE3 of the sorted list of files and their hashes; missing until pinned."""
+    """The hash of the list of files and their hashes. Signing computes it."""
     python: str | None = None
-    """Version of Python whose standard library was pinned; only used to explain a mismatch."""
+    """The Python version whose standard library was pinned. It is only used to explain a mismatch."""
     count: int | None = Field(default=None, ge=0)
-    """Number of files pinned; only used to explain a mismatch."""
+    """The number of pinned files. It is only used in messages."""
     unit: Literal["sequence"] = "sequence"
-    """What one sample unit of a lease is."""
+    """What one sample unit of a lease stands for."""
+    val_path: str | None = None
+    """The validation data, written like ``path``. By default, validation files are recognised by their names."""
+    val_tokens: int | None = Field(default=None, ge=2, le=1 << 24)
+    """The most tokens in the validation set. The default is 8192, or 65536 with the byte tokenizer."""
+    text_field: str | None = None
+    """The column that holds the text. By default it is detected."""
+    revision: str | None = Field(default=None, pattern=REVISION)
+    """The commit of the Hub data set. Signing fills it in."""
+    tokens_per_byte: float | None = Field(default=None, gt=0, le=100)
+    """The expected tokens for each byte of a Hub file. By default it is estimated from the file format."""
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
         if self.source == "stdlib" and self.path is not None:
-            raise ValueError('path is only for source = "text"; remove it, or write source = "text"')
+            raise ValueError('path is only for source = "text", "files" or "hub"; remove it, or change the source')
+        for name in ("val_path", "val_tokens", "text_field"):
+            if getattr(self, name) is not None and not self.is_sharded:
+                raise ValueError(f'{name} does not apply to source = "{self.source}"; write source = "files"')
+        for name in ("revision", "tokens_per_byte"):
+            if getattr(self, name) is not None and self.source != "hub":
+                raise ValueError(f'{name} is only for source = "hub"; remove it')
         return self
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether the data is read shard by shard instead of being held in memory."""
+        return self.source in SHARDED
 
     @classmethod
     def from_table(cls, table: Mapping[str, Any]) -> DataConfig:
-        """Raises :class:`ManifestError`."""
+        """Validate the ``[data]`` table of a manifest.
+
+        Raises:
+            ManifestError: A key is unknown or a value is invalid.
+        """
         return validated(cls, table, "data")

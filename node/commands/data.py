@@ -1,0 +1,155 @@
+"""``atoll data``: inspect a data set before a run is made of it. Also the data options of the other commands."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from atoll.node.monitor.console import human_bytes, several
+from atoll.protocol.base.printable import harmless, printable
+
+if TYPE_CHECKING:
+    from atoll.node.data.survey import Survey
+
+LISTED = 20
+"""Files of each kind that are printed without --json."""
+REPORT_EVERY = 5.0
+
+ValDataOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--val-data",
+        metavar="PATH",
+        help="Validation data, which is never trained on; repeatable. \\[default: recognised by file name]",
+        show_default=False,
+    ),
+]
+TextFieldOption = Annotated[
+    str | None,
+    typer.Option(
+        "--text-field",
+        metavar="NAME",
+        help="The column with the text or the messages; NAME,NAME joins several. \\[default: detected]",
+        show_default=False,
+    ),
+]
+
+data_app = typer.Typer(
+    help="Inspect training data.",
+    no_args_is_help=True,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
+)
+
+
+@data_app.command()
+def show(
+    paths: Annotated[
+        list[str], typer.Argument(metavar="PATH...", help="Folders, files or hf://OWNER/NAME.", show_default=False)
+    ],
+    val_data: ValDataOption = None,
+    text_field: TextFieldOption = None,
+    json: Annotated[bool, typer.Option("--json", help="Print one JSON object, for scripts.")] = False,
+) -> int:
+    """Show which files a run would use and skip, how many documents they hold, and the first one.
+
+    A Hub data set is only listed, not downloaded, so its documents are not counted.
+
+    Examples:
+
+      atoll data show corpus/
+
+      atoll data show reviews.csv --text-field review --json
+    """
+    import json as codec
+
+    from atoll.node.data.pinning import sharded_table, survey_of
+    from atoll.node.models.data_config import DataConfig
+
+    with reporting():
+        survey = survey_of(DataConfig.from_table(sharded_table(paths, val_data, text_field)), None)
+    if json:
+        typer.echo(codec.dumps(_as_json(survey)))
+        return 0
+    files, skipped = survey.selection.files, survey.selection.skipped
+    for file in files[:LISTED]:
+        details = [human_bytes(file.size)]
+        details += [several(survey.documents[file.name], "document")] if survey.documents else []
+        details += [f"column {file.column}"] if file.column else []
+        typer.echo(printable(f"{file.split:<11}{file.name} ({', '.join(details)})"))
+    for name, reason in list(skipped.items())[:LISTED]:
+        typer.echo(printable(f"{'skipped':<11}{name}: {reason}"))
+    if more := max(len(files) - LISTED, 0) + max(len(skipped) - LISTED, 0):
+        typer.echo(f"… and {several(more, 'more file')}, which --json lists")
+    typer.echo("\n".join(_totals(survey)))
+    if survey.first is not None:
+        typer.echo(f"first document:\n{harmless(survey.first[:1000])}{'…' * (len(survey.first) > 1000)}")
+    return 0
+
+
+@contextlib.contextmanager
+def reporting() -> Iterator[list[Survey]]:
+    """Print progress while data is read within the block, and collect what was found in the yielded list."""
+    from atoll.node.data.pinning import watching
+
+    surveys: list[Survey] = []
+    due = time.monotonic() + REPORT_EVERY
+
+    def on_progress(done: int, total: int) -> None:
+        nonlocal due
+        if time.monotonic() >= due:
+            due = time.monotonic() + REPORT_EVERY
+            print(f"reading the data: {human_bytes(done)} of {human_bytes(total)}", file=sys.stderr, flush=True)
+
+    with watching(on_progress, surveys.append):
+        yield surveys
+
+
+def summary(survey: Survey) -> str:
+    """Return a few lines that describe a data set."""
+    lines, skipped = _totals(survey), survey.selection.skipped
+    if skipped:
+        some = "; ".join(f"{name} ({reason})" for name, reason in list(skipped.items())[:3])
+        lines.append(printable(f"skipped {several(len(skipped), 'file')}: {some}{'; …' * (len(skipped) > 3)}"))
+    if survey.first is not None:
+        lines.append(f"first document: {survey.first[:70]!r}{'…' * (len(survey.first) > 70)}")
+    return "\n".join(lines)
+
+
+def _totals(survey: Survey) -> list[str]:
+    lines = []
+    for split, title in (("train", "training data"), ("validation", "validation data")):
+        files, count = [file for file in survey.selection.files if file.split == split], survey.count(split)
+        documents = "" if count is None else f"{several(count, 'document')} in "
+        amount = f"{documents}{several(len(files), 'file')}, {human_bytes(sum(file.size for file in files))}"
+        lines.append(f"{title}: {amount if files else 'held out from the training data'}")
+    if survey.broken:
+        where = printable(", ".join(list(survey.broken)[:3]))
+        lines.append(f"warning: skipped {several(sum(survey.broken.values()), 'broken row')}, in {where}")
+    return lines
+
+
+def _as_json(survey: Survey) -> dict[str, Any]:
+    from atoll.node.data.documents import format_of
+
+    files = [
+        {
+            "name": file.name, "split": file.split, "format": format_of(file.name), "column": file.column or None,
+            "bytes": file.size, "documents": (survey.documents or {}).get(file.name),
+            "broken_rows": survey.broken.get(file.name, 0),
+        }
+        for file in survey.selection.files
+    ]  # fmt: skip
+    return {
+        "documents": survey.count("train"),
+        "validation_documents": survey.count("validation"),
+        "broken_rows": sum(survey.broken.values()),
+        "first": survey.first,
+        "files": files,
+        "skipped": [{"name": name, "reason": reason} for name, reason in survey.selection.skipped.items()],
+        "revision": survey.revision,
+    }

@@ -1,0 +1,99 @@
+"""A node's folder of downloaded and tokenised shards. Everything in it but the cursor can be made again."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
+
+from atoll.protocol.base.disk import disk_error
+from atoll.protocol.base.errors import DiskFull
+
+from .schedule import Part
+
+FOLDER = "data"
+"""The name of the cache in a state folder."""
+DEFAULT_LIMIT = 4_000_000_000
+RESERVE = 100_000_000
+"""Bytes of the disk that are left free for the rest of the state folder."""
+
+
+class ShardCache:
+    """Names the files in the cache and keeps its size bounded.
+
+    Args:
+        folder: The folder of the cache.
+        limit: The size in bytes above which files that are not needed are deleted.
+    """
+
+    def __init__(self, folder: Path, limit: int = DEFAULT_LIMIT) -> None:
+        self.folder, self.limit = folder, limit
+        self.index = folder / "index"
+        """The index of the data set, or the file list of a run with ``source = "text"``."""
+        self.cursor = folder / "cursor"
+        """The number of sample units that have been taken from private data."""
+        self.shards = folder / "shards"
+
+    def download(self, digest: str) -> Path:
+        """Return the place of a downloaded piece."""
+        return self.shards / digest
+
+    def unpacked(self, shard: int) -> Path:
+        """Return the place of the documents of a shard that has several parts."""
+        return self.shards / f"{shard}.jsonl"
+
+    def tokens(self, part: Part) -> Path:
+        """Return the place of the packed tokens of a part."""
+        return self.shards / f"{part.shard}-{part.number}.tokens"
+
+    def set_index(self, content: bytes) -> None:
+        """Store the index, and discard the shards of a different one."""
+        if not self.index.exists() or self.index.read_bytes() != content:
+            shutil.rmtree(self.shards, ignore_errors=True)
+            write_atomically(self.index, [content])
+        with disk_errors(self.shards):
+            self.shards.mkdir(exist_ok=True)
+
+    def make_room(self, size: int, keep: Collection[Path] = ()) -> None:
+        """Delete the oldest files other than ``keep`` until ``size`` more bytes fit into the limit and on the disk.
+
+        Raises:
+            DiskFull: The disk has too little space even then.
+        """
+        with disk_errors(self.shards):
+            files = sorted((path.stat().st_mtime, path.stat().st_size, path) for path in self.shards.iterdir())
+            used, free = sum(file[1] for file in files), shutil.disk_usage(self.shards).free - RESERVE
+            for _, taken, path in files:
+                if used + size <= self.limit and size <= free:
+                    break
+                if path not in keep and path.with_suffix("") not in keep:
+                    path.unlink()
+                    used, free = used - taken, free + taken
+        if size > free:
+            raise DiskFull(
+                f"the training data needs {(size + RESERVE) / 1e6:,.0f} MB of free space in {self.folder}, and there "
+                f"are {(free + RESERVE) / 1e6:,.0f} MB; free some, or choose another disk with --state"
+            )
+
+
+@contextlib.contextmanager
+def disk_errors(path: Path) -> Iterator[None]:
+    """Turn an :class:`OSError` about ``path`` into an atoll error."""
+    try:
+        yield
+    except OSError as error:
+        raise disk_error(path, error) from None
+
+
+def write_atomically(target: Path, blocks: Iterable[bytes]) -> None:
+    """Write a file that appears only when it is complete, even after a power cut."""
+    partial = target.with_name(f"{target.name}.part")
+    with disk_errors(target):
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with partial.open("wb") as file:
+            file.writelines(blocks)
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(target)

@@ -1,0 +1,178 @@
+"""Lists and downloads the files of a data set on the Hugging Face Hub."""
+
+from __future__ import annotations
+
+import fnmatch
+import hashlib
+import re
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from atoll.node.models.data_config import DataConfig
+from atoll.node.models.hub import REPOSITORY, hub_errors
+from atoll.protocol.base.errors import DataError, NetworkError
+from atoll.protocol.base.printable import printable
+from atoll.protocol.sync.file_list import Piece, hash_range, split_paths
+
+from .documents import choose_column, format_of
+from .index import Index, IndexedFile, Shard, group, shard_size
+from .rows import column_key
+from .selection import Candidate, select
+from .streams import compression_of
+from .survey import Survey
+from .tokenizer import ByteTokenizer, Tokenizer
+
+SCHEME = "hf://"
+TEXT_SHARE = {"text": 1.0, "json": 0.8, "csv": 0.8, "arrow": 0.8, "parquet": 1.5}
+"""The assumed bytes of text for each byte of an uncompressed file. Parquet compresses its columns itself."""
+COMPRESSION_RATIO = 2.5
+BYTES_PER_TOKEN = 4.5
+FILES_PER_SHARD = 16
+
+
+class Location(NamedTuple):
+    """The parts of ``hf://OWNER/NAME@REVISION/PATH``. The path is a folder, a file or a pattern, and may be empty."""
+
+    repository: str
+    revision: str | None
+    path: str
+
+    @classmethod
+    def parse(cls, text: str) -> Location:
+        match = re.fullmatch(r"hf://(?:datasets/)?([^/@]+(?:/[^/@]+)?)(?:@([^/]+))?(?:/(.*))?", text)
+        if match is None or not re.fullmatch(REPOSITORY, match[1]):
+            raise DataError(
+                f"{printable(text)} does not name a Hub data set; write hf://OWNER/NAME, and do not mix it with local "
+                "paths"
+            )
+        return cls(match[1], match[2], (match[3] or "").strip("/"))
+
+    def holds(self, name: str) -> bool:
+        return not self.path or name.startswith(f"{self.path}/") or fnmatch.fnmatchcase(name, self.path)
+
+
+def repository_of(config: DataConfig) -> Location:
+    """Return the first location of ``config``, after checking that all are in the same repository and revision."""
+    first, *others = map(Location.parse, (split_paths(config.path) or [""]) + split_paths(config.val_path))
+    if any(other[:2] != first[:2] for other in others):
+        raise DataError("a run can use only one Hub data set and revision; download the others and use local files")
+    return first
+
+
+def survey_hub(config: DataConfig, tokenizer: Tokenizer | None) -> Survey:
+    """Build the index of a Hub data set from its file listing, without downloading any file.
+
+    Raises:
+        DataError: The data set is unknown or gated, or has no usable files.
+        NetworkError: The Hub cannot be reached.
+    """
+    from huggingface_hub import HfApi, RepoFile
+
+    name, revision, _ = repository_of(config)
+    train = [Location.parse(text) for text in split_paths(config.path)]
+    validation = [Location.parse(text) for text in split_paths(config.val_path)]
+    candidates: dict[str, Candidate] = {}
+    with hub_errors(name, "data set", DataError):
+        api = HfApi()
+        info = api.dataset_info(name, revision=config.revision or revision, timeout=30)
+        for folder in sorted({_folder_to_list(place.path) for place in train + validation}):
+            for entry in api.list_repo_tree(
+                name, folder or None, recursive=True, revision=info.sha, repo_type="dataset"
+            ):
+                is_validation = any(place.holds(entry.path) for place in validation)
+                is_wanted = is_validation or any(place.holds(entry.path) for place in train)
+                if isinstance(entry, RepoFile) and is_wanted and "/." not in f"/{entry.path}":
+                    candidates[entry.path] = Candidate(
+                        entry.path, entry.size, digest=entry.lfs.sha256 if entry.lfs else entry.blob_id,
+                        is_named=any(place.path == entry.path for place in train + validation),
+                        split="validation" if is_validation else None,
+                    )  # fmt: skip
+    selection = select([candidates[path] for path in sorted(candidates)], config.text_field, str(config.path))
+    if validation and not any(file.split == "validation" for file in selection.files):
+        raise DataError(f"{config.val_path} has no data files; correct --val-data")
+    _check_card(name, info.card_data, config.text_field)
+    files = [IndexedFile(file.name, [Piece(file.size, file.digest)]) for file in selection.files]
+    size = shard_size(sum(file.size for file in files))
+    train_files = sum(file.split == "train" for file in selection.files)
+    shards = []
+    for members, is_validation in group(files, train_files, size, FILES_PER_SHARD):
+        tokens = sum(
+            m.piece.size * (config.tokens_per_byte or _tokens_per_byte(m.file.name, tokenizer)) for m in members
+        )
+        parts = max(2 * sum(member.piece.size for member in members) // size, 1)
+        shards.append(Shard(len(members), max(int(tokens), 2), parts, is_validation))
+    return Survey(selection, Index(1, files, shards), revision=info.sha)
+
+
+def _folder_to_list(path: str) -> str:
+    """Return a folder that contains everything that ``path`` can match."""
+    components = path.split("/")
+    stop = next((at for at, text in enumerate(components) if re.search(r"[*?\[.]", text)), len(components))
+    return "/".join(components[:stop])
+
+
+def _check_card(name: str, card: Any, text_field: str | None) -> None:
+    """Raise :class:`DataError` if the data set's card lists its columns and none of them can be the text."""
+    try:
+        features = card["dataset_info"]["features"]
+        values = {
+            column_key(feature["name"]): ["some words of text"]
+            if "string" in str(feature.get("dtype", "string"))
+            else [0]
+            for feature in features
+        }
+    except (KeyError, TypeError, AttributeError):
+        return
+    choose_column(f"the data set {name}", values, text_field)
+
+
+def _tokens_per_byte(name: str, tokenizer: Tokenizer | None) -> float:
+    expansion = COMPRESSION_RATIO if compression_of(name) else 1.0
+    if (kind := format_of(name)) == "tokens":
+        return expansion / 2
+    return expansion * TEXT_SHARE[kind] / (1.0 if isinstance(tokenizer, ByteTokenizer) else BYTES_PER_TOKEN)
+
+
+def check_access(config: DataConfig, name: str) -> None:
+    """Ask the Hub whether this user may download the file ``name``. Raises as :func:`survey_hub` does."""
+    from huggingface_hub import get_hf_file_metadata
+
+    with hub_errors(repository_of(config).repository, "data set", DataError):
+        get_hf_file_metadata(_url(config, name), retry_on_errors=True)
+
+
+def download(config: DataConfig, name: str, piece: Piece, target: Path) -> None:
+    """Download a file to ``target`` and verify it. An interrupted download is resumed from ``target`` + ``.part``.
+
+    Raises:
+        NetworkError: The download failed, or the content does not have the pinned hash.
+        DataError: The data set is gone or gated.
+    """
+    from huggingface_hub.file_download import http_get
+    from huggingface_hub.utils import build_hf_headers
+
+    repository = repository_of(config).repository
+    partial = target.with_name(f"{target.name}.part")
+    with hub_errors(repository, "data set", DataError), partial.open("ab") as file:
+        if file.tell() < piece.size:
+            headers = build_hf_headers()
+            http_get(_url(config, name), file, resume_size=file.tell(), headers=headers, expected_size=piece.size)
+    # The Hub lists the SHA-256 of a large file, and the Git object id of a small one.
+    hasher = hashlib.sha256() if len(piece.digest) == 64 else hashlib.sha1(b"blob %d\0" % piece.size)
+    if hash_range(partial, hasher) != piece.digest:
+        partial.unlink()
+        raise NetworkError(
+            f"the download of {printable(name)} from {repository} does not have the pinned hash; check your proxy or "
+            "the mirror in HF_ENDPOINT"
+        )
+    partial.replace(target)
+
+
+def _url(config: DataConfig, name: str) -> str:
+    from huggingface_hub import hf_hub_url
+
+    if config.revision is None or ".." in name.split("/"):
+        raise DataError(
+            "the manifest does not pin a revision and files of its data set; ask the organiser to sign again"
+        )
+    return hf_hub_url(repository_of(config).repository, name, repo_type="dataset", revision=config.revision)

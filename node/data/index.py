@@ -1,0 +1,116 @@
+"""The index of a sharded data set: its files, their hashes, and how they are grouped into shards.
+
+A manifest pins the index by its SHA-256. The index depends only on the files, the ``[data]`` table and the tokenizer,
+so a node that has the files can compute it again. See docs/wire/files.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Literal, NamedTuple
+
+import msgspec
+
+from atoll.protocol.base.errors import DataError
+from atoll.protocol.sync.file_list import ListedFile, Piece
+
+SHARD_BYTES = 1 << 21
+"""The usual size of a shard. It is larger where a data set would otherwise have more than :data:`SHARDS` shards."""
+MAX_SHARD_BYTES = 1 << 26
+SHARDS = 20_000
+MAX_PARTS = 1 << 22
+
+
+class IndexedFile(ListedFile, frozen=True, omit_defaults=True):
+    """A data file. ``column`` is the key of its text column, or None if it is detected after the download."""
+
+    column: str | None = None
+
+
+class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Consecutive pieces of the files, which a node fetches together."""
+
+    pieces: Annotated[int, msgspec.Meta(ge=1)]
+    tokens: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]
+    """The counted or estimated number of tokens."""
+    parts: Annotated[int, msgspec.Meta(ge=1)] = 1
+    """The number of parts of about equal size that are tokenised separately."""
+    is_validation: bool = False
+
+
+class Member(NamedTuple):
+    """A piece of a shard, with its file, the position of that file in the index, and its offset in the file."""
+
+    file: IndexedFile
+    number: int
+    offset: int
+    piece: Piece
+
+
+class Index(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    version: Literal[1]
+    files: list[IndexedFile]
+    shards: list[Shard]
+
+    def encode(self) -> bytes:
+        return msgspec.json.encode(self)
+
+    def digest(self) -> str:
+        return hashlib.sha256(self.encode()).hexdigest()
+
+    def members(self) -> list[list[Member]]:
+        """Return the pieces of each shard."""
+        pieces = members_of(self.files)
+        return [list(itertools.islice(pieces, shard.pieces)) for shard in self.shards]
+
+    @classmethod
+    def decode(cls, content: bytes) -> Index:
+        """Parse an index, or raise :class:`DataError` if it is malformed."""
+        try:
+            index = msgspec.json.decode(content, type=cls)
+            if sum(shard.pieces for shard in index.shards) != sum(len(file.pieces) for file in index.files):
+                raise ValueError("its shards do not cover its files")
+            if sum(shard.parts for shard in index.shards) > MAX_PARTS:
+                raise ValueError(f"it has more than {MAX_PARTS} parts")
+            if not any(shard.tokens and not shard.is_validation for shard in index.shards):
+                raise ValueError("it has no training data")
+        except ValueError as error:
+            raise DataError(f"the run's data index cannot be used ({error}); ask the organiser to sign again") from None
+        return index
+
+
+def members_of(files: Sequence[IndexedFile]) -> Iterator[Member]:
+    """Yield the pieces of all files in order."""
+    for number, file in enumerate(files):
+        for offset, piece in file.ranges():
+            yield Member(file, number, offset, piece)
+
+
+def shard_size(total: int) -> int:
+    """Return the target size of a shard for a data set of ``total`` bytes. It is even, to suit 16-bit tokens."""
+    return min(max(SHARD_BYTES, total // SHARDS), MAX_SHARD_BYTES) & ~1
+
+
+def group(
+    files: Sequence[IndexedFile], train_files: int, size: int, most: int = 1024
+) -> Iterator[tuple[list[Member], bool]]:
+    """Yield the pieces of each shard, and whether it is a validation shard.
+
+    Args:
+        files: The training files, followed by the validation files.
+        train_files: The number of training files.
+        size: The number of bytes at which a shard is complete.
+        most: The most pieces in a shard.
+    """
+    for is_validation, members in itertools.groupby(members_of(files), lambda member: member.number >= train_files):
+        shard, filled = [], 0
+        for member in members:
+            shard.append(member)
+            filled += member.piece.size
+            if filled >= size or len(shard) >= most:
+                yield shard, is_validation
+                shard, filled = [], 0
+        if shard:
+            yield shard, is_validation

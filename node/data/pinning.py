@@ -1,0 +1,183 @@
+"""The organiser's side of the data: choosing a source, pinning it, and publishing its file list."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any
+
+from blake3 import blake3
+
+from atoll.node.models.data_config import DataConfig
+from atoll.node.models.hub import cache_home
+from atoll.protocol.base.errors import DataError, UsageError
+from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, locate, split_paths
+
+from . import hub, text
+from .cache import write_atomically
+from .documents import format_of
+from .index import Index
+from .selection import local_candidates, select
+from .streams import compression_of
+from .survey import Survey, survey_local
+from .tokenizer import Tokenizer
+
+SMALL_TEXT = 32 << 20
+"""Bytes up to which plain text is held in memory, so that nodes of every release can train on it."""
+PRIVATE = hashlib.sha256(b"private").hexdigest()
+"""The value of ``data.files`` in a run whose nodes bring their own data."""
+
+Paths = str | Path | Sequence[str | Path]
+_watchers: ContextVar[tuple[OnProgress, Callable[[Survey], None]]] = ContextVar(
+    "watchers", default=(lambda done, total: None, lambda survey: None)
+)
+
+
+@contextlib.contextmanager
+def watching(on_progress: OnProgress, on_survey: Callable[[Survey], None]) -> Iterator[None]:
+    """Within the block, report the progress and the result of reading a data set to these functions."""
+    token = _watchers.set((on_progress, on_survey))
+    try:
+        yield
+    finally:
+        _watchers.reset(token)
+
+
+def as_list(paths: Paths | None) -> list[str]:
+    """Return one path, several, or None as a list of strings."""
+    return [] if paths is None else [str(paths)] if isinstance(paths, str | Path) else [str(path) for path in paths]
+
+
+def absolute(paths: Paths | None) -> list[str]:
+    """Return local paths as absolute paths, and Hub names as they are."""
+    return [p if p.startswith(hub.SCHEME) else os.path.abspath(os.path.expanduser(p)) for p in as_list(paths)]
+
+
+def join_paths(paths: Paths | None) -> str | None:
+    """Return paths in the form of a field of the ``[data]`` table, or None if there are none."""
+    for path in as_list(paths):
+        if SEPARATOR in path or path != path.strip() or any("\ud800" <= letter <= "\udfff" for letter in path):
+            raise UsageError(
+                f"the path {path!r} contains {SEPARATOR}, ends in a space or is not UTF-8; rename it, or give a link"
+            )
+    return SEPARATOR.join(as_list(paths)) or None
+
+
+def sharded_table(data: Paths, val_data: Paths | None = None, text_field: str | None = None) -> dict[str, Any]:
+    """Return the ``[data]`` table that reads these local paths or Hub names shard by shard."""
+    is_hub = any(path.startswith(hub.SCHEME) for path in as_list(data) + as_list(val_data))
+    table = {"path": join_paths(data), "val_path": join_paths(val_data), "text_field": text_field}
+    return {"source": "hub" if is_hub else "files"} | {key: value for key, value in table.items() if value}
+
+
+def data_table(
+    data: Paths, val_data: Paths | None = None, text_field: str | None = None, *, is_bytes: bool = True
+) -> dict[str, Any]:
+    """Return the ``[data]`` table for what the user has named, with the oldest source that reads it correctly.
+
+    Args:
+        data: "stdlib", "private", or local paths or Hub names.
+        val_data: The validation data.
+        text_field: The column that holds the text.
+        is_bytes: Whether the run's model reads bytes.
+
+    Raises:
+        DataError: Local files are missing or unusable.
+    """
+    paths = as_list(data)
+    if paths in (["stdlib"], ["private"]):
+        if val_data or (text_field and paths == ["stdlib"]):
+            raise UsageError(f"--val-data and --text-field describe files, and do not go with --data {paths[0]}")
+        return {"source": paths[0]} | ({"text_field": text_field} if text_field else {})
+    if not any(path.startswith(hub.SCHEME) for path in paths + as_list(val_data)):
+        for path in paths:
+            text.refuse_keys(Path(path))
+        candidates = local_candidates(paths, as_list(val_data))
+        files = select(candidates, text_field, ", ".join(paths)).files
+        is_plain = all(f.split == "train" and format_of(f.name) == "text" and not compression_of(f.name) for f in files)
+        is_small = sum(file.size for file in candidates) <= SMALL_TEXT
+        if is_bytes and len(paths) == 1 and not text_field and is_plain and is_small:
+            with contextlib.suppress(DataError):
+                raw = text.read(Path(paths[0]))
+                if sorted(f.name for f in raw) == [f.name for f in files] and all(_is_clean(f.data) for f in raw):
+                    return {"source": "text", "path": paths[0]}
+    return sharded_table(paths, val_data, text_field)
+
+
+def _is_clean(data: bytes) -> bool:
+    try:
+        return b"\r" not in data and not data.decode().startswith("\ufeff")
+    except UnicodeDecodeError:
+        return False
+
+
+def survey_of(config: DataConfig, tokenizer: Tokenizer | None) -> Survey:
+    """Read the local files of ``config``, or list its Hub data set."""
+    on_progress, on_survey = _watchers.get()
+    survey = (
+        hub.survey_hub(config, tokenizer) if config.source == "hub" else survey_local(config, tokenizer, on_progress)
+    )
+    on_survey(survey)
+    return survey
+
+
+def pin_sharded(config: DataConfig, tokenizer: Tokenizer) -> DataConfig:
+    """Return ``config`` with the hash of its index, and keep the index for :func:`publish`."""
+    if config.source == "private":
+        return config.model_copy(update={"files": PRIVATE})
+    for path in split_paths(config.path) if config.source == "files" else ():
+        text.refuse_keys(Path(path))
+    survey = survey_of(config, tokenizer)
+    digest = survey.index.digest()
+    write_atomically(cache_home() / "files" / digest, [survey.index.encode()])
+    return config.model_copy(update={"files": digest, "count": len(survey.index.files), "revision": survey.revision})
+
+
+def read_pinned(config: DataConfig, *paths: Path) -> bytes | None:
+    """Return the index or file list that ``config`` pins from one of ``paths`` or this user's cache, if it is there."""
+    hasher: Any = blake3 if config.source == "text" else hashlib.sha256
+    for path in (*paths, *([cache_home() / "files" / str(config.files)] if config.is_sharded else [])):
+        with contextlib.suppress(OSError):
+            if hasher(content := path.read_bytes()).hexdigest() == config.files:
+                return content
+    return None
+
+
+def publish(config: DataConfig, folder: Path) -> None:
+    """Write the index or file list of ``config`` to the folder that the bootstrap peer serves, if it is known here."""
+    content = read_pinned(config, folder / str(config.files))
+    if content is None and config.source == "text":
+        content = text.matching_list(config.path, config.files)
+    if content is not None:
+        write_atomically(folder / str(config.files), [content])
+
+
+def open_index(config: DataConfig, tokenizer: Tokenizer, *known: Path) -> tuple[Index, list[Path] | None]:
+    """Return the index of a sharded run, and the verified paths of its files if ``config`` names a local copy.
+
+    Args:
+        config: The run's data, with this machine's paths.
+        tokenizer: The run's tokenizer, which is needed if the index has to be computed.
+        known: Files that may hold the index.
+
+    Raises:
+        DataError: The data here, or on the Hub, is not the pinned data.
+    """
+    is_local = config.source != "hub" and config.path is not None
+    if config.source != "private" and (content := read_pinned(config, *known)) is not None:
+        index = Index.decode(content)
+        roots = [Path(path) for path in split_paths(config.path) + split_paths(config.val_path)]
+        return index, locate(index.files, roots, _watchers.get()[0]) if is_local else None
+    survey = survey_of(config, tokenizer)
+    if config.source != "private" and config.files not in (None, survey.index.digest()):
+        raise DataError(
+            f"the training data differs from the run's: {config.count} files are pinned, and {config.path} has "
+            f"{len(survey.index.files)} that give another hash; get the organiser's files with the same names and "
+            "--val-data, or ask the organiser to put the manifest's .files folder next to it, so that the difference "
+            "can be named"
+        )
+    return survey.index, [Path(str(file.path)) for file in survey.selection.files] if is_local else None

@@ -1,0 +1,224 @@
+"""Streams the rows of JSON, JSON Lines, CSV, Parquet and Arrow files.
+
+Each reader yields one Python value for each row, and :data:`BROKEN` for a row that cannot be parsed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import itertools
+import json
+import re
+import shutil
+import tempfile
+from collections import Counter
+from collections.abc import Collection, Generator, Iterator
+from typing import IO, Any
+
+from atoll.protocol.base.errors import DataError
+from atoll.protocol.base.printable import printable
+
+from .streams import HEAD, Source, compression_of, damaged, open_bytes, open_text, plain_name
+
+BROKEN = object()
+MAX_ROW = 1 << 24
+"""Characters in the longest row. A longer row counts as broken."""
+BATCH_ROWS = 128
+"""Rows of a Parquet or Arrow file that are converted at once."""
+TITLE_ROWS = 20
+"""Rows at the top of a CSV file among which the header is looked for."""
+
+Rows = Generator[Any, None, None]
+_DECODER = json.JSONDecoder(strict=False)
+_BETWEEN_VALUES = re.compile(r"[\s,]*")
+
+
+def column_key(name: object) -> str:
+    """Return a column name without the differences in case and surrounding space that do not matter."""
+    return str(name).strip().lower()
+
+
+def is_json_lines(source: Source) -> bool:
+    """Return whether a JSON file holds one value on each line, as opposed to an array or indented values."""
+    if not source.is_first:
+        return True
+    with open_text(source) as text:
+        lines = [line.strip() for line in text.read(HEAD).split("\n") if line.strip()]
+    if not lines or lines[0] == "{" or re.match(r'\[\s*($|["{\[\]])', lines[0]):
+        return len(lines) > 1 and _parse(lines[0]) is not BROKEN
+    if plain_name(source.name).endswith(".json"):
+        return len(lines) > 1 and any(isinstance(_parse(line), dict) and line[0] == "{" for line in lines[:2])
+    return True
+
+
+def json_rows(source: Source, wanted: Collection[str]) -> Rows:
+    """Yield the lines of a JSON Lines file, or the elements of a JSON array.
+
+    Args:
+        source: The file.
+        wanted: The keys that may hold the text. An object without any of them that wraps a list stands for that list.
+    """
+    by_line = is_json_lines(source)
+    with open_text(source) as text:
+        if by_line:
+            for line in _lines(text):
+                if line is None or line.strip():
+                    yield BROKEN if line is None else _parse(line.lstrip("\ufeff"))
+            return
+        values = _json_values(text, source)
+        first = list(itertools.islice(values, 2))
+        if len(first) == 1 and isinstance(first[0], dict) and not any(column_key(key) in wanted for key in first[0]):
+            lists = [value for value in first[0].values() if isinstance(value, list) and value]
+            if len(lists) == 1 and isinstance(lists[0][0], dict):
+                first = lists[0]
+        yield from itertools.chain(first, values)
+
+
+def _parse(line: str) -> Any:
+    try:
+        return _DECODER.decode(line)
+    except (ValueError, RecursionError):
+        return BROKEN
+
+
+def _lines(text: IO[str]) -> Iterator[str | None]:
+    """Yield each line, or None for a line that is longer than :data:`MAX_ROW`."""
+    while line := text.readline(MAX_ROW):
+        if len(line) < MAX_ROW or line.endswith("\n"):
+            yield line
+            continue
+        while line and not line.endswith("\n"):
+            line = text.readline(HEAD)
+        yield None
+
+
+def _json_values(text: IO[str], source: Source) -> Iterator[Any]:
+    """Yield the elements of a top-level array, or else the top-level values, with one of them in memory at a time."""
+    buffer = text.read(HEAD).lstrip()
+    is_open = buffer.startswith("[")
+    at, count = int(is_open), 0
+    while True:
+        at = _BETWEEN_VALUES.match(buffer, at).end()  # type: ignore[union-attr]
+        if is_open and buffer[at : at + 1] == "]":
+            at, is_open = at + 1, False
+            continue
+        try:
+            value, at = _DECODER.raw_decode(buffer, at)
+        except (ValueError, RecursionError) as error:
+            rest = buffer[at:]
+            if len(rest) > MAX_ROW:
+                raise DataError(
+                    f"{printable(source.name)} is malformed after {count} values, or holds a value of more than "
+                    f"{MAX_ROW >> 20} MB; write it as JSON Lines, with one document on each line"
+                ) from None
+            if more := text.read(max(HEAD, len(rest))):
+                buffer, at = rest + more, 0
+                continue
+            if rest or is_open:
+                reason = getattr(error, "msg", "nested too deeply")
+                raise damaged(source, ValueError(f"invalid JSON after {count} values: {reason}")) from None
+            return
+        count += 1
+        yield value
+
+
+def csv_rows(source: Source, wanted: Collection[str]) -> Rows:
+    """Yield the rows of a CSV or TSV file as dictionaries. The delimiter and the header row are detected.
+
+    Args:
+        source: The file.
+        wanted: The column names that may hold the text. They identify the header below a title.
+    """
+    csv.field_size_limit(MAX_ROW)
+    with open_text(source) as text:
+        head = text.read(HEAD).splitlines(keepends=True)
+    is_tsv = plain_name(source.name).endswith((".tsv", ".tab"))
+    delimiter, skip = _find_header(head, "\t,;|" if is_tsv else ",;\t|", wanted)
+    # Many TSV files do not quote. There, a field that starts with a quotation mark must not swallow the next rows.
+    quoting: Any = csv.QUOTE_NONE if delimiter == "\t" and not _is_quoted(head[:-1]) else csv.QUOTE_MINIMAL
+    with open_text(source) as text:
+        lines = (line or "\ud800\n" for line in _lines(text))
+        reader = csv.reader(lines, delimiter=delimiter, quoting=quoting, skipinitialspace=True, strict=True)
+        header: list[str] = []
+        while True:
+            try:
+                row = next(reader)
+            except StopIteration:
+                return
+            except csv.Error:
+                yield BROKEN
+                continue
+            if not header:
+                header = row if reader.line_num > skip else []
+            elif any(cell.strip() for cell in row) and row != header:
+                fits = len(row) >= len(header) - _trailing_blanks(header) and not any(row[len(header) :])
+                yield dict(zip(header, row, strict=False)) if fits else BROKEN
+
+
+def _trailing_blanks(row: list[str]) -> int:
+    return sum(1 for _ in itertools.takewhile(lambda cell: not cell.strip(), reversed(row)))
+
+
+def _is_quoted(lines: list[str]) -> bool:
+    try:
+        for _ in csv.reader(lines, delimiter="\t", strict=True):
+            pass
+    except csv.Error as error:
+        return "end of data" in str(error)
+    return True
+
+
+def _find_header(lines: list[str], delimiters: str, wanted: Collection[str]) -> tuple[str, int]:
+    """Return the delimiter and the number of lines above the header."""
+    for number, line in enumerate(lines[:TITLE_ROWS]):
+        for delimiter in delimiters:
+            if any(column_key(cell).strip('"') in wanted for cell in line.split(delimiter)):
+                return delimiter, number
+    best = (0, delimiters[0], 0)
+    for delimiter in delimiters:
+        reader = csv.reader(lines, delimiter=delimiter)
+        rows = [(len(row) - _trailing_blanks(row), reader.line_num - 1) for row in itertools.islice(reader, 100)]
+        for width, votes in Counter(width for width, _ in rows if width > 1).most_common(1):
+            if votes > max(best[0], len(rows) // 2):
+                best = (votes, delimiter, next(number for found, number in rows if found >= width))
+    return best[1:]
+
+
+def arrow_rows(source: Source, columns: Collection[str] | None) -> Rows:
+    """Yield the rows of a Parquet or Arrow file as dictionaries.
+
+    Args:
+        source: The file.
+        columns: The keys (see :func:`column_key`) of the columns to read, or None for all.
+    """
+    import pyarrow
+    import pyarrow.ipc
+    import pyarrow.parquet
+
+    def chosen(names: list[str]) -> list[str]:
+        return [name for name in names if columns is None or column_key(name) in columns]
+
+    with contextlib.ExitStack() as stack:
+        file = stack.enter_context(open_bytes(source))
+        if compression_of(source.name):  # Both formats keep their table of contents at the end.
+            packed, file = file, stack.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(packed, file)
+            file.seek(0)
+        magic = file.read(6)
+        file.seek(0)
+        try:
+            if plain_name(source.name).endswith((".parquet", ".pq")):
+                table = pyarrow.parquet.ParquetFile(file, buffer_size=1 << 20, pre_buffer=False)
+                batches = table.iter_batches(BATCH_ROWS, columns=chosen(table.schema_arrow.names), use_threads=False)
+            elif magic == b"ARROW1":
+                reader = pyarrow.ipc.open_file(file)
+                batches = map(reader.get_batch, range(reader.num_record_batches))
+            else:
+                batches = pyarrow.ipc.open_stream(file)
+            for batch in batches:
+                selected = batch.select(chosen(batch.schema.names))
+                for start in range(0, len(selected), BATCH_ROWS):
+                    yield from selected.slice(start, BATCH_ROWS).to_pylist()
+        except pyarrow.ArrowException as error:
+            raise damaged(source, error) from None

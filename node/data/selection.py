@@ -1,0 +1,201 @@
+"""Decides which files of a data set are training data, which are validation data, and which are skipped."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal
+
+from atoll.protocol.base.errors import DataError
+from atoll.protocol.base.printable import printable
+from atoll.protocol.sync.file_list import portable_name, walk
+
+from .documents import NoTextColumn, find_column, format_of
+from .streams import Source, detect_encoding, head_of, plain_name
+
+Split = Literal["train", "validation", "test"]
+SPLITS: dict[str, Split] = {
+    "train": "train", "training": "train", "val": "validation", "valid": "validation", "validation": "validation",
+    "dev": "validation", "eval": "validation", "test": "test", "testing": "test",
+}  # fmt: skip
+MAX_FILES = 200_000
+
+_JUNK = re.compile(r"(^|/)(thumbs\.db|ehthumbs\.db|desktop\.ini|icon\r|~\$[^/]*|(__macosx|__pycache__)/.*)$|~$", re.I)
+_ABOUT = re.compile(r"(readme([._-][a-z]{2})?|licen[cs]e|copying|citation)(\.(md|txt|rst|cff|html))?")
+_METADATA = re.compile(
+    r"(dataset_infos?|dataset_dict|state|config|meta(data)?|tokenizer(_config)?|vocab|package(-lock)?)\.json"
+    r"|(md5|sha\d+)sums(\.txt)?"
+)
+_ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".rar")
+_PROSE = (".txt", ".text", ".md", ".rst", ".raw", ".tokens")
+_LFS_POINTER = b"version https://git-lfs.github.com/spec/"
+
+
+@dataclass
+class Candidate:
+    """A file that may be part of the data.
+
+    Attributes:
+        name: The portable name of the file within the data set.
+        size: The size in bytes.
+        path: The local path, or None for a file on the Hub.
+        digest: The hash that the Hub lists for the file.
+        is_named: Whether the user named this very file, as opposed to its folder.
+        split: What the file is used for. It is None until that is decided.
+        column: The key of the text column, or None if the file has not been looked into.
+    """
+
+    name: str
+    size: int
+    path: Path | None = None
+    digest: str = ""
+    is_named: bool = False
+    split: Split | None = None
+    column: str | None = None
+
+
+@dataclass
+class Selection:
+    """The files to use, training files first, and the reason for each skipped file by its name."""
+
+    files: list[Candidate] = field(default_factory=list)
+    skipped: dict[str, str] = field(default_factory=dict)
+
+
+def is_clutter(name: str, *, descriptions: bool = True) -> str | None:
+    """Return why a file with this name is not data, or None. ``descriptions`` includes READMEs and licences."""
+    if _JUNK.search(name):
+        return "created by the operating system or an editor"
+    return "describes the data" if descriptions and _ABOUT.fullmatch(plain_name(name)) else None
+
+
+def local_candidates(paths: Sequence[str | Path], val_paths: Sequence[str | Path] = ()) -> list[Candidate]:
+    """List the files at ``paths`` and ``val_paths``. A file that is reached twice is listed once."""
+    found: dict[str, Candidate] = {}
+    names: set[str] = set()
+    roots: list[tuple[str | Path, Split | None]] = [(path, "validation") for path in val_paths]
+    roots += [(path, None) for path in paths]
+    for given, split in roots:
+        root = Path(os.path.abspath(os.path.expanduser(given)))
+        is_file = root.is_file()
+        prefix = f"{portable_name(root.name)}/" if not is_file and (len(paths) > 1 or split) else ""
+        for name, path in walk(root):
+            if not path.exists():
+                raise DataError(f"{path} is a link to a file that does not exist; restore that file or remove the link")
+            if (real := os.path.realpath(path)) not in found:
+                name = prefix + name
+                while name in names:
+                    name = f"_/{name}"
+                names.add(name)
+                found[real] = Candidate(name, path.stat().st_size, path, is_named=is_file, split=split)
+    return sorted(found.values(), key=lambda file: file.name)
+
+
+def select(candidates: Sequence[Candidate], text_field: str | None, where: str) -> Selection:
+    """Choose the files to use. Local files are looked into, and Hub files are judged by their names.
+
+    Args:
+        candidates: All files of the data set.
+        text_field: The text column that the user has chosen.
+        where: The location of the data set, for messages.
+
+    Raises:
+        DataError: There is no training data, or a file that should be data cannot be used.
+    """
+    if len(candidates) > MAX_FILES:
+        raise DataError(
+            f"{where} has {len(candidates):,} files, and at most {MAX_FILES:,} are supported; combine them into JSON "
+            "Lines files, or name a subfolder"
+        )
+    result = Selection(list(candidates))
+
+    def skip(reason_for: Callable[[Candidate], str | None]) -> None:
+        result.skipped |= {file.name: reason for file in result.files if (reason := reason_for(file))}
+        result.files = [file for file in result.files if file.name not in result.skipped]
+
+    skip(_unusable)
+    _assign_splits(result.files)
+    skip(lambda file: "test split" if file.split == "test" else None)
+    is_tokenised = any(format_of(file.name) == "tokens" and _split_words(file.name) for file in result.files)
+    if is_tokenised:
+        skip(lambda f: None if f.is_named or format_of(f.name) == "tokens" else "the tokenised files are used instead")
+    elif any(format_of(file.name) != "tokens" for file in result.files):
+        skip(lambda file: "binary" if format_of(file.name) == "tokens" and not file.is_named else None)
+    text_size = sum(file.size for file in result.files if format_of(file.name) == "text" and not _is_script(file))
+    all_text_size = sum(file.size for file in result.files if format_of(file.name) == "text")
+    table_size = sum(file.size for file in result.files) - all_text_size
+    # A stray table beside a larger amount of plain text, or of source code, does not make the data set unusable.
+    skip(lambda file: _find_column(file, text_field, may_skip=max(text_size, all_text_size // 10) > table_size))
+    if 10 * sum(file.size for file in result.files if format_of(file.name) != "text") > all_text_size:
+        skip(lambda file: "not a data format, and there are data files" if _is_script(file) else None)
+    result.files.sort(key=lambda file: file.split != "train")
+    if not result.files or result.files[0].split != "train":
+        reasons = [f"{name}: {reason}" for name, reason in result.skipped.items()]
+        reasons += [f"{file.name}: validation split" for file in result.files]
+        more = f"; and {len(reasons) - 5} more" if len(reasons) > 5 else ""
+        detail = printable("; ".join(reasons[:5])) + more or "it has no files"
+        raise DataError(f"no text in {where} to train on ({detail}); name a file itself with --data to use it")
+    return result
+
+
+def _is_script(file: Candidate) -> bool:
+    suffix = Path(plain_name(file.name)).suffix
+    return format_of(file.name) == "text" and not file.is_named and suffix not in ("", *_PROSE)
+
+
+def _unusable(file: Candidate) -> str | None:
+    name = plain_name(file.name)
+    if not file.is_named and (reason := is_clutter(file.name) or ("metadata" if _METADATA.fullmatch(name) else None)):
+        return reason
+    if not file.size:
+        return "empty"
+    if name.endswith(_ARCHIVES):
+        return "an archive, which must be unpacked first"
+    if file.path is None:
+        return "not a data format" if format_of(name) == "text" and not name.endswith(_PROSE) else None
+    if file.size < 1024 and head_of(Source("", file.path)).startswith(_LFS_POINTER):
+        raise DataError(
+            f"{file.path} is a Git LFS pointer, not the data itself; run `git lfs install` and `git lfs pull` in "
+            "that repository"
+        )
+    if format_of(name) in ("text", "json", "csv"):
+        head = head_of(Source(file.name, file.path))
+        if head.startswith(b"%PDF-") or (encoding := detect_encoding(head)) is None:
+            return "binary"
+        if encoding != "legacy" and len(head) < 1024 and not head.decode(encoding, "replace").strip():
+            return "empty"
+    return None
+
+
+def _find_column(file: Candidate, text_field: str | None, *, may_skip: bool) -> str | None:
+    try:
+        file.column = None if file.path is None else find_column(Source(file.name, file.path), text_field)
+    except NoTextColumn:
+        if file.is_named or not may_skip:
+            raise
+        return "no text column"
+    return None
+
+
+def _split_words(name: str) -> list[tuple[Split, bool]]:
+    """Return the splits that a path mentions, innermost first, and whether each is the only word of its component."""
+    folder, _, _ = name.lower().rpartition("/")
+    found = []
+    for component in (Path(plain_name(name)).stem, *reversed(folder.split("/"))):
+        words = [word for word in re.findall(r"[^\W\d_]+", component) if word not in ("of", "set", "data", "split")]
+        found += [(SPLITS[word], len(words) == 1) for word in words if word in SPLITS]
+    return found
+
+
+def _assign_splits(files: Sequence[Candidate]) -> None:
+    """Set each file's split. A name such as the_last_test.txt counts only beside files that are named for training."""
+    undecided = [(file, _split_words(file.name)) for file in files if file.split is None]
+    has_train = any(split == "train" for _, words in undecided for split, _ in words)
+    for file, words in undecided:
+        file.split = next((split for split, is_alone in words if is_alone or has_train), "train")
+    if all(file.is_named and file.split != "train" for file, _ in undecided):
+        for file, _ in undecided:
+            file.split = "train"

@@ -1,0 +1,191 @@
+"""Reads local data files once to build their index and to describe them."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from atoll.node.models.data_config import DataConfig
+from atoll.protocol.base.errors import DataError
+from atoll.protocol.base.printable import printable
+from atoll.protocol.sync.file_list import OnProgress, Piece, hash_range, split_paths
+
+from .documents import Chunk, Reader, format_of
+from .index import Index, IndexedFile, Member, Shard, group, shard_size
+from .packing import check_ids, pack
+from .rows import MAX_ROW, is_json_lines
+from .selection import Candidate, Selection, local_candidates, select
+from .streams import Source, compression_of, detect_encoding, head_of
+from .tokenizer import ByteTokenizer, Tokenizer
+
+EXACT_BYTES = 1 << 22
+"""Up to this size a data set is tokenised completely to count its tokens. Of a larger one, a sample is tokenised."""
+SAMPLE_CHARACTERS = 4096
+"""Characters of one document that go into the sample."""
+PREVIEW = 1 << 14
+"""Characters of the first document that are kept for display."""
+
+
+@dataclass
+class Survey:
+    """What is known about a data set. The counts are None where the files were not read."""
+
+    selection: Selection
+    index: Index
+    documents: dict[str, int] | None = None
+    """The number of documents in each file, by its name."""
+    broken: dict[str, int] = field(default_factory=dict)
+    """The number of skipped rows in each file that has any."""
+    first: str | None = None
+    """The beginning of the first training document."""
+    revision: str | None = None
+    """The commit of a Hub data set."""
+
+    def count(self, split: str) -> int | None:
+        """Return the number of documents in a split."""
+        if self.documents is None:
+            return None
+        return sum(self.documents[file.name] for file in self.selection.files if file.split == split)
+
+
+def select_local(config: DataConfig) -> Selection:
+    """Choose the files to use among those at ``config.path`` and ``config.val_path``."""
+    if not (paths := split_paths(config.path)):
+        raise DataError(f'[data] source = "{config.source}" needs path = "…", a folder or a file')
+    return select(local_candidates(paths, split_paths(config.val_path)), config.text_field, ", ".join(paths))
+
+
+def source_of(member: Member, path: Path, *, is_extracted: bool = False) -> Source:
+    """Return how to read a piece from ``path``, which holds its whole file or, if ``is_extracted``, only the piece."""
+    file, _, offset, piece = member
+    is_last = piece is file.pieces[-1]
+    return Source(file.name, path, 0 if is_extracted else offset, piece.size, offset == 0, is_last)
+
+
+def survey_local(
+    config: DataConfig, tokenizer: Tokenizer | None, on_progress: OnProgress = lambda done, total: None
+) -> Survey:
+    """Read and hash the files that ``config`` names.
+
+    Args:
+        config: The paths and the text column.
+        tokenizer: The run's tokenizer. With None, tokens are not counted, and the index is only for display.
+        on_progress: Called from time to time.
+
+    Raises:
+        DataError: There is no usable data, or it does not fit the tokenizer.
+    """
+    selection = select_local(config)
+    paths = [Path(str(file.path)) for file in selection.files]
+    total = sum(file.size for file in selection.files)
+    size, done = shard_size(total), 0
+    files = []
+    for file, path in zip(selection.files, paths, strict=True):
+        pieces = []
+        for offset, length in _cut(file, path, size):
+            pieces.append(Piece(length, hash_range(path, hashlib.sha256(), offset, length)))
+            on_progress((done := done + length) // 2, total)
+        files.append(IndexedFile(file.name, pieces, file.column))
+    documents = dict.fromkeys((file.name for file in files), 0)
+    survey = Survey(selection, Index(1, files, []), documents)
+
+    def read(members: list[Member]) -> Iterator[Chunk]:
+        nonlocal done
+        for member in members:
+            reader, name = Reader(), member.file.name
+            for chunk in reader.read(source_of(member, paths[member.number]), member.file.column or ""):
+                survey.first = survey.first or _preview(chunk)
+                yield chunk
+            documents[name] += reader.documents
+            if reader.broken:
+                survey.broken[name] = survey.broken.get(name, 0) + reader.broken
+            on_progress((done := done + member.piece.size) // 2, total)
+
+    train_files = sum(file.split == "train" for file in selection.files)
+    for members, is_validation in group(files, train_files, size):
+        counter = _TokenCounter(tokenizer, math.ceil(total / EXACT_BYTES))
+        tokens = counter.count(read(members))
+        if counter.rejected:
+            name = members[0].file.name
+            survey.broken[name] = survey.broken.get(name, 0) + counter.rejected
+        survey.index.shards.append(Shard(len(members), tokens, max(counter.size // size, 1), is_validation))
+    for split, is_validation in (("train", False), ("validation", True)):
+        names = [file.name for file in selection.files if file.split == split]
+        if names and sum(shard.tokens for shard in survey.index.shards if shard.is_validation == is_validation) < 2:
+            raise DataError(
+                f"the {split} data ({printable(', '.join(names[:3]))}) has no usable document: its rows are empty, "
+                "broken, or rejected by the chat template"
+            )
+    return survey
+
+
+def _cut(file: Candidate, path: Path, size: int) -> Iterator[tuple[int, int]]:
+    """Yield the offset and length of each piece of a file. A file that cannot be read from the middle is one piece."""
+    kind, source = format_of(file.name), Source(file.name, path)
+    can_cut = file.size > 2 * size and not compression_of(file.name) and kind in ("text", "json", "tokens")
+    if can_cut and kind != "tokens":
+        can_cut = detect_encoding(head_of(source)) in ("utf-8", "utf-8-sig") and (
+            kind == "text" or is_json_lines(source)
+        )
+    offset = 0
+    if can_cut:
+        with path.open("rb") as stream:
+            end = size
+            while end + size < file.size:
+                stream.seek(end)
+                line = b"" if kind == "tokens" else stream.readline(MAX_ROW if kind == "json" else 1 << 16)
+                if kind == "text" and not line.endswith(b"\n"):  # Cut a very long line between two characters.
+                    line = line[: next((at for at, byte in enumerate(line) if not 0x80 <= byte < 0xC0), 0)]
+                end += len(line)
+                if end < file.size and (kind != "json" or line.endswith(b"\n")):
+                    yield offset, end - offset
+                    offset = end
+                end += size
+    yield offset, file.size - offset
+
+
+def _preview(chunk: Chunk) -> str:
+    if chunk.ids:
+        return " ".join(map(str, np.frombuffer(chunk.ids[:128], "<u2")))
+    return (chunk.text or "\n".join(f"{turn['role']}: {turn['content']}" for turn in chunk.messages))[:PREVIEW]
+
+
+class _TokenCounter:
+    """Counts the tokens of a shard, by tokenising every ``stride``-th chunk where counting is not free."""
+
+    def __init__(self, tokenizer: Tokenizer | None, stride: int) -> None:
+        self._tokenizer, self._stride = tokenizer, stride
+        self.size = self.rejected = 0
+        self._counted = self._ends = self._unknown = self._sampled = 0
+
+    def count(self, chunks: Iterator[Chunk]) -> int:
+        if self._tokenizer is None:
+            self.size = sum(chunk.size for chunk in chunks)
+            return self.size
+        tokens = 0
+        for packed in pack(self._sample(chunks, self._tokenizer), self._tokenizer):
+            tokens += len(packed)
+            self.rejected += not len(packed)
+        return self._counted + self._ends + tokens * self._unknown // max(self._sampled, 1)
+
+    def _sample(self, chunks: Iterator[Chunk], tokenizer: Tokenizer) -> Iterator[Chunk]:
+        for chunk in chunks:
+            self.size += chunk.size
+            self._ends += chunk.is_last and bool(chunk.text)
+            if chunk.ids:
+                self._counted += len(check_ids(chunk.ids, tokenizer))
+            elif chunk.text and isinstance(tokenizer, ByteTokenizer):
+                self._counted += len(chunk.text.encode())
+            else:
+                self._unknown += chunk.size
+                if self._sampled * self._stride < self._unknown:
+                    text = chunk.text if self._stride == 1 else chunk.text[:SAMPLE_CHARACTERS]
+                    chunk = msgspec.structs.replace(chunk, text=text, is_last=False)
+                    self._sampled += chunk.size
+                    yield chunk

@@ -1,0 +1,205 @@
+"""Reads the list of data files that a manifest pins, and finds those files on this machine.
+
+Nodes use this module to check their own copy of the data, and bootstrap peers use it to serve the data. The two forms
+of the list are specified in docs/wire/files.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import unicodedata
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+from blake3 import blake3
+
+from atoll.protocol.base.errors import DataError, why_unreadable
+from atoll.protocol.base.printable import printable
+from atoll.protocol.wire.messages import Natural
+
+from .files import Hasher
+
+MAX_LIST = 1 << 27
+"""Bytes in the largest file list."""
+SEPARATOR = "|"
+"""Separates several paths in one field of the ``[data]`` table."""
+RENAMED_CANDIDATES = 4
+"""How many files of the right size but with another name are compared with a listed file."""
+
+OnProgress = Callable[[int, int], None]
+"""Called with the bytes that are done and the total number of bytes."""
+
+
+class Piece(msgspec.Struct, frozen=True, array_like=True):
+    """Consecutive bytes of a file, which are transferred and verified together."""
+
+    size: Natural
+    digest: Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})$")]
+
+
+class ListedFile(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A file of an index. Its pieces follow each other without gaps."""
+
+    name: str
+    pieces: list[Piece]
+
+    @property
+    def size(self) -> int:
+        return sum(piece.size for piece in self.pieces)
+
+    def ranges(self) -> Iterator[tuple[int, Piece]]:
+        """Yield each piece with its offset in the file."""
+        offset = 0
+        for piece in self.pieces:
+            yield offset, piece
+            offset += piece.size
+
+
+class _Index(msgspec.Struct):
+    files: list[ListedFile]
+
+
+def parse_index(content: bytes) -> list[ListedFile]:
+    """Return the files in the index of a run with ``source = "files"``."""
+    try:
+        return msgspec.json.decode(content, type=_Index).files
+    except msgspec.MsgspecError as error:
+        raise DataError(f"the run's data index is malformed ({error}); ask the organiser to sign again") from None
+
+
+def parse_text_list(content: bytes) -> dict[str, str]:
+    """Return the BLAKE3 digest for each name in the file list of a run with ``source = "text"``."""
+    # A name may contain a newline but never a NUL, so each NUL is followed by a digest, a newline and the next name.
+    name, *rest = content.decode("utf-8", "surrogateescape").split("\0")
+    digests = {}
+    for text in rest:
+        if len(text) < 65 or text[64] != "\n" or text[:64].strip("0123456789abcdef"):
+            raise DataError("the run's file list is malformed; ask the organiser to sign again")
+        digests[name], name = text[:64], text[65:]
+    return digests
+
+
+def split_paths(text: str | None) -> list[str]:
+    """Return the paths in a field of the ``[data]`` table."""
+    return [path.strip() for path in (text or "").split(SEPARATOR) if path.strip()]
+
+
+def portable_name(name: str) -> str:
+    """Return a name from the file system in a form that depends on neither the locale nor Unicode normalisation."""
+    raw = os.fsencode(name)
+    try:
+        return unicodedata.normalize("NFC", raw.decode())
+    except UnicodeDecodeError:
+        return raw.decode("latin-1")
+
+
+def walk(root: Path) -> list[tuple[str, Path]]:
+    """Return the portable name and the path of each file at ``root``, sorted by name.
+
+    Links are followed, and a broken link is returned like a file. Hidden files and folders are left out.
+
+    Raises:
+        DataError: ``root`` does not exist, or a folder cannot be listed.
+    """
+    root = Path(os.path.expanduser(root))
+    found, seen = [], set()
+
+    def on_error(error: OSError) -> None:
+        raise error
+
+    try:
+        if root.is_file():
+            return [(portable_name(root.name), root)]
+        if not root.is_dir():
+            raise DataError(f"there is no folder or file {root}; check the path of the training data (--data)")
+        for parent, folders, names in os.walk(root, onerror=on_error, followlinks=True):
+            if (real := os.path.realpath(parent)) in seen:
+                folders.clear()
+                continue
+            seen.add(real)
+            folders[:] = sorted(name for name in folders if not name.startswith(".") and name != "lost+found")
+            for path in (Path(parent, name) for name in names if not name.startswith(".")):
+                if path.is_file() or not path.exists():
+                    found.append((portable_name(path.relative_to(root).as_posix()), path))
+    except OSError as error:
+        raise DataError(f"{why_unreadable(error.filename or root, error)}; check the path given with --data") from None
+    return sorted(found)
+
+
+def hash_range(path: Path, hasher: Hasher, offset: int = 0, size: int | None = None) -> str:
+    """Return the hex digest of ``size`` bytes of a file from ``offset``, by default of the whole file."""
+    try:
+        with path.open("rb") as file:
+            left = os.fstat(file.fileno()).st_size if size is None else size
+            file.seek(offset)
+            while left and (block := file.read(min(left, 1 << 20))):
+                hasher.update(block)
+                left -= len(block)
+    except OSError as error:
+        raise DataError(why_unreadable(path, error)) from None
+    return hasher.hexdigest()
+
+
+def locate(
+    files: Sequence[ListedFile], roots: Sequence[Path], on_progress: OnProgress = lambda done, total: None
+) -> list[Path]:
+    """Return the verified local path of each file of an index. Other files under ``roots`` are ignored.
+
+    Raises:
+        DataError: A file is missing or has other content. The message names it.
+    """
+    by_name: dict[str, Path] = {}
+    by_size: dict[int, list[Path]] = defaultdict(list)
+    by_base: dict[tuple[str, int], list[Path]] = defaultdict(list)
+    for root in roots:
+        for name, path in walk(root):
+            if path.exists():
+                size = path.stat().st_size
+                by_name[name] = by_name[f"{portable_name(root.name)}/{name}"] = path
+                by_size[size].append(path)
+                by_base[name.rpartition("/")[2], size].append(path)
+    total, done, paths = sum(file.size for file in files), 0, []
+
+    def matches(file: ListedFile, path: Path) -> bool:
+        if path.stat().st_size != file.size:
+            return False
+        for offset, piece in file.ranges():
+            if hash_range(path, hashlib.sha256(), offset, piece.size) != piece.digest:
+                return False
+            on_progress(done + offset + piece.size, total)
+        return True
+
+    for file in files:
+        named = [by_name[file.name]] if file.name in by_name else []
+        moved = by_base[file.name.rpartition("/")[2], file.size]
+        candidates = dict.fromkeys([*named, *moved, *by_size[file.size][:RENAMED_CANDIDATES]])
+        found = next((path for path in candidates if matches(file, path)), None)
+        if found is None:
+            raise _mismatch(file.name, by_name.get(file.name), roots)
+        paths.append(found)
+        done += file.size
+    return paths
+
+
+def locate_text(digests: dict[str, str], roots: Sequence[Path]) -> dict[str, Path]:
+    """Return the verified local path for each name in the result of :func:`parse_text_list`.
+
+    Raises:
+        DataError: A file is missing or has other content. The message names it.
+    """
+    here = [found for root in roots for found in walk(root) if found[1].exists()]
+    by_digest = {hash_range(path, blake3()): path for _, path in here}
+    for name, digest in digests.items():
+        if digest not in by_digest:
+            raise _mismatch(name, dict(here).get(unicodedata.normalize("NFC", name)), roots)
+    return {name: by_digest[digest] for name, digest in digests.items()}
+
+
+def _mismatch(name: str, path: Path | None, roots: Sequence[Path]) -> DataError:
+    where = ", ".join(map(str, roots))
+    what = f"{path} has other content" if path is not None else f"{printable(name)} is missing from {where}"
+    return DataError(f"the training data differs from the run's: {what}; get the organiser's copy of that file")
