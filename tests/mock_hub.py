@@ -1,0 +1,90 @@
+"""A local imitation of the parts of the Hugging Face Hub's HTTP API that huggingface_hub uses for data sets."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qs, quote, unquote, urlsplit
+
+NAME = "reef/corpus"
+COMMIT = "c0" * 20
+PAGE = 2
+
+
+class MockHub(ThreadingHTTPServer):
+    """Serves one data set. ``faults`` lists what happens to the next downloads: "429", "cut" or "corrupt"."""
+
+    def __init__(self, files):
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.files, self.faults, self.downloads = files, [], []
+        self.is_gated, self.card, self.throttled_pages = False, None, 0
+        self.endpoint = f"http://127.0.0.1:{self.server_port}"
+
+    def __enter__(self):
+        threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
+        return self
+
+    def __exit__(self, *exception):
+        self.shutdown()
+        self.server_close()
+
+    def entry(self, name):
+        data = self.files[name]
+        oid = hashlib.sha1(b"blob %d\0" % len(data) + data).hexdigest()
+        lfs = {"oid": hashlib.sha256(data).hexdigest(), "size": len(data), "pointerSize": 130}
+        is_large = name.endswith((".gz", ".parquet"))
+        return {"type": "file", "path": name, "size": len(data), "oid": oid} | ({"lfs": lfs} if is_large else {})
+
+
+class _Handler(BaseHTTPRequestHandler):
+    def log_message(self, *arguments):
+        pass
+
+    def answer(self, status, body=b"", headers=(), length=None):
+        body = body if isinstance(body, bytes) else json.dumps(body).encode()
+        self.send_response(status)
+        for name, value in {"Content-Length": length or len(body), **dict(headers)}.items():
+            self.send_header(name, str(value))
+        self.end_headers()
+        if self.command == "GET":
+            self.wfile.write(body)
+
+    def do_GET(self):
+        hub, url = self.server, urlsplit(self.path)
+        path = unquote(url.path)
+        if re.fullmatch(f"/api/datasets/{NAME}(/revision/(main|{COMMIT}))?", path):
+            return self.answer(200, {"id": NAME, "sha": COMMIT, "cardData": hub.card})
+        if match := re.fullmatch(f"/api/datasets/{NAME}/tree/{COMMIT}/?(.*)", path):
+            start = int(parse_qs(url.query).get("cursor", ["0"])[0])
+            if start and hub.throttled_pages:
+                hub.throttled_pages -= 1
+                return self.answer(429, headers={"Retry-After": 0})
+            entries = [{"type": "directory", "path": "data", "oid": "0" * 40}]
+            entries += [hub.entry(name) for name in sorted(hub.files) if name.startswith(match[1])]
+            link = {"Link": f'<{hub.endpoint}{url.path}?cursor={start + PAGE}>; rel="next"'}
+            return self.answer(200, entries[start : start + PAGE], link if start + PAGE < len(entries) else {})
+        if match := re.fullmatch(f"/datasets/{NAME}/resolve/{COMMIT}/(.+)", path):
+            if hub.is_gated:
+                return self.answer(403, headers={"X-Error-Code": "GatedRepo"})
+            return self.answer(302, headers={"Location": f"/cdn/{quote(match[1])}", "X-Repo-Commit": COMMIT})
+        if path.startswith("/cdn/"):
+            return self.download(path.removeprefix("/cdn/"))
+        return self.answer(404, headers={"X-Error-Code": "RepoNotFound"})
+
+    do_HEAD = do_GET
+
+    def download(self, name):
+        hub, data = self.server, self.server.files[name]
+        if self.command == "HEAD":
+            return self.answer(200, data, {"ETag": hub.entry(name)["oid"]})
+        fault = hub.faults.pop(0) if hub.faults else None
+        start = int(self.headers.get("Range", "bytes=0-")[6:].partition("-")[0])
+        hub.downloads.append(name)
+        if fault == "429":
+            return self.answer(429, headers={"Retry-After": 0})
+        body = (bytes(len(data)) if fault == "corrupt" else data)[start:]
+        headers = {"Content-Range": f"bytes {start}-{len(data) - 1}/{len(data)}"} if start else {}
+        return self.answer(206 if start else 200, body[: len(body) // 2] if fault == "cut" else body, headers, len(body))
