@@ -87,4 +87,6 @@ class _Handler(BaseHTTPRequestHandler):
             return self.answer(429, headers={"Retry-After": 0})
         body = (bytes(len(data)) if fault == "corrupt" else data)[start:]
         headers = {"Content-Range": f"bytes {start}-{len(data) - 1}/{len(data)}"} if start else {}
-        return self.answer(206 if start else 200, body[: len(body) // 2] if fault == "cut" else body, headers, len(body))
+        return self.answer(
+            206 if start else 200, body[: len(body) // 2] if fault == "cut" else body, headers, len(body)
+        )

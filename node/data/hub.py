@@ -99,7 +99,8 @@ def survey_hub(config: DataConfig, tokenizer: Tokenizer | None) -> Survey:
         tokens = sum(
             m.piece.size * (config.tokens_per_byte or _tokens_per_byte(m.file.name, tokenizer)) for m in members
         )
-        parts = max(2 * sum(member.piece.size for member in members) // size, 1)
+        stored = sum(member.piece.size for member in members)
+        parts = 2 * stored // size if stored > 2 * size else 1
         shards.append(Shard(len(members), max(int(tokens), 2), parts, is_validation))
     return Survey(selection, Index(1, files, shards), revision=info.sha)
 

@@ -117,8 +117,8 @@ def detect_encoding(head: bytes) -> str | None:
     text = codecs.getincrementaldecoder("utf-8")("surrogateescape").decode(head)
     invalid = len(UNDECODABLE.findall(text))
     valid = len(text) - len(text.encode("ascii", "ignore")) - invalid
-    # A few invalid bytes among many valid non-ASCII characters are damage, not a sign of another encoding.
-    if 10 * invalid <= valid:
+    # A few invalid bytes among many lines or valid non-ASCII characters are damage, not a sign of another encoding.
+    if 10 * invalid <= valid or 100 * invalid <= text.count("\n"):
         return "utf-8"
     return "legacy" if _is_prose(text) else None
 

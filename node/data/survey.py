@@ -114,7 +114,8 @@ def survey_local(
         if counter.rejected:
             name = members[0].file.name
             survey.broken[name] = survey.broken.get(name, 0) + counter.rejected
-        survey.index.shards.append(Shard(len(members), tokens, max(counter.size // size, 1), is_validation))
+        parts = counter.size // size if counter.size > 3 * size else 1
+        survey.index.shards.append(Shard(len(members), tokens, parts, is_validation))
     for split, is_validation in (("train", False), ("validation", True)):
         names = [file.name for file in selection.files if file.split == split]
         if names and sum(shard.tokens for shard in survey.index.shards if shard.is_validation == is_validation) < 2:

@@ -62,7 +62,7 @@ CASES = {
     "parquet-readme": ({"data/train-00000.parquet": parquet(), "README.md": README, "make.py": README}, DOCS),
     "arrow stream": ({"a.arrow": arrow(pa.ipc.new_stream), "state.json": "{}"}, DOCS),
     "arrow file": ({"a.arrow": arrow(pa.ipc.new_file)}, DOCS),
-    "nanogpt-input": ({"train.bin": IDS, "val.bin": IDS[:99 * 2], "prepare.py": README, "input.txt": TEXT}, [IDS]),
+    "nanogpt-input": ({"train.bin": IDS, "val.bin": IDS[: 99 * 2], "prepare.py": README, "input.txt": TEXT}, [IDS]),
     "llm.c header": ({"train.bin": struct.pack("<ii", 20240520, 1).ljust(1024, b"\0") + IDS}, [IDS]),
     "txt-gz": ({"a.txt.gz": gzip.compress(TEXT.encode())}, [TEXT]),
     "bom": ({"a.txt": TEXT.encode("utf-8-sig")}, [TEXT]),
@@ -153,7 +153,9 @@ def test_only_small_clean_text_gets_the_source_that_every_release_reads(tmp_path
 
 
 @pytest.mark.parametrize("extra", ["README.md", "desktop.ini"])
-@pytest.mark.parametrize("pinned_name", ["café.txt", "cafe\u0301.txt", os.fsdecode("café.txt".encode()).encode().decode("latin-1")])
+@pytest.mark.parametrize(
+    "pinned_name", ["café.txt", "cafe\u0301.txt", os.fsdecode("café.txt".encode()).encode().decode("latin-1")]
+)
 def test_a_copy_of_text_may_differ_in_clutter_and_in_the_spelling_of_names(tmp_path, extra, pinned_name):
     pinned = pin(DataConfig(source="text", path=str(put(tmp_path / "a", {pinned_name: TEXT, "cafz.txt": "z"}))))
     name = unicodedata.normalize("NFD" if pinned_name == "café.txt" else "NFC", "café.txt")
