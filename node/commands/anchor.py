@@ -11,7 +11,7 @@ import typer
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 
-from .app import AddressArgument, JsonOption, read_address
+from .arguments import AddressArgument, JsonOption, read_address
 
 
 def _commit(text: str | None) -> str | None:

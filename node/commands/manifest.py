@@ -13,7 +13,20 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from atoll.node.monitor.console import several
+from atoll.node.monitor.console import human_bytes, several
+from atoll.protocol.base.printable import printable
+
+from .model_options import (
+    BaseDtypeOption,
+    ContextOption,
+    FromScratchOption,
+    InitFromOption,
+    LoraOption,
+    ModelOption,
+    PresetOption,
+    TokenizerOption,
+    TokensOption,
+)
 
 if TYPE_CHECKING:
     from atoll.node.organiser.manifest_draft import Tables
@@ -70,16 +83,22 @@ def new(
     name: Annotated[
         str | None, typer.Option(help="Name of the run. \\[default: the file's]", show_default=False)
     ] = None,
-    preset: Annotated[str, typer.Option(help="Size of the model: demo, tiny, 10m, 60m, 150m, 400m, 1b.")] = "demo",
+    preset: PresetOption = None,
     data: Annotated[
         str, typer.Option(metavar="stdlib|PATH", help="Python's own sources, or a folder or file of text.")
     ] = "stdlib",
     optimizer: Annotated[
-        Optimizer, typer.Option(help="Inner optimizer. adamw8bit: every node needs the package bitsandbytes.")
-    ] = Optimizer.muon,
+        Optimizer | None,
+        typer.Option(
+            help="The inner optimizer. \\[default: muon for a new built-in model, otherwise adamw]", show_default=False
+        ),
+    ] = None,
     lr: Annotated[
         float | None,
-        typer.Option(help="Peak inner rate. \\[default: 0.02 for Muon, 0.003 for AdamW]", show_default=False),
+        typer.Option(
+            help="The peak inner learning rate. \\[default: depends on the optimizer and on what is trained]",
+            show_default=False,
+        ),
     ] = None,
     batch: Annotated[int | None, typer.Option(help="Sequences in a step of one peer.", show_default="4")] = None,
     inner_steps: Annotated[
@@ -123,6 +142,22 @@ def new(
     rounds: Annotated[int | None, typer.Option("--rounds", "-r", help="Rounds of the run.", show_default="60")] = None,
     seed: Annotated[int | None, typer.Option(help="Seed of the initial parameters.", show_default="0")] = None,
     force: Annotated[bool, typer.Option("--force", help="Overwrite FILE.")] = False,
+    model: ModelOption = None,
+    from_scratch: FromScratchOption = False,
+    init_from: InitFromOption = None,
+    tokenizer: TokenizerOption = None,
+    context: ContextOption = None,
+    lora: LoraOption = None,
+    base_dtype: BaseDtypeOption = None,
+    tokens: TokensOption = None,
+    peers: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="With --tokens: the number of nodes that you expect, so that each takes about H steps a round.",
+            show_default="the quorum",
+        ),
+    ] = None,
 ) -> int:
     """Write a new manifest, with comments.
 
@@ -134,21 +169,31 @@ def new(
 
       atoll manifest new -o reef.toml --preset 10m --rounds 2000 --inner-steps 200
 
-      atoll manifest new --data ~/texts --optimizer adamw
+      atoll manifest new --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --tokens 50M
     """
     from atoll.node.data.apart import check_apart, outside
-    from atoll.node.organiser.manifest_draft import draft, new_manifest
+    from atoll.node.organiser.manifest_draft import Tables, draft, new_manifest
+    from atoll.node.organiser.model_choice import ModelChoice
     from atoll.protocol.base.errors import UsageError
 
+    if tokens is not None and rounds is not None:
+        raise UsageError("--tokens and --rounds both set the length of the run; give only one of them")
+    if peers is not None and tokens is None:
+        raise UsageError("--peers only divides a token budget into rounds; give --tokens too, or leave it out")
     if os.path.lexists(output) and not force:
         raise UsageError(f"{output} exists; name another file with -o, or overwrite it with --force")
     folder = data if data != "stdlib" else None
     check_apart(folder, output, "-o")
+    choice = ModelChoice(
+        preset, model, from_scratch, init_from, tokenizer, context, lora, base_dtype and base_dtype.value
+    )
     manifest = new_manifest(
         name if name is not None else output.stem or "run",
-        preset=preset,
+        model=choice.table(),
+        tokens=tokens,
+        peers=peers,
         data=data if data == "stdlib" else Path(os.path.expanduser(data)).resolve(),
-        optimizer=optimizer.value,
+        optimizer=optimizer.value if optimizer is not None else None,
         lr=lr,
         batch=batch,
         seed=seed,
@@ -167,6 +212,8 @@ def new(
     )
     _write(output, draft(manifest))
     typer.echo(f"wrote {output}: {manifest.state.parameters:,} parameters, {several(manifest.budget.rounds, 'round')}")
+    if manifest.protocol > 1:
+        _describe_model(manifest, Tables.of(manifest.model_dump()))
     typer.echo(f"next: atoll manifest sign {_word(output)} --key {_word(outside(folder, Path('owner.key')))}")
     return 0
 
@@ -209,12 +256,14 @@ def sign(
       atoll manifest sign reef.toml --key ~/.config/atoll/owner.key
     """
     from atoll.node.data.apart import check_apart
+    from atoll.node.models.files import looking_in, publish
     from atoll.node.organiser.manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
     from atoll.protocol.base.errors import ManifestError, UsageError
     from atoll.protocol.rules.manifest import Manifest, read_manifest_file, read_toml
+    from atoll.protocol.sync.files import files_beside
     from atoll.protocol.wire.identity import load_or_create_identity
 
-    with naming(file):
+    with naming(file), looking_in(files_beside(file)):
         text = read_manifest_file(file)
         raw = read_toml(text)
         folder = _text_of(raw)
@@ -241,6 +290,7 @@ def sign(
             'owner = "" to make another run of it'
         )
     signed = unsigned.sign(owner)
+    served = publish(list(tables.model.pins().values()), files_beside(file))
     _write(file, _edited(text.decode(), signed))
     if fresh:
         typer.echo(f"made a new key in {key}: keep it, only with it can you sign as {owner.peer_id}")
@@ -255,6 +305,11 @@ def sign(
             f"{key} = {unsigned.model_dump()[table][key]} (usual: {new})" for (table, key), new in kept.items()
         )
         typer.echo(f"atoll: warning: as before: {values}; to have what is usual, {anew(unsigned, 'round')}", err=True)
+    if served:
+        typer.echo(
+            f"{files_beside(file)} holds {human_bytes(served)} of model files for the bootstrap peer to serve; keep it "
+            f"next to {file.name}"
+        )
     typer.echo(f"signed {file}: run id {signed.run_id.hex()}")
     typer.echo(f"next: atoll bootstrap --manifest {_word(file)}")
     return 0
@@ -266,14 +321,17 @@ def check(file: FileArgument) -> int:
 
     A manifest that is not signed yet is not ready.
     """
+    from atoll.node.models.files import looking_in
     from atoll.node.organiser.manifest_draft import data_here, verify
     from atoll.protocol.base.errors import ManifestError
+    from atoll.protocol.sync.files import files_beside
 
     manifest = _load(file)
     problems = []
     tables: Tables | None = None
     try:
-        tables = verify(manifest)
+        with looking_in(files_beside(file)):
+            tables = verify(manifest)
     except ManifestError as error:
         problems.append(str(error))
     try:
@@ -295,12 +353,22 @@ def check(file: FileArgument) -> int:
 # ---------------------------------------------------------------------------------------- helpers
 
 
+def _describe_model(manifest: Manifest, tables: Tables) -> None:
+    from atoll.node.models.catalog import spec_of
+
+    model, inner = spec_of(tables.model), tables.inner
+    frozen = model.total_parameters - model.parameters
+    size = f"{model.parameters:,} " + (f"trained and {frozen:,} frozen parameters" if frozen else "parameters")
+    typer.echo(printable(f"model: {size}, {model.summary}"))
+    rate = inner.lr if inner.optimizer == "muon" else inner.adamw_lr
+    budget = manifest.round.every * manifest.budget.rounds if manifest.round.by == "tokens" else 0
+    length = f", about {budget:,.0f} tokens" if budget else ""
+    typer.echo(f"training: {inner.optimizer} with a peak learning rate of {rate:g}, batch {inner.batch}{length}")
+
+
 def _describe(manifest: Manifest, tables: Tables) -> None:
-    model, data = tables.model, tables.data
-    typer.echo(
-        f"model: {manifest.state.parameters:,} parameters, {several(model.layers, 'layer')} of width {model.width}, "
-        f"{several(model.heads, 'head')}, context {model.context}"
-    )
+    data = tables.data
+    _describe_model(manifest, tables)
     typer.echo(f"data: {data.source}, {several(data.count or 0, 'file')}, hash {(data.files or '')[:16]}…")
 
 
@@ -362,8 +430,6 @@ def _brief(value: Any) -> str:
         return str(value).lower()
     if isinstance(value, list | tuple):
         return f"[{len(value)}]" if value else "none"
-    from atoll.protocol.base.printable import printable
-
     text = printable(str(value))
     return text if len(text) <= 40 else text[:16] + "…"
 

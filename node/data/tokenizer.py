@@ -23,6 +23,9 @@ class Tokenizer(Protocol):
     def decode(self, tokens: Sequence[int]) -> str:
         """Return the text of ``tokens``."""
 
+    def save(self, folder: Path) -> None:
+        """Write the files from which ``transformers.AutoTokenizer`` loads this tokenizer."""
+
 
 class ByteTokenizer:
     """One token for each byte of UTF-8. A NUL byte ends a document."""
@@ -35,6 +38,16 @@ class ByteTokenizer:
 
     def decode(self, tokens: Sequence[int]) -> str:
         return bytes(tokens).decode("utf-8", "replace")
+
+    def save(self, folder: Path) -> None:
+        from tokenizers import Tokenizer as Backend
+        from tokenizers import decoders, models
+        from transformers import PreTrainedTokenizerFast
+
+        # A vocabulary without any character makes every character fall back to its bytes.
+        backend = Backend(models.BPE({f"<0x{byte:02X}>": byte for byte in range(256)}, [], byte_fallback=True))
+        backend.decoder = decoders.Sequence([decoders.ByteFallback(), decoders.Fuse()])
+        PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<0x00>").save_pretrained(folder)
 
 
 class PretrainedTokenizer:
@@ -67,6 +80,9 @@ class PretrainedTokenizer:
 
     def decode(self, tokens: Sequence[int]) -> str:
         return self.backend.decode(list(tokens))
+
+    def save(self, folder: Path) -> None:
+        self.backend.save_pretrained(folder)
 
 
 def load_tokenizer(folder: Path | None) -> Tokenizer:

@@ -113,7 +113,9 @@ class Worker:
         import torch
 
         from atoll.node import data
-        from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+        from atoll.node.data.loader import open_samples
+        from atoll.node.models.catalog import spec_of
+        from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
         from atoll.node.training.learner import Learner, choose_device, default_threads, unusable_gpu
         from atoll.node.training.optim import rate
         from atoll.protocol.diloco.fragments import make_layout
@@ -124,9 +126,10 @@ class Worker:
         from .shared_memory import SharedMemory
 
         self.rate = rate
-        threads = setup.threads or default_threads(setup.parameters)
+        model = read_model_table(setup.model)
+        spec = spec_of(model)
+        threads = setup.threads or default_threads(spec.total_parameters)
         torch.set_num_threads(threads)
-        model = ModelConfig.from_table(setup.model)
         place = choose_device(setup.device)
         use(place)
         if place.type == "cpu":
@@ -138,7 +141,7 @@ class Worker:
             if self.memory.read().stepping:
                 raise MemoryError  # there was room for an earlier child: it is waited for
             raise ResourceError(lacking)
-        corpus = data.load(source, model.context)
+        samples = open_samples(source, spec)
         self.frozen = torch.from_numpy(self.memory.frozen) if self.memory.frozen is not None else None
         self.replica: DeviceReplica | None = None
         """Where contributions are encoded here: what that takes."""
@@ -152,7 +155,7 @@ class Worker:
                 InnerConfig.from_table(setup.inner),
                 setup.inner_steps,
                 setup.rounds,
-                corpus.train,
+                samples,
                 self.memory.array,
                 device=str(place),
                 micro_batch=setup.micro_batch,

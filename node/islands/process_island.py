@@ -21,8 +21,9 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
-from atoll.node.models.tensor_specs import ONE_THREAD_BELOW, count_parameters
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig
+from atoll.node.models.tensor_specs import ONE_THREAD_BELOW
 from atoll.node.training.microbatch import FIRST_TRY, NEVER, longer
 from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
 from atoll.protocol.base import errors
@@ -97,7 +98,7 @@ class TrainerProcess(Island):
 
     def __init__(
         self,
-        model: ModelConfig,
+        model: AnyModelConfig,
         data: DataConfig,
         inner: InnerConfig,
         inner_steps: int,
@@ -122,13 +123,18 @@ class TrainerProcess(Island):
         self.folder = folder
         self._log: Log = log if log is not None else lambda event, fields: None
         self.encoder: TrainerEncoder | None = None
-        encoded = encoded_bytes(count_parameters(model), fragments, coding) if coding is not None else 0
-        self._memory = SharedMemory.create(count_parameters(model), frozen=overlap, encoded=encoded)
+        spec = spec_of(model)
+        self._total_parameters = spec.total_parameters
+        """Trained and frozen parameters, which determine how long loading and a step take."""
+        self._load_time = 4 * spec.total_parameters / SLOWEST_READ if "weights" in model.pins() else 0.0
+        """Seconds that a child may take to verify and load pretrained weights."""
+        encoded = encoded_bytes(spec.parameters, fragments, coding) if coding is not None else 0
+        self._memory = SharedMemory.create(spec.parameters, frozen=overlap, encoded=encoded)
         self.local = self._memory.array
         self.frozen = self._memory.frozen
         self._setup = Setup(
             fd=self._memory.fd,
-            parameters=count_parameters(model),
+            parameters=spec.parameters,
             frozen=overlap,
             model=model.to_table(),
             data=data.to_table(),
@@ -213,7 +219,7 @@ class TrainerProcess(Island):
     @classmethod
     async def start(
         cls,
-        model: ModelConfig,
+        model: AnyModelConfig,
         data: DataConfig,
         inner: InnerConfig,
         inner_steps: int,
@@ -772,7 +778,7 @@ class TrainerProcess(Island):
         ours.setblocking(False)
         setup = self._setup
         environment = dict(os.environ)
-        if setup.threads is not None or setup.parameters < ONE_THREAD_BELOW:
+        if setup.threads is not None or self._total_parameters < ONE_THREAD_BELOW:
             environment["OMP_NUM_THREADS"] = str(setup.threads or 1)
         with theirs, contextlib.ExitStack() as on_error:
             on_error.callback(ours.close)
@@ -802,7 +808,7 @@ class TrainerProcess(Island):
                     message = to_parent.decode(text)
                     if isinstance(message, Reading):
                         text_size = message.bytes
-                        patience = START_TIMEOUT + text_size / SLOWEST_READ
+                        patience = START_TIMEOUT + self._load_time + text_size / SLOWEST_READ
                         deadline.reschedule(asyncio.get_running_loop().time() + patience)
                         if text_size >= TOLD_FROM:
                             self._log("reading", {"bytes": text_size})
@@ -897,7 +903,7 @@ class TrainerProcess(Island):
         if self._training:
             self._tell(Resume(counters.spent, True, self._outer_step, self._until))
         loop, tokens = asyncio.get_running_loop(), self._batch * self._setup.model["context"]
-        first = first_limit(ready.device, self._setup.parameters, tokens)
+        first = first_limit(ready.device, self._total_parameters, tokens)
         self._watchdog.begin(loop.time(), self._seen(counters), first)
         self._stepped_before = counters.stepping
         self._look_timer = loop.call_later(LOOK, self._look)
@@ -1014,13 +1020,18 @@ def _gone(failure: AtollError) -> ResourceError:
     return failure if isinstance(failure, ResourceError) else ResourceError(f"there is no trainer: {failure}")
 
 
+def error_named(name: str, message: str) -> AtollError:
+    """Return the error that a child process has reported by the name of its type."""
+    kind = getattr(errors, name, None)
+    if isinstance(kind, type) and issubclass(kind, AtollError):
+        return kind(message)
+    return ResourceError(f"the trainer failed with {name}: {message}")
+
+
 def _reason(reported: Failed | None, code: int | None, words: str) -> AtollError:
     """The error that says why a child ended: its own report, or how it died and what it said last."""
     if reported is not None:
-        kind = getattr(errors, reported.kind, None)
-        if isinstance(kind, type) and issubclass(kind, AtollError):
-            return kind(reported.message)
-        return ResourceError(f"the trainer failed with {reported.kind}: {reported.message}")
+        return error_named(reported.kind, reported.message)
     how = f"was ended by {signal.Signals(-code).name}" if code is not None and code < 0 else f"ended with code {code}"
     said = f"; it said last: {words.splitlines()[-1]}" if words else ""
     return ResourceError(f"the trainer {how}{said}")

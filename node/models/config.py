@@ -1,13 +1,14 @@
-"""The node's own tables of a manifest, typed: ``[model]``, ``[data]`` and ``[inner]``.
+"""The typed ``[model]``, ``[data]`` and ``[inner]`` tables of a manifest.
 
-The protocol treats these tables as opaque scalars; here they get their meaning. Nothing here imports torch, so the
-command line can validate a manifest at once. A manifest may name a preset and override single fields of it
-(:mod:`atoll.node.models.presets`); :meth:`ModelConfig.to_table` writes every field out, so that a signed manifest does
-not depend on what a preset means in a later version.
+The protocol treats these tables as opaque scalars, and this module gives them their meaning. It does not import torch,
+so the command line can validate a manifest quickly. A manifest may name a preset and override single fields of it.
+:meth:`ModelConfig.to_table` writes every field out, so that a signed manifest does not depend on what a preset means in
+a later version. Fields that protocol version 1 lacks default to None and are then left out.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 from typing import Any, Literal, Self
 
@@ -17,19 +18,75 @@ from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.manifest import Manifest
 
 from .data_config import DataConfig
+from .files import SHA256, Part, Pin
+from .hub import REPOSITORY, REVISION
 from .presets import DEFAULT_PRESET, INNER, PRESETS
 from .table import Table, validated
 
-__all__ = ["DataConfig", "InnerConfig", "ModelConfig", "descriptions", "to_toml"]
+__all__ = [
+    "AnyModelConfig",
+    "DataConfig",
+    "HFModelConfig",
+    "InnerConfig",
+    "ModelConfig",
+    "descriptions",
+    "read_model_table",
+    "to_toml",
+]
 
 
-class ModelConfig(Table):
+class _ModelFiles(Table):
+    """The fields of ``[model]`` that every kind of model has for its tokenizer and its initial weights."""
+
+    tokenizer: str | None = None
+    """A Hugging Face tokenizer, by Hub name or as the organiser's folder. Without one, the built-in model reads
+    bytes."""
+    tokenizer_revision: str | None = Field(default=None, pattern=REVISION)
+    """The Hub commit of the tokenizer. Without it, the run's peers serve the tokenizer."""
+    tokenizer_hash: str | None = Field(default=None, pattern=SHA256)
+    """The SHA-256 of the list of the tokenizer's files and their hashes."""
+    init_from: str | None = None
+    """The checkpoint or adapter that the trained tensors start from. Only signing reads this path."""
+    initial_hash: str | None = Field(default=None, pattern=SHA256)
+    """The SHA-256 of the list that pins those initial weights, which the run's peers serve."""
+
+    @model_validator(mode="after")
+    def _check_tokenizer(self) -> Self:
+        _check_repository("tokenizer", self.tokenizer, self.tokenizer_revision)
+        return self
+
+    def to_table(self) -> dict[str, str | int | float | bool]:
+        table = super().to_table()
+        return dict(sorted(table.items(), key=lambda item: item[0] in _ModelFiles.model_fields))
+
+    def pins(self) -> dict[Part, Pin]:
+        """Return the parts of the model that are pinned."""
+        pins: dict[Part, Pin] = {}
+        if self.tokenizer_hash is not None:
+            repository = self.tokenizer if self.tokenizer_revision is not None else None
+            pins["tokenizer"] = Pin("tokenizer", self.tokenizer_hash, repository, self.tokenizer_revision)
+        if self.initial_hash is not None:
+            pins["initial"] = Pin("initial", self.initial_hash)
+        return pins
+
+    def unpinned(self) -> list[str]:
+        """Return the hash fields that signing still has to compute."""
+        wanted = {"tokenizer_hash": self.tokenizer, "initial_hash": self.init_from}
+        return [key for key, source in wanted.items() if source is not None and getattr(self, key) is None]
+
+
+def _check_repository(field: str, name: str | None, revision: str | None) -> None:
+    if revision is not None and not re.fullmatch(REPOSITORY, name or ""):
+        raise ValueError(f"{field} has a Hub revision, so it must be a Hub name such as owner/model")
+
+
+class ModelConfig(_ModelFiles):
     """The decoder-only transformer of :mod:`atoll.node.models.transformer`."""
 
     preset: str = DEFAULT_PRESET
     """The preset whose values fill what a manifest leaves out."""
     vocab: int = Field(ge=256, le=1 << 20)
-    """Tokens; 256 for bytes, which is what the data sources of this version give."""
+    """The number of tokens in the vocabulary: 256 for bytes, or the size of the tokenizer."""
     width: int = Field(ge=8, le=1 << 15)
     """Elements of a token's vector."""
     layers: int = Field(ge=1, le=256)
@@ -72,6 +129,71 @@ class ModelConfig(Table):
         if isinstance(heads, int) and sizes["heads"] == sizes["kv_heads"]:
             sizes["kv_heads"] = heads  # queries share keys only where somebody says so
         return validated(cls, {**sizes, **table}, "model")
+
+
+class HFModelConfig(_ModelFiles):
+    """A Hugging Face causal language model, trained in full or through LoRA adapters."""
+
+    source: Literal["hf"]
+    """``hf`` selects a Hugging Face model. Without this field, the model is the built-in transformer."""
+    name: str = Field(min_length=1)
+    """The model's Hub name, or the organiser's folder. Only signing reads a folder."""
+    revision: str | None = Field(default=None, pattern=REVISION)
+    """The Hub commit of the model. Without it, the run's peers serve the model."""
+    config_hash: str | None = Field(default=None, pattern=SHA256)
+    """The SHA-256 of the list of the configuration files and their hashes."""
+    weights_hash: str | None = Field(default=None, pattern=SHA256)
+    """The SHA-256 of the list of the safetensors files and their hashes."""
+    from_scratch: bool = False
+    """Whether the run starts from random weights, which the run's peers serve, instead of the pretrained ones."""
+    context: int = Field(default=1024, ge=8, le=1 << 20)
+    """The number of tokens in one training sequence."""
+    seed: int = Field(default=0, ge=0, le=2**63 - 1)
+    """The seed of the random initial weights and of the order of the samples."""
+    lora_rank: int | None = Field(default=None, ge=1, le=1024)
+    """The rank of the LoRA adapters. Without it, all weights are trained."""
+    lora_alpha: float | None = Field(default=None, gt=0)
+    """An adapter's output is scaled by ``lora_alpha / lora_rank``. The default is twice the rank."""
+    lora_targets: str | None = Field(default=None, pattern=r"^(all-linear|[\w.]+(,[\w.]+)*)$")
+    """The modules that get adapters, separated by commas. The default, ``all-linear``, is every linear layer but the
+    output head."""
+    base_dtype: Literal["float32", "bfloat16", "nf4"] | None = None
+    """How nodes hold the frozen weights of a LoRA run; ``nf4`` is 4-bit QLoRA. By default, GPUs that support bfloat16
+    use it and other devices use float32."""
+
+    @model_validator(mode="after")
+    def _consistent(self) -> Self:
+        _check_repository("name", self.name, self.revision)
+        if self.lora_rank is None:
+            for key in ("lora_alpha", "lora_targets", "base_dtype"):
+                if getattr(self, key) is not None:
+                    raise ValueError(f"{key} applies only to LoRA; set lora_rank (--lora), or leave {key} out")
+        elif self.from_scratch and self.init_from is None:
+            raise ValueError("LoRA adapts pretrained weights, so it cannot start from scratch; choose one of the two")
+        return self
+
+    def pins(self) -> dict[Part, Pin]:
+        pins: dict[Part, Pin] = {}
+        repository = self.name if self.revision is not None else None
+        if self.config_hash is not None:
+            pins["config"] = Pin("config", self.config_hash, repository, self.revision)
+        if self.weights_hash is not None:
+            pins["weights"] = Pin(
+                "weights", self.weights_hash, None if self.from_scratch else repository, self.revision
+            )
+        return pins | super().pins()
+
+    def unpinned(self) -> list[str]:
+        own = [key for key in ("config_hash", "weights_hash", "tokenizer_hash") if getattr(self, key) is None]
+        return list(dict.fromkeys(own + super().unpinned()))
+
+
+AnyModelConfig = ModelConfig | HFModelConfig
+
+
+def read_model_table(table: Mapping[str, Any]) -> AnyModelConfig:
+    """Return the typed ``[model]`` table of either kind. Raises :class:`ManifestError`."""
+    return validated(HFModelConfig, table, "model") if "source" in table else ModelConfig.from_table(table)
 
 
 class InnerConfig(Table):
@@ -120,7 +242,12 @@ def descriptions() -> dict[str, dict[str, str]]:
     own: dict[str, type[BaseModel]] = {"model": ModelConfig, "data": DataConfig, "inner": InnerConfig}
     sections = {name: field.annotation for name, field in Manifest.model_fields.items() if name not in own}
     tables = own | {n: kind for n, kind in sections.items() if isinstance(kind, type) and issubclass(kind, BaseModel)}
+    found = {name: _described(table) for name, table in tables.items()}
+    found["model"] |= _described(HFModelConfig)
+    return found
+
+
+def _described(table: type[BaseModel]) -> dict[str, str]:
     return {
-        name: {key: (field.description or "").replace("``", "`") for key, field in table.model_fields.items()}
-        for name, table in tables.items()
+        key: " ".join((field.description or "").replace("``", "`").split()) for key, field in table.model_fields.items()
     }

@@ -9,22 +9,28 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
 from atoll.protocol.base.disk import TEMPORARY, replace_file
 from atoll.protocol.base.errors import CheckpointError, ManifestError, ResourceError, why_unreadable
+from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.manifest import Manifest
 
-from .config import ModelConfig
-from .tensor_specs import tensor_specs
+from .catalog import spec_of
+from .config import AnyModelConfig, read_model_table
+from .files import looking_in, obtain
 
 FORMAT = 1
 KEEP = 3
+MAX_HEADER = 100_000_000
+"""Bytes in the largest header that the safetensors format allows."""
 
 
 @dataclass(frozen=True)
@@ -43,16 +49,44 @@ class Metadata:
     digest: str
     """State digest at that commit, hex."""
 
+    @classmethod
+    def at(cls, manifest: Manifest, position: Position, digest: str) -> Metadata:
+        """Return the metadata of a run's state at ``position``, whose hex digest is ``digest``."""
+        return cls(
+            run=manifest.run_id.hex(), name=manifest.name, model=read_model_table(manifest.model).to_table(),
+            round=position.head.round, outer_step=position.head.outer_step, tokens=position.tokens, digest=digest,
+        )  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Provenance:
+    """Where the weights come from, for the model card. It is stored in the safetensors header, where readers of format
+    1 that do not know it ignore it."""
+
+    commit: str = ""
+    """The id of the commit, in hex."""
+    data: dict[str, str | int | float | bool] = field(default_factory=dict)
+    """The ``[data]`` table."""
+    contributors: dict[str, str] = field(default_factory=dict)
+    """The public names, by peer id, of the contributors in the commits that the writer has seen."""
+
 
 @dataclass(frozen=True)
 class Checkpoint:
     params: NDArray[np.float32]
     """Flat, in the order of the model's layout."""
-    model: ModelConfig
+    model: AnyModelConfig
     metadata: Metadata
+    provenance: Provenance = field(default_factory=Provenance)
 
 
-def save(folder: Path, params: NDArray[np.float32], metadata: Metadata, keep: int = KEEP) -> Path:
+def save(
+    folder: Path,
+    params: NDArray[np.float32],
+    metadata: Metadata,
+    keep: int = KEEP,
+    provenance: Provenance | None = None,
+) -> Path:
     """Write ``step-N.safetensors`` and ``step-N.json`` into ``folder``; returns the former's path.
 
     Each file appears whole or not at all, the metadata last, so a checkpoint is there when its metadata is. All but
@@ -61,15 +95,10 @@ def save(folder: Path, params: NDArray[np.float32], metadata: Metadata, keep: in
     """
     from safetensors.numpy import save as to_bytes
 
-    model = ModelConfig.from_table(metadata.model)
-    tensors: dict[str, NDArray[np.float32]] = {}
-    at = 0
-    for spec in tensor_specs(model):
-        tensors[spec.name] = params[at : at + spec.size].reshape(spec.shape)
-        at += spec.size
-    if at != params.size:
-        raise ValueError(f"expected {at} parameters for this model, got {params.size}")
-    data = to_bytes(tensors, {"run": metadata.run, "outer_step": str(metadata.outer_step)})
+    header = {"run": metadata.run, "outer_step": str(metadata.outer_step)}
+    if provenance is not None:
+        header["provenance"] = msgspec.json.encode(provenance).decode()
+    data = to_bytes(spec_of(read_model_table(metadata.model)).unflatten(params), header)
     record = {"format": FORMAT, **asdict(metadata), "bytes": len(data), "blake3": blake3(data).hexdigest()}
     target = folder / f"step-{metadata.outer_step:08d}.safetensors"
     try:
@@ -89,7 +118,7 @@ def save(folder: Path, params: NDArray[np.float32], metadata: Metadata, keep: in
     return target
 
 
-def load(path: Path, *, run: str | None = None, model: ModelConfig | None = None) -> Checkpoint:
+def load(path: Path, *, run: str | None = None, model: AnyModelConfig | None = None) -> Checkpoint:
     """The checkpoint at ``path``: a folder (its newest), a ``.safetensors`` file or its ``.json``.
 
     Raises :class:`CheckpointError` when it is missing, truncated or changed, of another run than ``run``, or of another
@@ -120,7 +149,8 @@ def load(path: Path, *, run: str | None = None, model: ModelConfig | None = None
         raise CheckpointError(f"{path.with_suffix('.json')} is no metadata of a checkpoint: {error!r}") from None
     if form != FORMAT:
         raise CheckpointError(f"{path} has format {form}, this atoll reads {FORMAT}; use the version that wrote it")
-    other = _run_of(data)
+    header = _header_of(data)
+    other = header.get("run")
     if other is not None and other != metadata.run:
         raise CheckpointError(
             f"{path} is of run {other[:16]}…, but the metadata beside it of run {metadata.run[:16]}…; "
@@ -135,19 +165,48 @@ def load(path: Path, *, run: str | None = None, model: ModelConfig | None = None
     if run is not None and metadata.run != run:
         raise CheckpointError(f"{path} is of run {metadata.run[:16]}…, expected {run[:16]}…; give one of this run")
     try:
-        own = ModelConfig.from_table(metadata.model)
+        own = read_model_table(metadata.model)
     except ManifestError as error:
         raise CheckpointError(f"{path} is of a model that this atoll does not know: {error}") from None
-    specs, wanted = tensor_specs(own), tensor_specs(model) if model is not None else None
-    if wanted is not None and wanted != specs:
-        raise CheckpointError(f"{path} is of another model ({_short(own)}), expected {_short(model or own)}")
+    obtain_model(own, path.parent)
+    spec = spec_of(own)
+    if model is not None and spec_of(model).tensors != spec.tensors:
+        raise CheckpointError(f"{path} is of another model ({spec.summary}), expected {spec_of(model).summary}")
     try:
         tensors = from_bytes(data)
     except SafetensorError as error:
         raise CheckpointError(f"{path} is no safetensors file: {error}") from None
-    if {n: (t.shape, t.dtype) for n, t in tensors.items()} != {s.name: (s.shape, np.dtype("f4")) for s in specs}:
-        raise CheckpointError(f"{path} holds other tensors than its model ({_short(own)}) has")
-    return Checkpoint(np.concatenate([tensors[s.name].ravel() for s in specs]), own, metadata)
+    if {n: (t.shape, t.dtype) for n, t in tensors.items()} != {s.name: (s.shape, np.dtype("f4")) for s in spec.tensors}:
+        raise CheckpointError(f"{path} holds other tensors than its model ({spec.summary}) has")
+    return Checkpoint(spec.flatten(tensors), own, metadata, _provenance(header))
+
+
+def newest_provenance(folder: Path) -> Provenance:
+    """Return the provenance of the newest checkpoint in ``folder`` without reading its tensors, or an empty one."""
+    try:
+        with _steps(folder)[-1].with_suffix(".safetensors").open("rb") as file:
+            size = file.read(8)
+            return _provenance(_header_of(size + file.read(min(int.from_bytes(size, "little"), MAX_HEADER))))
+    except (OSError, IndexError):
+        return Provenance()
+
+
+def _provenance(header: dict[str, str]) -> Provenance:
+    try:
+        return msgspec.json.decode(header.get("provenance", "{}"), type=Provenance)
+    except msgspec.DecodeError:
+        return Provenance()
+
+
+def obtain_model(model: AnyModelConfig, near: Path) -> None:
+    """Get the files that a checkpoint's model needs from the cache, from a ``*.files`` folder in ``near`` or in its
+    parent, or from the Hub. The run's initial weights are not among them."""
+    if missing := model.unpinned():
+        raise CheckpointError(f"the model in {near} is not pinned: it has no {missing[0]}")
+    with looking_in(*near.glob("*.files"), *near.absolute().parent.glob("*.files")):
+        for part, pin in model.pins().items():
+            if part != "initial":
+                obtain(pin)
 
 
 def keep(path: Path, folder: Path) -> Path | None:
@@ -170,23 +229,18 @@ def keep(path: Path, folder: Path) -> Path | None:
     return kept
 
 
-def _run_of(data: bytes) -> str | None:
-    """The run id that stands in the header of a safetensors file of ours; None when it cannot be read."""
+def _header_of(data: bytes) -> dict[str, str]:
+    """Return the metadata in the header of a safetensors file, or nothing if it cannot be read."""
     try:
         header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
-        run = header["__metadata__"]["run"]
-    except (ValueError, KeyError, TypeError, RecursionError):
-        return None
-    return run if isinstance(run, str) else None
+        return msgspec.convert(header["__metadata__"], dict[str, str])
+    except (ValueError, KeyError, TypeError, RecursionError, msgspec.ValidationError):
+        return {}
 
 
 def _steps(folder: Path) -> list[Path]:
     """The metadata files of whole checkpoints, oldest first."""
     return sorted(p for p in folder.glob("step-*.json") if p.with_suffix(".safetensors").exists())
-
-
-def _short(model: ModelConfig) -> str:
-    return f"width {model.width}, {model.layers} layers, context {model.context}"
 
 
 def _read(path: Path) -> bytes:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Iterator
+import shutil
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from atoll.protocol.base.errors import AtollError, ConfigError, DiskFull, NetworkError, ResourceError
 from atoll.protocol.base.state_folder import state_home
@@ -15,6 +17,17 @@ REPOSITORY = r"^[A-Za-z0-9][\w.-]{0,95}(/[A-Za-z0-9][\w.-]{0,95})?$"
 """The form of a repository name."""
 REVISION = r"^[0-9a-f]{40}$"
 """The form of a commit hash."""
+
+OnProgress = Callable[[str, int, int], None]
+"""Receives the name of a file, the bytes downloaded so far and the size of the file (0 if it is unknown)."""
+
+
+class Snapshot(NamedTuple):
+    """A model repository at one commit."""
+
+    revision: str
+    sizes: dict[str, int]
+    """The size of each file by name, or 0 where a mirror does not report it."""
 
 
 def cache_home() -> Path:
@@ -63,3 +76,58 @@ def hub_errors(name: str, kind: str = "model", unknown: type[AtollError] = Confi
             f"cannot download the {kind} {name} from {constants.ENDPOINT} ({reason}); check the network, or set "
             "HF_ENDPOINT to a mirror"
         ) from None
+
+
+def list_files(repository: str, revision: str | None = None, kind: str = "model") -> Snapshot:
+    """Return the commit and the files of a model repository at ``revision``, by default its main branch."""
+    from huggingface_hub import HfApi
+
+    with hub_errors(repository, kind):
+        info = HfApi().model_info(repository, revision=revision, files_metadata=True, timeout=30)
+    return Snapshot(info.sha or "", {file.rfilename: file.size or 0 for file in info.siblings or ()})
+
+
+def download_files(
+    repository: str, revision: str, sizes: Mapping[str, int], on_progress: OnProgress | None = None
+) -> dict[str, Path]:
+    """Download files into the Hugging Face cache, unless they are there, and return their paths by name.
+
+    Without ``on_progress``, ``huggingface_hub`` draws its own progress bars.
+    """
+    from huggingface_hub import constants, hf_hub_download, try_to_load_from_cache
+
+    paths = {}
+    with hub_errors(repository):
+        absent = [name for name in sizes if not try_to_load_from_cache(repository, name, revision=revision)]
+        check_space(Path(constants.HF_HUB_CACHE), sum(sizes[name] for name in absent), repository, "HF_HOME")
+        for name in sizes:
+            bar = _progress_bar(name, on_progress) if on_progress is not None else None
+            paths[name] = Path(hf_hub_download(repository, name, revision=revision, tqdm_class=bar))
+    return paths
+
+
+def _progress_bar(name: str, on_progress: OnProgress) -> type:
+    """Return a tqdm class that draws nothing and calls ``on_progress``."""
+    from huggingface_hub.utils import tqdm
+
+    class Reporter(tqdm):  # type: ignore[misc]
+        def __init__(self, *arguments: Any, **options: Any) -> None:
+            options.pop("name", None)
+            super().__init__(*arguments, **options | {"disable": True})
+
+        def update(self, n: float = 1) -> None:
+            self.n += n
+            on_progress(name, int(self.n), int(self.total or 0))
+
+    return Reporter
+
+
+def check_space(folder: Path, size: int, what: str, setting: str = "ATOLL_CACHE") -> None:
+    """Raise :class:`DiskFull` unless ``size`` bytes fit into ``folder``, whose location ``setting`` selects."""
+    existing = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.exists())
+    free = shutil.disk_usage(existing).free
+    if size > free:
+        raise DiskFull(
+            f"{what} needs {size / 1e6:,.0f} MB in {folder}, but only {free / 1e6:,.0f} MB are free; free some space, "
+            f"or choose another disk with {setting}"
+        )

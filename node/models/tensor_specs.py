@@ -8,6 +8,8 @@ from atoll.protocol.diloco.initial_weights import TensorSpec, elements
 
 from .config import ModelConfig
 
+EMBEDDINGS = frozenset({"embedding", "head"})
+"""The tensors that are indexed by token."""
 ONE_THREAD_BELOW = 2_000_000
 """Parameters below which one thread is faster than several on a CPU."""
 SLOWEST = {"cpu": 5e9, "cuda": 5e11}
@@ -56,7 +58,7 @@ def layer_sizes(config: ModelConfig) -> tuple[tuple[int, ...], ...]:
 
 def embeddings(config: ModelConfig) -> tuple[int, ...]:
     """Numbers of the tensors, in flat order, that are looked up by token or that score tokens."""
-    return tuple(i for i, spec in enumerate(tensor_specs(config)) if spec.name in ("embedding", "head"))
+    return tuple(i for i, spec in enumerate(tensor_specs(config)) if spec.name in EMBEDDINGS)
 
 
 def tensor_columns(config: ModelConfig) -> tuple[int, ...]:

@@ -16,7 +16,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from .config import ModelConfig
-from .tensor_specs import tensor_specs
+from .network import NextLogits, cross_entropy, views_of
+from .tensor_specs import EMBEDDINGS, matrices, tensor_specs
 
 
 class RMSNorm(nn.Module):
@@ -98,6 +99,8 @@ class Transformer(nn.Module):
         turn = rotations(config.width // config.heads, config.context, config.rope_theta)
         self.register_buffer("turn", turn.to(flat.device), persistent=False)
         self.named = named
+        self.matrices = dict(matrices(config))
+        self.embeddings = EMBEDDINGS
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Logits float [batch, time, vocab] of integer tokens [batch, time], time ≤ context."""
@@ -107,22 +110,18 @@ class Transformer(nn.Module):
             x = block(x, turn)
         return F.linear(self.norm(x), self.head)
 
-    def loss(self, tokens: Tensor, reduction: str = "mean") -> Tensor:
-        """Cross-entropy in nats of every next token in ``tokens`` [batch, time + 1] (``mean`` or ``sum``)."""
-        logits = self(tokens[:, :-1])
-        return F.cross_entropy(logits.float().flatten(0, 1), tokens[:, 1:].flatten(), reduction=reduction)
+    def loss(self, tokens: Tensor, reduction: str = "mean", mask: Tensor | None = None) -> Tensor:
+        """See :meth:`.network.Network.loss`."""
+        return cross_entropy(self(tokens[:, :-1]), tokens[:, 1:], reduction, mask)
+
+    def predictor(self) -> NextLogits:
+        """See :meth:`.network.Network.predictor`."""
+        return lambda text: self(torch.tensor([text[-self.config.context :]], device=self.turn.device))[0, -1]
 
 
 def parameter_views(config: ModelConfig, flat: Tensor) -> dict[str, nn.Parameter]:
-    """The parameters by name, in flat order, as views into ``flat``."""
-    views: dict[str, nn.Parameter] = {}
-    at = 0
-    for spec in tensor_specs(config):
-        views[spec.name] = nn.Parameter(flat[at : at + spec.size].view(spec.shape))
-        at += spec.size
-    if at != flat.numel():
-        raise ValueError(f"expected a flat vector of {at} elements, got {flat.numel()}")
-    return views
+    """Return the parameters by name, in flat order, as views into ``flat``."""
+    return views_of(tensor_specs(config), flat)
 
 
 def rotations(dim: int, context: int, theta: float) -> Tensor:

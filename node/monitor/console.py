@@ -83,6 +83,9 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return f"now {event.get('state')}" + (f": {reason}{means}" if reason else "")
     if kind == "resumed":
         return f"the state folder has {outer_step(event, of)} of the run; going on from there"
+    if kind == "download":
+        total = f" of {human_bytes(event['total'])}" if event.get("total") else ""
+        return f"downloading {event.get('file')}: {human_bytes(event.get('done') or 0)}{total}"
     if kind == "reading":
         return f"the trainer reads {_number(event, 'bytes', '.3g')} bytes of text first"
     if kind == "ended":

@@ -8,13 +8,24 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig, descriptions, to_toml
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import (
+    AnyModelConfig,
+    DataConfig,
+    InnerConfig,
+    ModelConfig,
+    descriptions,
+    read_model_table,
+    to_toml,
+)
+from atoll.node.models.files import looking_in
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
+from atoll.node.models.spec import ModelSpec
 from atoll.protocol.base.errors import DataError, ManifestError, VersionError
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.layout import ChunkLayout
@@ -22,6 +33,7 @@ from atoll.protocol.diloco.lowrank import largest_rank
 from atoll.protocol.rules.manifest import (
     AUTO,
     MAX_FRAGMENTS,
+    NEWEST_PROTOCOL,
     PROTOCOL,
     Manifest,
     StateSection,
@@ -32,7 +44,10 @@ from atoll.protocol.rules.manifest import (
     suggested_chunk,
     with_version,
 )
+from atoll.protocol.sync.files import files_beside
 from atoll.protocol.wire.messages import NO_DIGEST
+
+from .model_pins import MODEL_PINS, check_model, inner_defaults, pin_model
 
 DERIVED = (
     ("round", "weight_cap"),
@@ -83,7 +98,7 @@ LEASE_GROWTH = 4
 class Tables:
     """The node's tables of a manifest, typed."""
 
-    model: ModelConfig
+    model: AnyModelConfig
     data: DataConfig
     inner: InnerConfig
 
@@ -92,13 +107,18 @@ class Tables:
         """Raises :class:`ManifestError`, naming what is wrong in all three in one line."""
         found: list[Any] = []
         problems = []
-        for name, kind in (("model", ModelConfig), ("data", DataConfig), ("inner", InnerConfig)):
+        readers: dict[str, Callable[[Mapping[str, Any]], Any]] = {
+            "model": read_model_table,
+            "data": DataConfig.from_table,
+            "inner": InnerConfig.from_table,
+        }
+        for name, read in readers.items():
             table = raw.get(name, {})
             if not isinstance(table, Mapping):
                 problems.append(f"{name}: expected a table, found {table!r}")
                 continue
             try:
-                found.append(kind.from_table(table))
+                found.append(read(table))
             except ManifestError as error:
                 problems.append(str(error))
         if problems:
@@ -127,6 +147,8 @@ def new_manifest(
     codec: str | None = None,
     rank: int | None = None,
     rounds: int | None = None,
+    tokens: int | None = None,
+    peers: int | None = None,
     model: Mapping[str, Any] | None = None,
     inner: Mapping[str, Any] | None = None,
     **sections: Mapping[str, Any],
@@ -135,6 +157,7 @@ def new_manifest(
 
     data: ``"stdlib"``, or a folder or file of text.
     lr: peak rate of the chosen optimizer (Muon's rate of the matrices, or AdamW's).
+    tokens: the token budget of the run, instead of ``rounds``; peers: how many nodes are expected to share it.
     model, inner, sections (round, outer, codec, state, budget, access): further fields of these tables.
 
     Raises:
@@ -143,10 +166,11 @@ def new_manifest(
     """
     source = {"source": "stdlib"} if str(data) == "stdlib" else {"source": "text", "path": str(data)}
     rates = dict(inner or {})
-    optimizer = optimizer if optimizer is not None else rates.get("optimizer")
+    table = _given(seed=seed) | dict(model or {})
+    optimizer = optimizer or rates.get("optimizer") or inner_defaults(table).get("optimizer")
     raw: dict[str, Any] = {
         "name": name,
-        "model": _given(preset=preset, seed=seed) | dict(model or {}),
+        "model": table if "source" in table else {"preset": preset} | table,
         "data": source,
         "inner": rates | _given(optimizer=optimizer, batch=batch, **{_rate(optimizer): lr}),
         "round": _given(
@@ -165,15 +189,44 @@ def new_manifest(
     }
     for key, values in sections.items():
         raw[key] = {**raw.get(key, {}), **values}
+    manifest = Manifest.from_dict(complete(raw))
+    return manifest if tokens is None else with_token_budget(manifest, tokens, peers or manifest.round.quorum)
+
+
+def with_inner_steps(manifest: Manifest, steps: int) -> Manifest:
+    """Return ``manifest`` with another number of inner steps, and the leases and weight cap that follow from it."""
+    raw = _without(manifest.model_dump(exclude={"owner", "signature"}), ROUNDS)
+    raw["round"]["inner_steps"] = steps
     return Manifest.from_dict(complete(raw))
+
+
+def with_token_budget(manifest: Manifest, tokens: int, peers: int) -> Manifest:
+    """Return ``manifest`` changed so that its run ends after about ``tokens`` tokens, however many nodes take part.
+
+    A round becomes due when all peers together have trained a fixed share of the budget. That share is what ``peers``
+    nodes train in ``inner_steps`` steps, unless the manifest already makes rounds due by tokens.
+    """
+    rules = manifest.round
+    if rules.by == "time":
+        raise ManifestError("rounds that are due by time cannot have a token budget; leave out --by or --tokens")
+    step = int(manifest.inner["batch"]) * int(manifest.model["context"])
+    if tokens < step * peers:
+        raise ManifestError(
+            f"a budget of {tokens:,} tokens is less than one step of {peers} nodes ({step * peers:,} tokens); raise "
+            "--tokens, or lower --batch or --context"
+        )
+    rounds = -(-tokens // int(rules.every or min(peers, rules.max_group) * rules.inner_steps * step))
+    every = rules.every or -(-tokens // rounds)
+    return manifest.replace(round={"by": "tokens", "every": every, "grace": 0.0}, budget={"rounds": rounds})
 
 
 def draft(manifest: Manifest) -> str:
     """An unsigned manifest as a file to be edited: what follows from other fields is "auto" there, so that it follows
     from what they are changed to, too."""
-    preset = PRESETS[str(manifest.model["preset"])]
+    preset = PRESETS.get(str(manifest.model.get("preset")), {})
     sized = [("model", key) for key, value in preset.items() if manifest.model.get(key) == value]
-    return to_toml(manifest, (*DERIVED, *PINNED, *sized, *(CHOSEN - unusual(manifest, CHOSEN).keys())))
+    chosen = CHOSEN - unusual(manifest, CHOSEN).keys()
+    return to_toml(manifest, (*DERIVED, *PINNED, *MODEL_PINS, *sized, *chosen))
 
 
 def unusual(manifest: Manifest, fields: Collection[tuple[str, str]]) -> dict[tuple[str, str], Any]:
@@ -205,7 +258,7 @@ def read_template(path: str | os.PathLike[str], data: Path | None = None) -> Man
 
     Arguments as of :func:`read_draft`, and errors as of that and :func:`verify`."""
     manifest = read_draft(path, data)
-    with naming(path):
+    with naming(path), looking_in(files_beside(Path(path))):
         verify(manifest, trial=True)
     return manifest
 
@@ -232,12 +285,19 @@ def complete(raw: Mapping[str, Any]) -> dict[str, Any]:
     unknown = [(name, key) for name, key in automatic(raw) if key in known.get(name, ())]
     raw = _without(raw, unknown)
     full: dict[str, Any] = {"protocol": PROTOCOL, **raw}
+    if isinstance(full.get("model"), Mapping) and isinstance(inner := full.get("inner", {}), Mapping):
+        full["inner"] = {**inner_defaults(full["model"]), **inner}
     tables = Tables.of(full)
+    # The data comes first: its errors are found quickly, and the model may be a long download.
     if tables.data.files is None:
         from atoll.node.data import pin
 
         tables = Tables(tables.model, pin(tables.data), tables.inner)
-    full["model"] = {**tables.model.to_table(), **full.get("model", {})}
+    full["model"] = pin_model(full.get("model", {}))
+    tables = Tables(read_model_table(full["model"]), tables.data, tables.inner)
+    if full["protocol"] == PROTOCOL:
+        full["protocol"] = protocol_needed(tables)
+    full["model"] = {**tables.model.to_table(), **full["model"]}
     full["data"] = {**tables.data.to_table(), **full.get("data", {})}
     full["inner"] = {**tables.inner.to_table(), **full.get("inner", {})}
     for section, usual in Manifest.SUGGESTED.items():
@@ -264,8 +324,13 @@ def complete(raw: Mapping[str, Any]) -> dict[str, Any]:
         _complete_round(full["round"], tables)
         _complete_stale(full["round"])
     if isinstance(full["state"], dict):
-        _complete_state(full["state"], tables.model, full["round"], full["codec"])
+        _complete_state(full["state"], spec_of(tables.model), full["round"], full["codec"])
     return full
+
+
+def protocol_needed(tables: Tables) -> int:
+    """Return the lowest protocol version that has every feature that the tables use."""
+    return NEWEST_PROTOCOL if tables.model.pins() else PROTOCOL
 
 
 def _without(raw: Mapping[str, Any], fields: Collection[tuple[str, str]]) -> dict[str, Any]:
@@ -299,28 +364,26 @@ def _complete_stale(section: dict[str, Any]) -> None:
         section.setdefault("stale", "shorten")
 
 
-def _complete_state(section: dict[str, Any], model: ModelConfig, rules: Any, codec: Any) -> None:
-    from atoll.node.models.tensor_specs import count_parameters, embeddings, layer_sizes, tensor_columns, tensor_specs
-
-    parameters = count_parameters(model)
+def _complete_state(section: dict[str, Any], model: ModelSpec, rules: Any, codec: Any) -> None:
+    parameters = model.parameters
     several = dict(rules) if isinstance(rules, Mapping) else {}
     packed = codec if isinstance(codec, dict) else {}
     factors, radial = packed.get("name") == "lowrank", several.get("average") == "radial"
-    shapes = [(spec.size // spec.shape[-1], spec.shape[-1]) for spec in tensor_specs(model)]
+    shapes = [(tensor.size // columns, columns) for tensor, columns in zip(model.tensors, model.columns, strict=True)]
     section.setdefault("parameters", parameters)
     largest = max(m * n for m, n in shapes) if factors else 0
     section.setdefault("chunk", suggested_chunk(parameters, several.get("fragments"), largest))
     if several.get("fragments") == 1 and not factors and not radial:
         section.setdefault("layers", ())
     elif not section.get("layers"):
-        section["layers"] = layer_sizes(model)
+        section["layers"] = model.layer_sizes
         section.pop("theta0", None)  # that of a model cut otherwise
-    section.setdefault("embeddings", embeddings(model) if radial else ())
+    section.setdefault("embeddings", model.embedding_numbers if radial else ())
     if not factors:
         section.setdefault("columns", ())
     else:
         if not section.get("columns"):
-            section["columns"] = tensor_columns(model)
+            section["columns"] = model.columns
             section.pop("theta0", None)
         if not packed.get("rank"):
             packed["rank"] = max(min(LOW_RANK, largest_rank(shapes)), 1)
@@ -335,17 +398,14 @@ def _complete_state(section: dict[str, Any], model: ModelConfig, rules: Any, cod
                     parameters, state.chunk, state.layers, fragments, several["packing"],
                     state.columns if factors else (), packed["rank"] if factors else 0,
                 )  # fmt: skip
-                section["theta0"] = initial_digest(model, layout)
+                section["theta0"] = initial_digest(model.config, layout)
 
 
-def initial_digest(model: ModelConfig, layout: ChunkLayout) -> str:
-    """Digest (hex) of the state that a run of ``model`` starts from. Takes eight bytes of memory a parameter."""
-    from atoll.node.models.tensor_specs import tensor_specs
+def initial_digest(model: AnyModelConfig, layout: ChunkLayout) -> str:
+    """Return the hex digest of the state that a run of ``model`` starts from. It takes eight bytes a parameter."""
     from atoll.protocol.diloco.global_state import GlobalState
-    from atoll.protocol.diloco.initial_weights import theta0
 
-    params = theta0(model.seed, tensor_specs(model))
-    return GlobalState.fresh(layout, params).digest().hex()
+    return GlobalState.fresh(layout, spec_of(model).initial()).digest().hex()
 
 
 def verify(manifest: Manifest, *, trial: bool = False) -> Tables:
@@ -354,19 +414,22 @@ def verify(manifest: Manifest, *, trial: bool = False) -> Tables:
     trial: whether it will have another number of rounds. Raises :class:`ManifestError` naming every contradiction. Does
     not look at the training data (:func:`data_here`).
     """
-    from atoll.node.models.tensor_specs import count_parameters, embeddings, layer_sizes, tensor_columns
-
     tables = Tables.of(manifest.model_dump())
     problems = []
-    parameters = count_parameters(tables.model)
+    check_model(tables.model)
+    model = spec_of(tables.model)
+    parameters = model.parameters
     state, round_ = manifest.state, manifest.round
-    preset = PRESETS[tables.model.preset]
-    sizes = {key: getattr(tables.model, key) for key in preset}
-    if sizes != preset and (other := next((name for name in PRESETS if PRESETS[name] == sizes), None)):
-        problems.append(
-            f'model.preset = "{tables.model.preset}", and the sizes are those of "{other}"; write preset = "{other}", '
-            f"or {anew(manifest, 'model', 'state')}"
-        )
+    if manifest.protocol < (needed := protocol_needed(tables)):
+        problems.append(f"protocol = {manifest.protocol} lacks features that this manifest uses; set it to {needed}")
+    if isinstance(tables.model, ModelConfig):
+        preset = PRESETS[tables.model.preset]
+        sizes = {key: getattr(tables.model, key) for key in preset}
+        if sizes != preset and (other := next((name for name in PRESETS if PRESETS[name] == sizes), None)):
+            problems.append(
+                f'model.preset = "{tables.model.preset}", and the sizes are those of "{other}"; write preset = '
+                f'"{other}", or {anew(manifest, "model", "state")}'
+            )
     if tables.data.source == "text" and tables.data.python is not None:
         problems.append(f'data.files with source = "text" is still of the standard library; {anew(manifest, "data")}')
     if state.parameters != parameters:
@@ -374,9 +437,9 @@ def verify(manifest: Manifest, *, trial: bool = False) -> Tables:
             f"state.parameters: the model has {parameters}, found {state.parameters}; if you have changed the model, "
             f"{anew(manifest, 'state')}"
         )
-    elif state.layers and state.layers != layer_sizes(tables.model):
+    elif state.layers and state.layers != model.layer_sizes:
         problems.append("state.layers: these are not the sizes of the model's tensors; delete the line and sign again")
-    elif state.columns and state.columns != tensor_columns(tables.model):
+    elif state.columns and state.columns != model.columns:
         problems.append("state.columns: these are not the model's; delete the line and sign again")
     else:
         digest = initial_digest(tables.model, manifest.layout)
@@ -385,9 +448,9 @@ def verify(manifest: Manifest, *, trial: bool = False) -> Tables:
                 f"state.theta0: the model's initial state has the digest {digest}, found {state.theta0}; if you have "
                 f"changed the model, {anew(manifest, 'state')}"
             )
-    if round_.average == "radial" and state.embeddings != embeddings(tables.model):
+    if round_.average == "radial" and state.embeddings != model.embedding_numbers:
         problems.append(
-            f"state.embeddings: those of the model are {list(embeddings(tables.model))}, found "
+            f"state.embeddings: those of the model are {list(model.embedding_numbers)}, found "
             f"{list(state.embeddings)}; delete the line and sign again"
         )
     if round_.merge != "mix" and round_.mix != (usual := Manifest.SUGGESTED["round"]["mix"]):

@@ -14,13 +14,12 @@ from numpy.typing import NDArray
 
 import atoll
 from atoll.node.models import export as checkpoint
-from atoll.node.models.tensor_specs import count_parameters, tensor_specs
+from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho
 from atoll.node.training.host_limits import cores
 from atoll.protocol.averaging.island import Island
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.shutdown import aside, ending, on_signals
-from atoll.protocol.diloco.initial_weights import theta0
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.peer_cache import PeerBook
 from atoll.protocol.libp2p.reachability import Finding, ReachabilityWatch
@@ -28,6 +27,7 @@ from atoll.protocol.rules.commits import Position
 from atoll.protocol.wire.transport import PeerId
 
 from .contribution_log import FOLDER, Contributions
+from .contributors import contributors_of, names_of
 from .names import public_name
 from .options import Finish, NodeOptions, ObserverOptions
 from .preflight import has_to_compile, prepare
@@ -37,6 +37,8 @@ PROGRESS_EVERY = 1.0
 """Seconds between two ``progress`` events."""
 EXPORTS = 4
 """Checkpoints for people that wait while another is written: where the disk is slower, the oldest are left out."""
+MAX_CONTRIBUTORS = 10_000
+"""The most contributors that a checkpoint names."""
 LEAVING = 3.0
 """Seconds for which a node that was told to leave waits for them."""
 IN_ORDER = 5.0
@@ -121,9 +123,7 @@ async def _train(session: Session, options: NodeOptions, name: str) -> None:
             finish=options.finish,
             reachable=not options.client_mode,
             ask=not options.client_mode and not options.announce,
-            keep_every=saving_every(count_parameters(session.model))
-            if options.keep_every is None
-            else options.keep_every,
+            keep_every=saving_every(manifest.state.parameters) if options.keep_every is None else options.keep_every,
             keep_contributions=options.keep_contributions,
             over=island.rest if options.finish is Finish.stay else None,
         )
@@ -163,6 +163,8 @@ async def _live(
             sent = session.transport.bytes_sent
             fields["bytes_sent"], counted = sent - counted, sent
             fields |= use.of(peer)
+            if exporter is not None:
+                exporter.credit(contributors_of(fields, names_of(peer)))
         session.event(event, **fields)
         if event == "digest" and exporter is not None:
             exporter.digest(fields["commit"], fields["digest"])
@@ -180,10 +182,9 @@ async def _live(
         witnesses = Contributions(
             session.folder / FOLDER, keep_contributions, warn=lambda text: session.event("warning", message=text)
         )
-    seed = session.model.seed
     peer = Peer(
         transport=session.transport, signer=session.signer, manifest=manifest, store=session.store,
-        theta0=partial(theta0, seed, tensor_specs(session.model)), events=events, island=island, name=name,
+        theta0=spec_of(session.model).initial, events=events, island=island, name=name,
         version=atoll.__version__, reachable=reachable, on_head=head,
         linger=float("inf") if finish is Finish.stay else 30.0, keep_every=keep_every, witnesses=witnesses,
     )  # fmt: skip
@@ -329,6 +330,13 @@ class _Exporter:
         """The last commit whose digest is known, and the digest."""
         self._due: deque[tuple[Position, NDArray[np.float32], str]] = deque(maxlen=EXPORTS)
         self._writing: asyncio.Task[None] | None = None
+        self._contributors = checkpoint.newest_provenance(folder).contributors
+
+    def credit(self, contributors: dict[str, str]) -> None:
+        """Record the contributors of a commit, for the model card."""
+        for peer, name in contributors.items():
+            if peer in self._contributors or len(self._contributors) < MAX_CONTRIBUTORS:
+                self._contributors[peer] = name or self._contributors.get(peer, "")
 
     async def head(self, position: Position, params: NDArray[np.float32]) -> None:
         """A commit was applied; ``params`` are copied now, since the next one changes them in place."""
@@ -353,12 +361,12 @@ class _Exporter:
 
     async def _write(self, position: Position, params: NDArray[np.float32], digest: str) -> None:
         session = self._session
-        metadata = checkpoint.Metadata(
-            run=session.run_id.hex(), name=session.manifest.name, model=session.model.to_table(),
-            round=position.head.round, outer_step=position.head.outer_step, tokens=position.tokens, digest=digest,
-        )  # fmt: skip
+        metadata = checkpoint.Metadata.at(session.manifest, position, digest)
+        provenance = checkpoint.Provenance(
+            position.head.id.hex(), dict(session.manifest.data), dict(self._contributors)
+        )
         try:
-            path = await aside(partial(checkpoint.save, self._folder, params, metadata))
+            path = await aside(partial(checkpoint.save, self._folder, params, metadata, provenance=provenance))
             session.event("checkpoint", round=position.head.round, outer_step=position.head.outer_step, path=str(path))
         except AtollError as error:
             session.event("warning", message=str(error))
@@ -424,4 +432,4 @@ def _evaluator(session: Session, options: ObserverOptions) -> Any:
     from atoll.node.training.evaluate import Evaluator
 
     torch.set_num_threads(max(options.threads, 1))
-    return Evaluator(session.model, session.data, options.device)
+    return Evaluator(session.model, session.data, options.device, max_tokens=options.max_tokens)

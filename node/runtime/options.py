@@ -78,3 +78,5 @@ class ObserverOptions:
     every: int = 1
     """Evaluate every so many commits (of each fragment, where there are several); the last one always."""
     log: LogStyle = LogStyle.auto
+    max_tokens: int | None = None
+    """Score only about this many held-out tokens. None scores all of them."""

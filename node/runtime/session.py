@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import atoll
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig, to_toml
+from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig, read_model_table, to_toml
+from atoll.node.models.files import served_digests, stored
 from atoll.node.monitor.join_diagnostics import tell_reasons
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError, DataError, ManifestError, NetworkError, ResourceError, UsageError
@@ -24,9 +25,12 @@ from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.state_folder import StateFolder, default_state
 from atoll.protocol.libp2p.peer_cache import PeerBook
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.files import FileServer
 from atoll.protocol.sync.server import manifest_of
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer, load_or_create_identity
+
+from .model_download import fetch_model
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -45,13 +49,15 @@ class Session:
     folder: Path
     run_id: bytes
     manifest: Manifest
-    model: ModelConfig
+    model: AnyModelConfig
     data: DataConfig
     inner: InnerConfig
     signer: Ed25519Signer
     transport: HivemindTransport
     store: Store
     log: EventLog
+    files: FileServer | None = None
+    """Serves the files that the manifest pins to other peers."""
 
     def event(self, event: str, /, **fields: Any) -> None:
         """Write an event; a field called ``peer`` is about another peer and is logged as ``from``."""
@@ -62,9 +68,9 @@ class Session:
 async def open_session(
     *, address: str, state: Path | None, prefix: str, listen: tuple[str, ...], announce: tuple[str, ...],
     client_mode: bool, seed: int | None, timeout: float, data: Path | None,
-    echo: Callable[[dict[str, Any]], None] | None,
+    echo: Callable[[dict[str, Any]], None] | None, needs_data: bool = True,
 ) -> AsyncIterator[Session]:  # fmt: skip
-    """Lock the folder, join the network, fetch and check the manifest, open the store; undo all of it at the end.
+    """Lock the folder, join the network, fetch the manifest and the model, and open the store.
 
     Raises the errors of each step; nothing that was there before is lost by any of them.
     """
@@ -108,7 +114,8 @@ async def open_session(
                     "ask its organiser to add this peer id, and start again with the new address and "
                     f"--state {shlex.quote(str(folder))}, where this identity lies"
                 )
-            model, source = ModelConfig.from_table(manifest.model), data_of(manifest, data)
+            model = read_model_table(manifest.model)
+            source = data_of(manifest, data) if needs_data else DataConfig.from_table(manifest.data)
             from atoll.protocol.sync.server import serve_manifest
 
             await serve_manifest(transport, to_toml(manifest).encode())
@@ -119,9 +126,14 @@ async def open_session(
             # Not before the store: it refuses a folder that is another run's.
             if kept is None:
                 replace_file(folder / MANIFEST_FILE, to_toml(manifest).encode())
+            files = FileServer(transport, manifest.admits)
+            await files.start()
+            await fetch_model(model, transport, run.peer_ids, folder, log, timeout)
+            for digest in served_digests(model.pins().values()):
+                files.add(digest, stored(digest))
         yield Session(
             folder, run.run_id, manifest, model, source, InnerConfig.from_table(manifest.inner), signer, transport,
-            store, log,
+            store, log, files,
         )  # fmt: skip
 
 

@@ -1,6 +1,6 @@
 """``atoll swarm``: prepare, start, show, finish.
 
-The swarm itself never imports torch or hivemind: it starts processes, follows their event logs and writes results.
+The swarm itself trains nothing: it starts processes, follows their event logs and writes results.
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ from rich.live import Live
 
 from atoll.node.monitor.console import several
 from atoll.node.monitor.terminal import LastingConsole
+from atoll.node.organiser.model_choice import ModelChoice
 from atoll.node.training.host_limits import cores
-from atoll.protocol.base.errors import AtollError, ManifestError, ResourceError, StateError
+from atoll.protocol.base.errors import AtollError, ResourceError, StateError
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.rules.manifest import Manifest
 
@@ -35,9 +36,11 @@ from . import table
 from .budget import Costs, Plan, plan_rounds
 from .launch import LISTEN, Interrupted, relayed, start_bootstrap, start_node, text_of
 from .ledger import Ledger
+from .options import SwarmOptions
 from .processes import PATIENCE, Child, Family, Interrupts, child_environment
 from .report import build_report, summary, write_json
 from .results import draw, export_checkpoint, write_sample
+from .template import fitted, template
 
 DEFAULT_MINUTES = 4.0
 TICK = 0.25
@@ -55,21 +58,6 @@ RUNS = Path("runs")
 """Where swarms have their folders if nothing else is said."""
 
 
-@dataclass(frozen=True)
-class SwarmOptions:
-    nodes: int = 4
-    manifest: Path | None = None
-    rounds: int | None = None
-    minutes: float | None = None
-    """None: four minutes, or with a manifest as many rounds as it says."""
-    report: Path | None = None
-    out: Path | None = None
-    seed: int | None = None
-    device: str = "cpu"
-    data: Path | None = None
-    as_json: bool = False
-
-
 @dataclass
 class _Run:
     """What one swarm knows about itself."""
@@ -84,6 +72,8 @@ class _Run:
     ledger: Ledger = field(default_factory=Ledger)
     bars: dict[str, float] = field(default_factory=dict)
     announced: set[str] = field(default_factory=set)
+    max_tokens: int | None = None
+    """The number of held-out tokens that the observer has time to score. None means all."""
 
     def say(self, text: str, style: str | None = None) -> None:
         self.console.print(text, style=style, markup=False, highlight=False, soft_wrap=True)
@@ -96,7 +86,13 @@ def run_swarm(options: SwarmOptions, on_folder: Callable[[Path], None] = lambda 
     """Run a swarm to its end; returns the exit code. ``on_folder`` is told where everything goes."""
     started = time.monotonic()
     _check_apart(options)  # before its text is read
-    manifest = _template(options)
+    if options.out is not None:
+        _check_empty(options.out)  # before a model is downloaded
+    if options.model.model or options.model.init_from:
+        print(f"preparing {options.model.model or options.model.init_from} …", file=sys.stderr, flush=True)
+    manifest = template(options)
+    if options.model != ModelChoice():
+        started = time.monotonic()  # A download does not count against --minutes.
     if options.data is None:
         options = replace(options, data=text_of(manifest))
         _check_apart(options)
@@ -168,34 +164,13 @@ def _run(run: _Run, manifest: Manifest) -> int:
 
 def _clear(folder: Path, *, whole: bool) -> None:
     """Remove what :func:`_plan` and :func:`start_bootstrap` began, so that the same command can begin again."""
-    for name in ("measure", "bootstrap"):
+    for name in ("measure", "bootstrap", "manifest.files"):
         shutil.rmtree(folder / name, ignore_errors=True)
     with contextlib.suppress(OSError):
         for name in ("draft.toml", "manifest.toml", "owner.key", "address"):
             (folder / name).unlink(missing_ok=True)
         if whole:
             folder.rmdir()
-
-
-def _template(options: SwarmOptions) -> Manifest:
-    """The manifest to start from, unsigned, with a group that this many nodes can form."""
-    if options.manifest is not None:
-        from atoll.node.organiser.manifest_draft import read_template
-
-        manifest = read_template(options.manifest, options.data)
-        if manifest.round.quorum > options.nodes:
-            raise ManifestError(
-                f"{options.manifest}: quorum = {manifest.round.quorum} exceeds --nodes {options.nodes}; "
-                "start more nodes, or lower the quorum"
-            )
-        # The nodes of this swarm are nobody that a list could name.
-        return manifest.replace(access={"admit": "open", "peers": []})
-    from atoll.node.organiser.manifest_draft import new_manifest
-
-    manifest = new_manifest(data=options.data.absolute() if options.data is not None else "stdlib")
-    quorum = min(manifest.round.quorum, options.nodes)
-    # Room for a few nodes started by hand.
-    return manifest.replace(round={"quorum": quorum, "max_group": max(manifest.round.max_group, options.nodes + 4)})
 
 
 def _check_apart(options: SwarmOptions) -> None:
@@ -225,6 +200,12 @@ def _no_report(path: Path, error: OSError) -> ResourceError:
     return ResourceError(f"the report cannot be written to {path}: {error.strerror}; name another file with --report")
 
 
+def _check_empty(out: Path) -> None:
+    with contextlib.suppress(OSError):  # Creating and probing the folder reports what else is wrong with it.
+        if any(out.iterdir()):
+            raise StateError(f"{out} is not empty; choose another folder with --out, or remove it")
+
+
 def _make_folder(options: SwarmOptions, name: str) -> Path:
     stamp = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
     out = options.out if options.out is not None else RUNS / f"{name}-{stamp}"
@@ -232,8 +213,7 @@ def _make_folder(options: SwarmOptions, name: str) -> Path:
         if options.out is None and out.exists():  # another swarm was started within this second
             out = out.with_name(f"{out.name}-{os.getpid()}")
         out.mkdir(parents=True, exist_ok=True)
-        if any(out.iterdir()):
-            raise StateError(f"{out} is not empty; choose another folder with --out, or remove it")
+        _check_empty(out)
         probe = out / ".probe"
         probe.write_bytes(b"")
         probe.unlink()
@@ -245,7 +225,9 @@ def _make_folder(options: SwarmOptions, name: str) -> Path:
 
 def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
     """Measure, choose the number of rounds, sign, and write ``manifest.toml`` and the owner's key."""
-    from atoll.node.models.config import to_toml
+    from atoll.node.models.config import read_model_table, to_toml
+    from atoll.node.models.files import publish
+    from atoll.protocol.sync.files import files_beside
     from atoll.protocol.wire.identity import load_or_create_identity
 
     options = run.options
@@ -260,6 +242,9 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
         "compiling on a first start …"
     )
     costs = _measure(run, draft)
+    manifest = fitted(manifest, options, costs, run.cores)
+    if options.tokens is not None:
+        fixed = manifest.budget.rounds
     plan = plan_rounds(
         costs,
         nodes=options.nodes,
@@ -278,6 +263,7 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
         f"{table.human_time(run.elapsed() + plan.total)} after the start"
     )
     manifest = manifest.sign(load_or_create_identity(run.out / "owner.key"))
+    publish(list(read_model_table(manifest.model).pins().values()), files_beside(run.out / "manifest.toml"))
     (run.out / "manifest.toml").write_text(to_toml(manifest), "utf-8")
     draft.unlink()
     return manifest, plan
@@ -307,6 +293,7 @@ def _measure(run: _Run, draft: Path) -> Costs:
         steps.append(found["step"])
         evaluation, imports = max(evaluation, found.get("evaluation", 0.0)), max(imports, found["imports"])
         run.bars.update(found.get("ngram", {}))
+        run.max_tokens = found.get("max_tokens", run.max_tokens)
     # The observer may be some evaluations behind when the last round ends.
     finish = 12.0 + 2 * evaluation
     return Costs(step=max(steps), evaluation=evaluation, node_start=imports + 3.0, finish=finish)
@@ -324,6 +311,8 @@ def _start_nodes(run: _Run, env: dict[str, str], address: str, threads: int) -> 
         start_node(run.family, run.out, index, address, env, ["--threads", str(threads), *common, *seed(index)])
     arguments = ["atoll", "observe", address, "--state", str(run.out / "observer"), "--threads", "1", *LISTEN]
     arguments += ["--log", "plain", *common, *seed(options.nodes)]
+    if run.max_tokens is not None:
+        arguments += ["--max-tokens", str(run.max_tokens)]
     run.family.start("observer", run.out / "observer", arguments, env)
     run.ledger = Ledger(run.family.children)
 
@@ -441,7 +430,14 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
             checkpoint = export_checkpoint(run.out, manifest)
             if checkpoint is not None:
                 files["checkpoint"] = str(checkpoint.relative_to(run.out))
-                sample = write_sample(run.family, run.interrupts, checkpoint, run.out, options.device)
+                sample = write_sample(
+                    run.family,
+                    run.interrupts,
+                    checkpoint,
+                    run.out,
+                    options.device,
+                    has_tokenizer="tokenizer" in manifest.model,
+                )
                 if sample is not None:
                     files["sample"] = str(sample.relative_to(run.out))
     report = build_report(

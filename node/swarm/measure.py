@@ -11,36 +11,41 @@ import json
 import sys
 import time
 
+EVALUATION_SECONDS = 5.0
+"""The time to which an evaluation is limited for a model with a tokenizer or pretrained weights."""
+
 
 def measure(path: str, seconds: float, device: str, data: str | None, evaluate: bool) -> dict[str, object]:
     """What was measured, in seconds: ``step`` is an inner step, ``imports`` getting ready.
 
     evaluate: also ``evaluation``, scoring the held-out text once, and ``ngram``, what n-gram tables score there
-    (nats per byte).
+    (nats per byte). ``max_tokens`` is the part of the held-out text that was scored, if it was limited.
     """
     began = time.monotonic()
     import numpy as np
 
-    from atoll.node.data import load
-    from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
-    from atoll.node.models.tensor_specs import tensor_specs
+    from atoll.node.data.loader import open_samples
+    from atoll.node.models.catalog import spec_of
+    from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
     from atoll.node.runtime.preflight import prepare
     from atoll.node.training.learner import Learner
-    from atoll.protocol.diloco.initial_weights import theta0
     from atoll.protocol.rules.manifest import Manifest
 
     manifest = Manifest.load(path)
-    model = ModelConfig.from_table(manifest.model)
+    model = read_model_table(manifest.model)
     config = DataConfig.from_table(manifest.data)
     if data is not None:
         config = config.model_copy(update={"path": data})
     inner = InnerConfig.from_table(manifest.inner)
-    text = load(config, model.context).train
-    host = theta0(model.seed, tensor_specs(model))
-    learner = Learner(model, inner, manifest.round.inner_steps, manifest.budget.rounds, text, host, device=device)
+    spec = spec_of(model)
+    samples, host = open_samples(config, spec), spec.initial()
+    learner = Learner(model, inner, manifest.round.inner_steps, manifest.budget.rounds, samples, host, device=device)
     units = np.arange(inner.batch, dtype=np.int64)
+    warming_up = time.monotonic()
     for step in range(3):
         learner.step(units + step * inner.batch, 0, step)
+        if time.monotonic() - warming_up > seconds / 2:
+            break
     imports = time.monotonic() - began
 
     steps, started = 0, time.monotonic()
@@ -51,7 +56,14 @@ def measure(path: str, seconds: float, device: str, data: str | None, evaluate: 
     if evaluate:
         from atoll.node.training.evaluate import Evaluator
 
-        evaluator = Evaluator(model, config, device)
+        # A forward pass takes about a third of the time of a step, or half of it where weights are frozen.
+        seconds_per_token = elapsed / steps / learner.tokens_per_step / 2
+        del learner
+        if model.pins():
+            found["max_tokens"] = max_tokens = max(int(EVALUATION_SECONDS / seconds_per_token), 4 * model.context)
+        else:
+            max_tokens = None
+        evaluator = Evaluator(model, config, device, samples=samples, max_tokens=max_tokens)
         started = time.monotonic()
         evaluator.loss(host)
         found |= {"evaluation": time.monotonic() - started, "ngram": evaluator.ngrams()}

@@ -55,7 +55,7 @@ def plot_loss(curve: list[Evaluation], bars: Mapping[str, float], title: str, pa
         # The loss of the untrained model would leave no room for what matters.
         top = min(max(losses), max(bars.values(), default=max(losses)) + 0.7)
         axes[0].set_ylim(min([*losses, *bars.values()]) - 0.2, top + 0.1)
-    axes[0].set_ylabel("held-out loss, nats per byte")
+    axes[0].set_ylabel("held-out loss, nats per token")
     figure.suptitle(title, fontsize=11)
     temporary = path.with_name(f".{path.name}.part")
     figure.savefig(temporary, format="png")

@@ -120,7 +120,7 @@ def summary(report: Mapping[str, Any]) -> list[str]:
         f"{human_count(report['tokens'])} tokens" + (" (interrupted)" if report["interrupted"] else ""),
         f"held-out loss {first:.3f}"
         + (f" -> {loss:.3f}" if len(report["val_loss"]) > 1 else ", scored once,")
-        + " nats per byte"
+        + " nats per token"
         + (f"   (tables: {bars})" if bars else "")
         if loss is not None and first is not None
         else "held-out loss: none was measured",

@@ -47,10 +47,13 @@ def export_checkpoint(out: Path, manifest: Manifest) -> Path | None:
     return folder / newest[1].with_suffix(".safetensors").name
 
 
-def write_sample(family: Family, interrupts: Interrupts, checkpoint: Path, out: Path, device: str) -> Path | None:
+def write_sample(
+    family: Family, interrupts: Interrupts, checkpoint: Path, out: Path, device: str, *, has_tokenizer: bool = False
+) -> Path | None:
     """Let ``atoll generate`` continue a few words with the checkpoint; None when it did not work out."""
     folder = out / "sample"
-    arguments = ["atoll", "generate", str(checkpoint), "--prompt", SAMPLE_PROMPT, "--length", "600", "--json"]
+    prompt, length = ("The", "48") if has_tokenizer else (SAMPLE_PROMPT, "600")
+    arguments = ["atoll", "generate", str(checkpoint), "--prompt", prompt, "--length", length, "--json"]
     child = family.start("sample", folder, [*arguments, "--device", device], child_environment(1))
     for _ in range(int(SAMPLE_PATIENCE / 0.1)):
         if child.code is not None or interrupts.wait(0.1):

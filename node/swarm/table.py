@@ -178,7 +178,7 @@ def _loss(ledger: Ledger, header: Header) -> list[RenderableType]:
         )
     if not entries:
         return []
-    return [Text("\nheld-out loss, nats per byte", "dim"), bars]
+    return [Text("\nheld-out loss, nats per token", "dim"), bars]
 
 
 def _foot(header: Header) -> Text:

@@ -2,72 +2,114 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
+from functools import cached_property, lru_cache
 
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.node.models.config import DataConfig, ModelConfig
+from atoll.node.data import Corpus, load
+from atoll.node.data.loader import open_samples
+from atoll.node.data.samples import Batch, Samples
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import AnyModelConfig, DataConfig
 
 BATCH_TOKENS = 4096
-"""Tokens that go through the model at once; larger batches are no faster on a CPU."""
+"""The most tokens that go through the model at once. Larger batches are no faster on a CPU."""
+BATCH_TOKENS_WITH_TOKENIZER = 1024
+"""The same for a large vocabulary, whose logits take hundreds of megabytes for this many tokens."""
 
 
 class Evaluator:
-    """Scores parameters on the held-out bytes of ``data``, read once.
+    """Scores parameters on the run's held-out sequences, which are the same for every round and every peer.
 
-    The windows are the text cut into pieces of ``context`` bytes, each predicted from what precedes it in its window:
-    every byte but the very first is scored exactly once, so losses of different rounds and peers compare.
+    Args:
+        model: The ``[model]`` table.
+        data: The ``[data]`` table.
+        device: The device to compute on.
+        samples: The run's samples. By default they are opened from ``data``.
+        max_tokens: Score only evenly spaced sequences that add up to about this many tokens. None scores all.
     """
 
-    def __init__(self, model: ModelConfig, data: DataConfig, device: str = "cpu") -> None:
+    def __init__(
+        self,
+        model: AnyModelConfig,
+        data: DataConfig,
+        device: str = "cpu",
+        *,
+        samples: Samples | None = None,
+        max_tokens: int | None = None,
+    ) -> None:
         import torch
 
-        from atoll.node.data import load
-        from atoll.node.models.tensor_specs import count_parameters
-        from atoll.node.models.transformer import Transformer
-
+        from .device import precision
         from .learner import choose_device, within_memory
 
         self._device = choose_device(device)
-        self.corpus = load(data, model.context)
-        self.bytes = len(self.corpus.validation) - 1
-        """Bytes that are scored."""
+        self._config, self._data = model, data
+        spec = spec_of(model)
+        held_out = (samples or open_samples(data, spec)).validation()
         with within_memory(self._device):
-            self._flat = torch.empty(count_parameters(model), device=self._device)
-            self._model = Transformer(model, self._flat)
-        context, text = model.context, torch.from_numpy(self.corpus.validation.astype(np.int64))
-        windows = text.unfold(0, context + 1, context)
-        batch = max(BATCH_TOKENS // context, 1)
-        self._batches = list(windows.split(batch))
-        rest = text[len(windows) * context :][None]
-        if rest.shape[1] > 1:
-            self._batches.append(rest)
+            self._flat = torch.empty(spec.parameters, device=self._device)
+            self._model = spec.build(self._flat, precision(self._device))
+        self._model.eval()
+        at_once = BATCH_TOKENS if model.tokenizer_hash is None else BATCH_TOKENS_WITH_TOKENIZER
+        self._batches = _rebatched(held_out, max(at_once // model.context, 1), max_tokens)
+        self.bytes = sum(map(_predictions, self._batches))
+        """The number of tokens that are scored."""
+        self.tokens = sum(batch.tokens[:, 1:].size for batch in self._batches)
+        """The number of tokens that go through the model, including those that a loss mask excludes."""
+
+    @cached_property
+    def corpus(self) -> Corpus:
+        """The bytes of a run on the standard library or on plain text."""
+        return load(self._data, self._config.context)
 
     def loss(self, params: NDArray[np.float32], every: int = 1) -> float:
-        """Nats per byte of the parameters, float32 in flat order; with ``every`` > 1 on that share of the text only."""
+        """Return the loss of the flat float32 ``params`` in nats per token, on one of ``every`` batches."""
         import torch
 
         from .learner import within_memory
 
-        chosen = self._batches[::every]
+        chosen, total = self._batches[::every], 0.0
         with within_memory(self._device), torch.inference_mode():
             self._flat.copy_(torch.from_numpy(params))
-            total = sum(float(self._model.loss(b.to(self._device), "sum")) for b in chosen)
-        return total / sum(len(b) * (b.shape[1] - 1) for b in chosen)
+            for batch in chosen:
+                mask = None if batch.mask is None else torch.from_numpy(batch.mask).to(self._device)
+                total += float(self._model.loss(torch.from_numpy(batch.tokens).to(self._device), "sum", mask))
+        return total / max(sum(map(_predictions, chosen)), 1)
 
     def ngrams(self) -> dict[str, float]:
-        """What tables of one, two and three bytes score on the same bytes (:mod:`atoll.node.training.ngram`)."""
+        """Return the losses of the unigram, bigram and trigram baselines. Only a run on bytes has them."""
         from .ngram import ngram_losses
 
+        if self._config.tokenizer_hash is not None:
+            return {}
         return ngram_losses(self.corpus.train, self.corpus.validation)
 
 
+def _predictions(batch: Batch) -> int:
+    return batch.tokens[:, 1:].size if batch.mask is None else int(batch.mask.sum())
+
+
+def _rebatched(batches: list[Batch], sequences: int, max_tokens: int | None) -> list[Batch]:
+    """Return batches of at most ``sequences`` sequences, thinned evenly to about ``max_tokens`` tokens."""
+    total = sum(batch.tokens[:, 1:].size for batch in batches)
+    stride = 1 if max_tokens is None else max(-(-total // max_tokens), 1)
+    result, position = [], 0
+    for tokens, mask in batches:
+        rows = np.arange(-position % stride, len(tokens), stride)
+        position += len(tokens)
+        for start in range(0, len(rows), sequences):
+            some = rows[start : start + sequences]
+            result.append(Batch(tokens[some], None if mask is None else mask[some]))
+    return result
+
+
 @lru_cache(maxsize=2)
-def _evaluator(model: ModelConfig, data: DataConfig) -> Evaluator:
+def _evaluator(model: AnyModelConfig, data: DataConfig) -> Evaluator:
     return Evaluator(model, data)
 
 
-def evaluate(params: NDArray[np.float32], model: ModelConfig, data: DataConfig) -> float:
+def evaluate(params: NDArray[np.float32], model: AnyModelConfig, data: DataConfig) -> float:
     """Nats per byte of ``params`` on the whole held-out set of ``data`` (CPU). The corpus is kept between calls."""
     return _evaluator(model, data).loss(params)

@@ -7,7 +7,9 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.node.models.config import ModelConfig
+from atoll.node.data.tokenizer import ByteTokenizer, load_tokenizer
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import AnyModelConfig
 from atoll.node.models.export import load
 
 
@@ -19,10 +21,19 @@ def generate(
     seed: int = 0,
     device: str = "auto",
 ) -> str:
-    """``prompt`` continued by ``tokens`` bytes, from the newest checkpoint in a folder, or the one at a file.
+    """Return ``prompt`` continued by the model in a checkpoint file, or in the newest checkpoint of a folder.
 
-    temperature: 0 takes the likeliest byte each time. Bytes that are no
-    UTF-8 come out as U+FFFD. Raises :class:`CheckpointError` and :class:`ResourceError` (device).
+    Args:
+        checkpoint: The file or folder.
+        prompt: The text to continue.
+        tokens: The number of tokens to generate. A model with a tokenizer stops earlier at its end-of-text token.
+        temperature: The sampling temperature. 0 takes the most likely token each time.
+        seed: The seed of the sampling.
+        device: The device to compute on.
+
+    Raises:
+        CheckpointError: The checkpoint cannot be read.
+        ResourceError: The device is absent or full.
     """
     found = load(checkpoint)
     return sample(found.params, found.model, prompt, tokens, temperature, seed, device)
@@ -30,33 +41,37 @@ def generate(
 
 def sample(
     params: NDArray[np.float32],
-    model: ModelConfig,
+    model: AnyModelConfig,
     prompt: str,
     tokens: int = 400,
     temperature: float = 0.8,
     seed: int = 0,
     device: str = "cpu",
 ) -> str:
-    """The same from a parameter vector, float32 in flat order."""
+    """Like :func:`generate`, from a flat float32 vector. Bytes that are not valid UTF-8 become U+FFFD."""
     import torch
 
-    from atoll.node.models.transformer import Transformer
-
+    from .device import precision
     from .learner import choose_device, within_memory
 
-    where = choose_device(device)
-    # drawn on the CPU, so that a seed gives one text on every device
+    where, spec = choose_device(device), spec_of(model)
+    tokenizer = load_tokenizer(spec.tokenizer_folder())
+    # Sampling happens on the CPU, so that a seed gives the same text on every device.
     generator = torch.Generator().manual_seed(seed)
-    # a document begins after the NUL that ends the one before
-    text = list(prompt.encode("utf-8", "surrogateescape")) or [0]
-    with within_memory(where), torch.inference_mode():
-        transformer = Transformer(model, torch.from_numpy(params).to(where))
-        for _ in range(tokens):
-            window = torch.tensor([text[-model.context :]], device=where)
-            logits = transformer(window)[0, -1, :256].float().cpu()
-            if temperature > 0:
-                following = torch.multinomial((logits / temperature).softmax(-1), 1, generator=generator)
-            else:
-                following = logits.argmax()
-            text.append(int(following))
-    return bytes(text[0 if prompt else 1 :]).decode("utf-8", "replace")
+    # A document begins after the token that ends the one before it.
+    text = tokenizer.encode(prompt) or [tokenizer.end_of_text]
+    with within_memory(where):
+        network = spec.build(torch.from_numpy(params).to(where), precision(where))
+        network.eval()
+        next_logits = network.predictor()
+        with torch.inference_mode():
+            for _ in range(tokens):
+                logits = next_logits(text)[: tokenizer.size].float().cpu()
+                if temperature > 0:
+                    following = int(torch.multinomial((logits / temperature).softmax(-1), 1, generator=generator))
+                else:
+                    following = int(logits.argmax())
+                if following == tokenizer.end_of_text and not isinstance(tokenizer, ByteTokenizer):
+                    break
+                text.append(following)
+    return tokenizer.decode(text[0 if prompt else 1 :])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import time
 import warnings
 from collections.abc import Callable, Iterator
@@ -15,10 +16,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from atoll.node.data.samples import ArraySamples, Batch, Samples
 from atoll.node.data.units import Units
-from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import AnyModelConfig, InnerConfig
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW, longest
-from atoll.node.models.transformer import Transformer
 from atoll.protocol.base.errors import ResourceError
 
 from .device import precision
@@ -42,16 +44,16 @@ class Learner:
     it is absent. Steps run in what :func:`.device.precision` says. micro_batch: sequences that go through
     the model at once; the gradient of a step is always that of the whole batch. patience: seconds before twice as many
     are tried, of which only who calls :meth:`grow` makes use. inner_steps: H, between two rounds of
-    one of the ``fragments``; rounds: of each of them in the whole run.
+    one of the ``fragments``; rounds: of each of them in the whole run. text: the run's samples, or an array of tokens.
     """
 
     def __init__(
         self,
-        model: ModelConfig,
+        model: AnyModelConfig,
         inner: InnerConfig,
         inner_steps: int,
         rounds: int,
-        text: NDArray[np.uint8],
+        text: NDArray[np.uint8] | Samples,
         host: NDArray[np.float32],
         *,
         device: str = "auto",
@@ -62,20 +64,32 @@ class Learner:
     ) -> None:
         self.device = choose_device(device)
         self.inner, self.inner_steps, self.rounds, self.fragments = inner, inner_steps, rounds, fragments
-        self.text = text
-        self.units = Units(len(text), model.context, model.seed)
+        self.samples = ArraySamples(text, text[:0], model.context, model.seed) if isinstance(text, np.ndarray) else text
         self.host = torch.from_numpy(host)
         shared = self.device.type == "cpu" and not apart
         self.flat = self.host if shared else torch.empty_like(self.host, device=self.device)
-        self.model = Transformer(model, self.flat)
+        self.dtype = precision(self.device)
+        spec = spec_of(model)
+        self.model = spec.build(self.flat, self.dtype)
         self.optimizer = InnerOptimizer(self.model, inner)
         self._at_once = MicroBatch(micro_batch or inner.batch, inner.batch, patience)
         self.tokens_per_step = inner.batch * model.context
-        self.dtype = precision(self.device)
-        self._pace = longest(self.device.type, len(self.host), model.context)
+        self._pace = longest(self.device.type, spec.total_parameters, model.context)
         """Seconds that a sequence takes: in the last step, and before the first at most."""
         self.in_vain = 0
         """Steps since the last update: they made none, because their gradients were not finite."""
+
+    @property
+    def text(self) -> NDArray[np.integer]:
+        """The training tokens of a learner that was given an array."""
+        assert isinstance(self.samples, ArraySamples)
+        return self.samples.train
+
+    @property
+    def units(self) -> Units:
+        """The order in which a learner that was given an array visits it."""
+        assert isinstance(self.samples, ArraySamples)
+        return self.samples.units
 
     @property
     def micro_batch(self) -> int:
@@ -135,10 +149,10 @@ class Learner:
         When the device's memory runs out, the micro-batch is halved and the step starts again with nothing changed.
         Raises :class:`ResourceError` when not even one sequence fits.
         """
-        tokens = torch.from_numpy(self.units.batch(self.text, units)).to(self.device, non_blocking=True)
+        batch = self.samples.batch(units)
         while True:
             try:
-                loss = self._gradient(tokens, between)
+                loss = self._gradient(batch, between)
                 break
             except torch.OutOfMemoryError as error:
                 self._forget()
@@ -160,8 +174,15 @@ class Learner:
         for parameter in self.optimizer.parameters:
             parameter.grad = None
 
-    def _gradient(self, tokens: torch.Tensor, between: Callable[[], None] | None) -> float:
-        """Leave the gradient of the mean loss over all sequences in the parameters' ``grad``."""
+    def _gradient(self, batch: Batch, between: Callable[[], None] | None) -> float:
+        """Leave the gradient of the mean loss in the parameters' ``grad``, and return that loss.
+
+        The mean is over the predictions that the batch's mask keeps. If it keeps none, the loss is NaN and the gradient
+        is zero.
+        """
+        tokens = torch.from_numpy(batch.tokens).to(self.device, non_blocking=True)
+        mask = None if batch.mask is None else torch.from_numpy(batch.mask).to(self.device, non_blocking=True)
+        counted = None if batch.mask is None else int(batch.mask.sum())
         total = torch.zeros((), device=self.device)
         at_once = max(min(int(LISTENS / self._pace), len(tokens)), 1) if between is not None else len(tokens)
         began, done, listened = time.monotonic(), 0, 0
@@ -172,15 +193,17 @@ class Learner:
                 between()
                 began += time.monotonic() - paused
             with self._autocast():
-                loss = self.model.loss(part)
-            if len(part) != len(tokens):
+                loss = self.model.loss(part) if mask is None else self.model.loss(part, "sum", mask[done:][: len(part)])
+            if counted is not None:
+                loss = loss / max(counted, 1)
+            elif len(part) != len(tokens):
                 loss = loss * (len(part) / len(tokens))
             loss.backward()  # type: ignore[no-untyped-call]
             total += loss.detach()
             done += len(part)
         mean = float(total)
         self._pace = (time.monotonic() - began) / len(tokens)
-        return mean
+        return mean if counted != 0 else math.nan
 
     def _autocast(self) -> contextlib.AbstractContextManager[object]:
         if self.dtype is torch.float32:

@@ -17,8 +17,7 @@ from torch import Tensor, nn
 from torch.optim.adamw import adamw
 
 from atoll.node.models.config import InnerConfig
-from atoll.node.models.tensor_specs import matrices
-from atoll.node.models.transformer import Transformer
+from atoll.node.models.network import Network
 
 from .device import precision
 
@@ -48,13 +47,13 @@ def progress_of_run(outer_step: int, steps: int, inner_steps: int, rounds: int, 
 class InnerOptimizer:
     """Takes one step on the gradients of a model: clips, sets the rates, updates, clears the gradients."""
 
-    def __init__(self, model: Transformer, config: InnerConfig) -> None:
+    def __init__(self, model: Network, config: InnerConfig) -> None:
         self.config = config
         self.parameters = list(model.named.values())
-        taken = dict(matrices(model.config)) if config.optimizer == "muon" else {}
+        taken = model.matrices if config.optimizer == "muon" else {}
         self.muon = Muon([(model.named[n], rows) for n, rows in taken.items()], config) if taken else None
         rest = [(n, p) for n, p in model.named.items() if n not in taken]
-        embeddings = ("embedding", "head")
+        embeddings = model.embeddings
         decayed = [p for n, p in rest if p.dim() > 1 and n not in embeddings]
         others = [p for n, p in rest if p.dim() < 2 or n in embeddings]
         self.adamw: list[AdamW | AdamW8bit] = []
@@ -67,6 +66,9 @@ class InnerOptimizer:
     def step(self, progress: float) -> bool:
         """Update at ``progress`` of the run. False, and nothing changed, when the gradient is not finite."""
         factor = rate(self.config, progress)
+        for parameter in self.parameters:
+            if parameter.grad is None:  # The batch did not reach it, as happens to an expert that no token chose.
+                parameter.grad = torch.zeros_like(parameter)
         largest = self.config.grad_clip or math.inf
         norm = nn.utils.clip_grad_norm_(self.parameters, largest)
         finite = bool(torch.isfinite(norm))

@@ -1,4 +1,4 @@
-"""AdamW with its state in 8 bits (arXiv:2110.02861), by bitsandbytes, which is optional.
+"""AdamW with its state in 8 bits (arXiv:2110.02861), by bitsandbytes, which is installed by default on Linux only.
 
 It saves 6 bytes of the device's memory a parameter. It is made for CUDA; on a CPU it works, slowly.
 """

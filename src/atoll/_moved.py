@@ -177,9 +177,30 @@ MODULES = {
 """Old module name to new module name."""
 
 NAMES: dict[str, dict[str, str]] = {
+    "node.cli": dict.fromkeys(
+        (
+            "AddressArgument",
+            "StateOption",
+            "DeviceOption",
+            "ThreadsOption",
+            "DataOption",
+            "ListenOption",
+            "SeedOption",
+            "TimeoutOption",
+            "LogOption",
+            "JsonOption",
+            "DEFAULT_LISTEN",
+            "LOCAL_LISTEN",
+            "where_to_listen",
+            "read_address",
+            "print_json",
+            "run_state",
+        ),
+        "node.commands.arguments",
+    ),
     "node.session": {"manifest_of": "protocol.sync.server"},
     "protocol.fragments": {"Accounts": "protocol.averaging.accounts", "early": "protocol.averaging.accounts"},
-}
+}  # fmt: skip
 """For an old module name, the names that have left it: ``"module"``, or ``"module:NewName"`` after a rename."""
 
 

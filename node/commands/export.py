@@ -1,0 +1,101 @@
+"""``atoll export``: writes a run's model in the format of transformers or peft."""
+
+from __future__ import annotations
+
+import json as json_module
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from atoll.node.monitor.console import describe, human_bytes
+from atoll.protocol.base.printable import printable
+from atoll.protocol.base.shutdown import run_to_end
+
+from .arguments import JsonOption, TimeoutOption, read_address
+
+if TYPE_CHECKING:
+    from atoll.node.models.export import Checkpoint
+
+
+def export(
+    source: Annotated[
+        str,
+        typer.Argument(
+            metavar="SOURCE",
+            help="A run address (or @FILE), a node's state folder, a swarm's output folder or a checkpoint.",
+            show_default=False,
+        ),
+    ],
+    output: Annotated[
+        Path, typer.Option("--output", "--out", "-o", metavar="DIR", help="The folder to write.", show_default=False)
+    ],
+    merge: Annotated[
+        bool, typer.Option("--merge", help="Merge LoRA adapters into the base model instead of writing an adapter.")
+    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Replace an earlier export in DIR.")] = False,
+    state: Annotated[
+        Path | None,
+        typer.Option(
+            "--state",
+            metavar="DIR",
+            help="With an address: keep the download and the peer identity here, for a run that admits listed peers "
+            "only. \\[default: a temporary folder]",
+            show_default=False,
+        ),
+    ] = None,
+    timeout: TimeoutOption = 60.0,
+    json: JsonOption = False,
+) -> int:
+    """Write a run's newest weights as a Hugging Face model, with its tokenizer and a model card.
+
+    The built-in model is written as a Llama. A LoRA run is written as a peft adapter unless you pass --merge.
+
+    Examples:
+
+      atoll export runs/demo-20260131-120000 -o my-model
+
+      atoll export ADDRESS -o my-model --merge
+    """
+    from atoll.node.organiser.model_export import check_target, export_model
+    from atoll.node.organiser.saved_weights import read_weights
+
+    check_target(output, force=force)
+    if not os.path.isdir(source) and ("atoll:" in source or source.startswith("@")):
+        checkpoint = _download(read_address(source), state, timeout)
+    else:
+        checkpoint = read_weights(Path(source))
+    typer.echo(f"writing outer step {checkpoint.metadata.outer_step} to {output} ...", err=True)
+    record = export_model(checkpoint, output, merge=merge, force=force)
+    if json:
+        typer.echo(json_module.dumps({"path": str(output)} | record))
+        return 0
+    loader = "peft.AutoPeftModelForCausalLM" if record["format"] == "peft" else "transformers.AutoModelForCausalLM"
+    typer.echo(f"wrote {output}: outer step {record['outer_step']}, {record['tokens']:,} tokens")
+    typer.echo(f"load it with {loader}.from_pretrained({json_module.dumps(str(output))})")
+    return 0
+
+
+def _download(address: str, state: Path | None, timeout: float) -> Checkpoint:
+    from atoll.node.runtime.remote_weights import download_weights
+    from atoll.protocol.base.disk import temporary_folder
+
+    found: list[Checkpoint] = []
+
+    async def download(folder: Path) -> int:
+        found.append(await download_weights(address, folder, timeout, _show_progress))
+        return 0
+
+    with temporary_folder("atoll-export-") as folder:
+        run_to_end(download(state or folder))
+    if not found:
+        raise KeyboardInterrupt
+    return found[0]
+
+
+def _show_progress(event: dict[str, Any]) -> None:
+    if event["event"] == "transfer":
+        typer.echo(f"downloading the weights: {human_bytes(event['done'])} of {human_bytes(event['total'])}", err=True)
+    elif event["event"] in ("looking", "unreached", "download", "warning") and (text := describe(event)):
+        typer.echo(printable(text), err=True)

@@ -1,0 +1,145 @@
+"""``atoll node``: joins a run and trains."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from atoll.node.monitor.console import LogStyle
+from atoll.node.runtime.options import Encode, Finish, NodeOptions
+from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.shutdown import run_to_end
+
+from .arguments import (
+    AddressArgument,
+    DataOption,
+    DeviceOption,
+    ListenOption,
+    LogOption,
+    SeedOption,
+    StateOption,
+    ThreadsOption,
+    TimeoutOption,
+    read_address,
+    run_state,
+    where_to_listen,
+)
+
+
+def node(
+    ctx: typer.Context,
+    address: AddressArgument,
+    state: StateOption = None,
+    name: Annotated[
+        str | None,
+        typer.Option(
+            "--name",
+            envvar="ATOLL_NAME",
+            help="Public name shown to others; '' for none. \\[default: two words made from the peer id]",
+            show_default=False,
+        ),
+    ] = None,
+    device: DeviceOption = "auto",
+    threads: ThreadsOption = 0,
+    encode: Annotated[
+        Encode,
+        typer.Option(
+            "--encode",
+            envvar="ATOLL_ENCODE",
+            help="Where contributions are encoded, with the same bytes; auto: on CUDA devices there, else on the host.",
+        ),
+    ] = Encode.auto,
+    data: DataOption = None,
+    listen: ListenOption = None,
+    announce: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--announce",
+            envvar="ATOLL_ANNOUNCE",
+            metavar="MULTIADDR",
+            help="Address under which others reach this machine, if it is not the one it listens on.",
+            show_default=False,
+        ),
+    ] = None,
+    client: Annotated[
+        bool,
+        typer.Option(
+            "--client",
+            envvar="ATOLL_CLIENT",
+            help="Accept no connections from other machines; only dial out. Not with --listen or --announce.",
+        ),
+    ] = False,
+    seed: SeedOption = None,
+    timeout: TimeoutOption = 60.0,
+    finish: Annotated[
+        Finish,
+        typer.Option(
+            "--finish", envvar="ATOLL_FINISH", help="When the run's budget is used up: exit, or stay and serve."
+        ),
+    ] = Finish.exit,
+    keep_every: Annotated[
+        float | None,
+        typer.Option(
+            "--keep-every",
+            envvar="ATOLL_KEEP_EVERY",
+            metavar="SECONDS",
+            min=0,
+            help="Save what was trained since the last commit so often, 4 bytes a parameter; 0: never. "
+            "\\[default: 5 s to 15 min, by the size of the model]",
+        ),
+    ] = None,
+    keep_contributions: Annotated[
+        int,
+        typer.Option("--keep-contributions", envvar="ATOLL_KEEP_CONTRIBUTIONS", metavar="ROSTERS", min=0, hidden=True),
+    ] = 0,
+    log: LogOption = LogStyle.auto,
+) -> int:
+    """Join a run and train: this is what a volunteer starts.
+
+    The node fetches the signed manifest, downloads the run's current state, trains on its own and meets the others
+    every round. While nobody answers it says what it tries, and ends after --timeout. Ctrl-C leaves cleanly; started
+    again, it goes on with the same identity.
+
+    Examples:
+
+      atoll node atoll:4f1c...@/ip4/203.0.113.7/tcp/31337/p2p/12D3KooW...
+
+      atoll node ADDRESS --device cuda --name reef --state /var/lib/atoll
+
+      ATOLL_ADDRESS=@/run/atoll/address atoll node          (containers: every option has an ATOLL_ variable)
+    """
+    address = read_address(address)
+    for option, given in (("--listen", listen), ("--announce", announce)):
+        if client and given:
+            raise UsageError(
+                f"--client accepts no connections, and {option} {given[0]} says where to reach this node; leave one of "
+                "them out"
+            )
+    if name is not None:
+        from atoll.protocol.wire.peer_records import check_name
+
+        check_name(name)
+    folder = run_state(address, state, data=data)
+    ctx.obj["state"] = folder
+    options = NodeOptions(
+        address=address,
+        state=folder,
+        name=name,
+        device=device,
+        threads=threads,
+        encode=encode,
+        data=data,
+        listen=where_to_listen(address, listen, client),
+        announce=tuple(announce or ()),
+        client_mode=client,
+        seed=seed,
+        timeout=timeout,
+        finish=finish,
+        keep_every=keep_every,
+        keep_contributions=keep_contributions,
+        log=log,
+    )
+    from atoll.node.runtime.daemon import run_node
+
+    return run_to_end(run_node(options), service=True)

@@ -1,0 +1,80 @@
+"""``atoll observe``: follows a run and evaluates its commits."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from atoll.node.monitor.console import LogStyle
+from atoll.node.runtime.options import ObserverOptions
+from atoll.protocol.base.shutdown import run_to_end
+
+from .arguments import (
+    AddressArgument,
+    DataOption,
+    DeviceOption,
+    ListenOption,
+    LogOption,
+    SeedOption,
+    StateOption,
+    ThreadsOption,
+    TimeoutOption,
+    read_address,
+    run_state,
+    where_to_listen,
+)
+from .counts import parse_count
+
+
+def observe(
+    ctx: typer.Context,
+    address: AddressArgument,
+    state: StateOption = None,
+    device: DeviceOption = "auto",
+    threads: ThreadsOption = 1,
+    data: DataOption = None,
+    listen: ListenOption = None,
+    seed: SeedOption = None,
+    timeout: TimeoutOption = 60.0,
+    every: Annotated[
+        int, typer.Option("--every", envvar="ATOLL_EVERY", min=1, help="Evaluate every so many commits.")
+    ] = 1,
+    log: LogOption = LogStyle.auto,
+    max_tokens: Annotated[
+        int | None,
+        typer.Option(
+            "--max-tokens",
+            envvar="ATOLL_MAX_TOKENS",
+            metavar="COUNT",
+            parser=parse_count,
+            help="Score only about this many held-out tokens, to evaluate faster. \\[default: all]",
+            show_default=False,
+        ),
+    ] = None,
+) -> int:
+    """Follow a run without training: score the global parameters of its commits on the held-out text.
+
+    Writes `evaluation` events into events.jsonl of its state folder; `atoll swarm` runs one of these.
+
+    Example:  atoll observe ADDRESS --state ./observer --every 5
+    """
+    address = read_address(address)
+    folder = run_state(address, state, "observer-", data)
+    ctx.obj["state"] = folder
+    options = ObserverOptions(
+        address=address,
+        state=folder,
+        device=device,
+        threads=threads,
+        data=data,
+        listen=where_to_listen(address, listen),
+        seed=seed,
+        timeout=timeout,
+        every=every,
+        log=log,
+        max_tokens=max_tokens,
+    )
+    from atoll.node.runtime.daemon import run_observer
+
+    return run_to_end(run_observer(options), service=True)

@@ -1,0 +1,162 @@
+"""``atoll swarm``: runs a whole swarm on this machine."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from atoll.protocol.base.errors import UsageError
+
+from .arguments import (
+    DataOption,
+    DeviceOption,
+    JsonOption,
+)
+from .model_options import (
+    BaseDtypeOption,
+    ContextOption,
+    FromScratchOption,
+    InitFromOption,
+    LoraOption,
+    ModelOption,
+    PresetOption,
+    TokenizerOption,
+    TokensOption,
+)
+
+
+def swarm(
+    ctx: typer.Context,
+    nodes: Annotated[
+        int, typer.Option("--nodes", "-n", envvar="ATOLL_NODES", min=1, max=64, help="Node processes to start.")
+    ] = 4,
+    manifest: Annotated[
+        Path | None,
+        typer.Option(
+            "--manifest",
+            "-m",
+            metavar="FILE",
+            help="Start from this manifest (signed anew by the swarm) instead of the demonstration's.",
+            show_default=False,
+        ),
+    ] = None,
+    rounds: Annotated[
+        int | None,
+        typer.Option(
+            "--rounds",
+            "-r",
+            min=1,
+            max=1_000_000,
+            help="Rounds of the run; not together with --minutes. \\[default: as many as fit into --minutes]",
+            show_default=False,
+        ),
+    ] = None,
+    minutes: Annotated[
+        float | None,
+        typer.Option(
+            "--minutes",
+            min=0.5,
+            max=100_000,
+            help="How long it may take, all in all; not together with --rounds. \\[default: 4; with --manifest as long "
+            "as its rounds take]",
+            show_default=False,
+        ),
+    ] = None,
+    report: Annotated[
+        Path | None,
+        typer.Option("--report", metavar="FILE", help="Also write the JSON report here.", show_default=False),
+    ] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            "--out",
+            "-o",
+            metavar="DIR",
+            help="Where everything goes. \\[default: ./runs/NAME-TIME]",
+            show_default=False,
+        ),
+    ] = None,
+    seed: Annotated[
+        int | None, typer.Option("--seed", min=0, help="Seed of the nodes' random choices.", show_default=False)
+    ] = None,
+    device: DeviceOption = "cpu",
+    data: DataOption = None,
+    json: JsonOption = False,
+    preset: PresetOption = None,
+    model: ModelOption = None,
+    from_scratch: FromScratchOption = False,
+    init_from: InitFromOption = None,
+    tokenizer: TokenizerOption = None,
+    context: ContextOption = None,
+    lora: LoraOption = None,
+    base_dtype: BaseDtypeOption = None,
+    tokens: TokensOption = None,
+    batch: Annotated[
+        int | None,
+        typer.Option(min=1, help="Sequences in one step of one node. \\[default: 4, or 2 for a large model on CPUs]"),
+    ] = None,
+    lr: Annotated[
+        float | None, typer.Option(help="The peak inner learning rate. \\[default: depends on what is trained]")
+    ] = None,
+    inner_steps: Annotated[
+        int | None,
+        typer.Option(
+            "--inner-steps",
+            "-H",
+            min=1,
+            help="Inner steps in a round. \\[default: 50, or fewer if a model is too slow for that on this machine]",
+        ),
+    ] = None,
+) -> int:
+    """Run a whole swarm on this machine and show it: a bootstrap peer, N nodes and an observer, all real processes.
+
+    They are the very processes that volunteers run, bound to 127.0.0.1. It shows the command that adds one by hand in
+    another terminal. At the end: a summary, loss.png, sample.txt, the final checkpoint and
+    report.json. Ctrl-C stops everything within ten seconds.
+
+    Examples:
+
+      atoll swarm
+
+      atoll swarm --nodes 8 --rounds 20 --out runs/eight
+
+      atoll swarm --nodes 2 --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --out run
+
+      atoll swarm --json --rounds 4 > report.json
+    """
+    if rounds is not None and minutes is not None:
+        raise UsageError(
+            "--rounds says how long the run is, and --minutes has as many rounds made as fit; leave one of them out"
+        )
+    if tokens is not None and (rounds is not None or minutes is not None):
+        raise UsageError("--tokens, --rounds and --minutes each set the length of the run; give only one of them")
+    from atoll.node.organiser.model_choice import ModelChoice
+    from atoll.node.swarm.command import run_swarm
+    from atoll.node.swarm.options import SwarmOptions
+
+    choice = ModelChoice(
+        preset, model, from_scratch, init_from, tokenizer, context, lora, base_dtype and base_dtype.value
+    )
+    if manifest is not None and (choice != ModelChoice() or (batch, lr, inner_steps) != (None, None, None)):
+        raise UsageError("--manifest already sets the model and how it is trained; edit that file, or leave it out")
+
+    options = SwarmOptions(
+        nodes=nodes,
+        manifest=manifest,
+        rounds=rounds,
+        minutes=minutes,
+        report=report,
+        out=out,
+        seed=seed,
+        device=device,
+        data=data,
+        as_json=json,
+        model=choice,
+        tokens=tokens,
+        batch=batch,
+        lr=lr,
+        inner_steps=inner_steps,
+    )
+    return run_swarm(options, lambda folder: ctx.obj.__setitem__("state", folder))

@@ -1,0 +1,153 @@
+"""The model interface: which tensors are averaged, where they start, and how to build and export the model.
+
+To add a family of models, implement :class:`ModelSpec` and select it in :func:`.catalog.spec_of`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from atoll.protocol.base.errors import CheckpointError
+from atoll.protocol.diloco.initial_weights import TensorSpec, elements, theta0
+
+from .config import AnyModelConfig
+from .files import INITIAL_FILE, folder_of
+
+if TYPE_CHECKING:
+    import torch
+
+    from .network import Network
+
+Floats = NDArray[np.float32]
+
+
+class ModelSpec(ABC):
+    """One model. The protocol sees only its trained tensors, concatenated into one flat float32 vector.
+
+    Once :attr:`is_prepared` is true, only :meth:`build` and :meth:`export` import torch.
+    """
+
+    config: AnyModelConfig
+
+    @property
+    @abstractmethod
+    def layers(self) -> Sequence[Sequence[TensorSpec]]:
+        """The trained tensors in flat order, grouped by layer. Fragments are cut along these groups."""
+
+    @property
+    @abstractmethod
+    def embeddings(self) -> Collection[str]:
+        """The names of the trained tensors that are indexed by token or position."""
+
+    @property
+    @abstractmethod
+    def summary(self) -> str:
+        """A few words that describe the model to a person."""
+
+    @abstractmethod
+    def build(self, flat: torch.Tensor, frozen_dtype: torch.dtype | None = None) -> Network:
+        """Return the model in training mode, on the device of ``flat`` and with its trained parameters in ``flat``.
+
+        Args:
+            flat: The float32 vector of the trained tensors. It is neither copied nor changed.
+            frozen_dtype: The type of frozen weights if the manifest does not choose one. None means float32.
+        """
+
+    @abstractmethod
+    def export(self, params: Floats, folder: Path, *, merge: bool = False) -> None:
+        """Write the model with these trained weights in the format of transformers, without its tokenizer.
+
+        Args:
+            params: The flat vector of the trained tensors.
+            folder: An existing folder.
+            merge: Whether adapters are merged into the frozen weights instead of being written by themselves.
+        """
+
+    @property
+    def is_prepared(self) -> bool:
+        """Whether the tensors and initial weights are known without importing torch."""
+        return True
+
+    @property
+    def tensors(self) -> list[TensorSpec]:
+        """The trained tensors in flat order."""
+        return [tensor for layer in self.layers for tensor in layer]
+
+    @property
+    def parameters(self) -> int:
+        """The length of the flat vector."""
+        return elements(self.tensors)
+
+    @property
+    def total_parameters(self) -> int:
+        """The number of trained and frozen parameters, which determines the cost of a step."""
+        return self.parameters
+
+    @property
+    def layer_sizes(self) -> tuple[tuple[int, ...], ...]:
+        """The value of the manifest's ``state.layers``."""
+        return tuple(tuple(tensor.size for tensor in layer) for layer in self.layers)
+
+    @property
+    def embedding_numbers(self) -> tuple[int, ...]:
+        """The value of the manifest's ``state.embeddings``."""
+        return tuple(i for i, tensor in enumerate(self.tensors) if tensor.name in self.embeddings)
+
+    @property
+    def columns(self) -> tuple[int, ...]:
+        """The value of the manifest's ``state.columns``. A vector counts as one row."""
+        return tuple(tensor.shape[-1] if tensor.shape else 1 for tensor in self.tensors)
+
+    def tokenizer_folder(self) -> Path | None:
+        """Return the folder of the model's tokenizer, or None if the model reads bytes."""
+        pin = self.config.pins().get("tokenizer")
+        return folder_of(pin) if pin is not None else None
+
+    def initial(self) -> Floats:
+        """Return the flat vector that the run starts from. It has the same bits on every machine."""
+        from safetensors import SafetensorError
+        from safetensors.numpy import load_file
+
+        pin = self.config.pins().get("initial")
+        if pin is None:
+            return self._default_initial()
+        try:
+            return self.flatten(load_file(folder_of(pin) / INITIAL_FILE))
+        except (SafetensorError, TypeError) as error:
+            raise CheckpointError(f"the run's initial weights cannot be read: {error}") from None
+
+    def _default_initial(self) -> Floats:
+        return theta0(self.config.seed, self.tensors)
+
+    def flatten(self, tensors: Mapping[str, NDArray[Any]]) -> Floats:
+        """Return named tensors as the flat vector.
+
+        Raises:
+            CheckpointError: They are not the model's tensors. The message names the first difference.
+        """
+        expected = {tensor.name: tensor.shape for tensor in self.tensors}
+        for name in (*expected, *tensors):
+            shape = tensors[name].shape if name in tensors else None
+            if shape != expected.get(name):
+                found = f"has shape {list(shape)}" if shape is not None else "is missing"
+                wanted = f"shape {list(expected[name])}" if name in expected else "no such tensor"
+                raise CheckpointError(
+                    f"the weights do not fit the model: {name[:200]} {found}, and the model has {wanted}"
+                )
+        return np.concatenate([tensors[name].ravel() for name in expected], dtype=np.float32)
+
+    def unflatten(self, params: Floats) -> dict[str, Floats]:
+        """Return the named tensors as views into the flat vector."""
+        if params.size != self.parameters:
+            raise ValueError(f"expected {self.parameters} parameters for this model, got {params.size}")
+        tensors, start = {}, 0
+        for tensor in self.tensors:
+            tensors[tensor.name] = params[start : start + tensor.size].reshape(tensor.shape)
+            start += tensor.size
+        return tensors

@@ -1,0 +1,117 @@
+"""Turns the model options of ``atoll manifest new`` and ``atoll swarm`` into a ``[model]`` table."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from atoll.node.models.export import Checkpoint
+from atoll.node.models.files import cache_errors, read_settings
+from atoll.node.models.hub import REVISION, cache_home
+from atoll.node.models.lora import ADAPTER_CONFIG
+from atoll.protocol.base.errors import ConfigError, UsageError
+
+from .model_export import export_model
+from .saved_weights import read_weights
+
+UNSUPPORTED_ADAPTER_SETTINGS = ("use_dora", "use_rslora", "rank_pattern", "alpha_pattern", "modules_to_save")
+
+
+@dataclass(frozen=True)
+class ModelChoice:
+    """The model options of the command line. None means that an option was not given."""
+
+    preset: str | None = None
+    model: str | None = None
+    from_scratch: bool = False
+    init_from: Path | None = None
+    tokenizer: str | None = None
+    context: int | None = None
+    lora: int | None = None
+    base_dtype: str | None = None
+
+    def table(self) -> dict[str, Any]:
+        """Return the ``[model]`` table, without the hashes that :func:`.model_pins.pin_model` adds.
+
+        Raises:
+            UsageError: The options contradict each other.
+        """
+        self._check()
+        if self.init_from is not None:
+            table = self._continued(Path(os.path.expanduser(self.init_from)).absolute())
+        elif self.model is not None:
+            table = {"source": "hf", "name": self.model, "from_scratch": self.from_scratch}
+        else:
+            table = {"preset": self.preset} if self.preset is not None else {}
+        if self.base_dtype is not None and self.lora is None and "lora_rank" not in table:
+            raise UsageError("--base-dtype sets how frozen weights are held, so it needs --lora RANK")
+        given = {"tokenizer": self.tokenizer, "context": self.context, "lora_rank": self.lora}
+        return table | {key: value for key, value in (given | {"base_dtype": self.base_dtype}).items() if value}
+
+    def _check(self) -> None:
+        sources = {"--preset": self.preset, "--model": self.model, "--init-from": self.init_from}
+        if len(given := [option for option, value in sources.items() if value is not None]) > 1:
+            raise UsageError(f"{given[0]} and {given[1]} both choose the model; give only one of them")
+        if self.from_scratch and self.model is None:
+            raise UsageError("--from-scratch needs --model; the built-in model starts from random weights by default")
+        if self.lora is not None and (self.from_scratch or (self.model is None and self.init_from is None)):
+            raise UsageError("--lora adapts trained weights; give --model or --init-from, without --from-scratch")
+        if self.tokenizer is not None and self.init_from is not None:
+            raise UsageError("a continued run keeps the tokenizer that it was trained with; leave out --tokenizer")
+
+    def _continued(self, path: Path) -> dict[str, Any]:
+        if os.path.isfile(path / ADAPTER_CONFIG):
+            table = _adapter_table(path)
+        elif os.path.isfile(path / "config.json"):
+            return {"source": "hf", "name": str(path)}
+        else:
+            found = read_weights(path)
+            table = found.model.to_table()
+            if self.lora is not None and "lora_rank" not in table:
+                return {"source": "hf", "name": str(_as_base(found)), "context": found.model.context}
+            table.pop("initial_hash", None)
+            # With the same seed, the new run would begin with the samples that the old one has already trained on.
+            table["seed"] = (found.model.seed + 1) % 2**53
+        if self.lora not in (None, table.get("lora_rank")):
+            raise UsageError(
+                f"{path} has adapters of rank {table['lora_rank']}; leave out --lora to continue them, or first merge "
+                "them with `atoll export --merge`"
+            )
+        return table | {"init_from": str(path)}
+
+
+def _as_base(checkpoint: Checkpoint) -> Path:
+    """Export a fully trained model into the cache, where it serves as the frozen base of a LoRA run."""
+    folder = cache_home() / "bases" / re.sub(r"\W", "", checkpoint.metadata.digest)[:32].ljust(32, "0")
+    with cache_errors():
+        shutil.rmtree(folder, ignore_errors=True)
+        export_model(checkpoint, folder)
+    return folder
+
+
+def _adapter_table(folder: Path) -> dict[str, Any]:
+    settings = read_settings(folder / ADAPTER_CONFIG, str(folder / ADAPTER_CONFIG))
+    targets, base = settings.get("target_modules"), settings.get("base_model_name_or_path")
+    unsupported = [key for key in UNSUPPORTED_ADAPTER_SETTINGS if settings.get(key)]
+    if settings.get("peft_type") != "LORA" or unsupported or not isinstance(targets, list) or not isinstance(base, str):
+        feature = f" with {unsupported[0]}" if unsupported else ""
+        raise ConfigError(
+            f"{folder} is an adapter{feature} that atoll cannot continue; merge it into its base with peft, and give "
+            "the result to --model"
+        )
+    table = {
+        "source": "hf",
+        "name": str(folder / "base") if os.path.isdir(folder / "base") else base,
+        "lora_rank": settings.get("r"),
+        "lora_alpha": settings.get("lora_alpha"),
+        "lora_targets": ",".join(sorted(map(str, targets))),
+    }
+    if re.fullmatch(REVISION, str(settings.get("revision"))):
+        table["revision"] = settings["revision"]
+    if os.path.isfile(folder / "tokenizer.json"):
+        table["tokenizer"] = str(folder)
+    return table

@@ -1,0 +1,137 @@
+"""Gets a run's model onto this machine, from the Hub or from peers, without importing torch."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from atoll.node.islands.process_island import error_named
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import AnyModelConfig
+from atoll.node.models.files import MissingFile, Pin, cache_errors, link, obtain, stored
+from atoll.node.models.hub import OnProgress, cache_home, check_space
+from atoll.protocol.base.errors import ManifestError, NetworkError, ResourceError
+from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.base.shutdown import aside
+from atoll.protocol.sync.files import fetch_file
+from atoll.protocol.wire.transport import PeerId, Transport
+
+REPORT_EVERY = 5.0
+"""Seconds between two ``download`` events."""
+RETRY_DELAY = 2.0
+"""Seconds before the peers are asked for a file again."""
+
+
+async def fetch_model(
+    model: AnyModelConfig,
+    transport: Transport,
+    bootstrap: Sequence[PeerId],
+    folder: Path,
+    log: EventLog,
+    timeout: float,
+) -> None:
+    """Download and verify every file that ``model`` pins, and prepare its tensor list and initial weights.
+
+    Args:
+        model: The ``[model]`` table.
+        transport: The transport on which peers are asked.
+        bootstrap: The peers of the run's address.
+        folder: The state folder, which holds unfinished downloads.
+        log: Receives ``download`` and ``state`` events.
+        timeout: Seconds without progress after which a file counts as unavailable.
+    """
+    if missing := model.unpinned():
+        raise ManifestError(f"model.{missing[0]} is missing, so nodes could train different models; sign the run again")
+    on_progress = _reporter(log)
+    for pin in model.pins().values():
+        while (file := await aside(partial(_first_missing, pin, on_progress))) is not None:
+            await _fetch_from_peers(file, transport, bootstrap, folder / "downloads", on_progress, timeout)
+    if not spec_of(model).is_prepared:
+        log.write("state", state="starting", reason="it is preparing the model, which happens once on each machine")
+        await _prepare(model)
+
+
+def _first_missing(pin: Pin, on_progress: OnProgress) -> MissingFile | None:
+    try:
+        obtain(pin, on_progress=on_progress)
+    except MissingFile as file:
+        return file
+    return None
+
+
+async def _fetch_from_peers(
+    file: MissingFile,
+    transport: Transport,
+    bootstrap: Sequence[PeerId],
+    downloads: Path,
+    on_progress: OnProgress,
+    timeout: float,
+) -> None:
+    check_space(cache_home(), file.limit, file.name)
+    target, deadline, most = downloads / file.digest, transport.now() + timeout, 0
+
+    def on_bytes(done: int, total: int) -> None:
+        nonlocal deadline, most
+        if done > most:
+            deadline, most = transport.now() + timeout, done
+        on_progress(file.name, done, total)
+
+    while True:
+        # A random order spreads the load over the nodes that have the file already.
+        peers = list(dict.fromkeys([*bootstrap, *transport.contacts()]))
+        transport.random.shuffle(peers)
+        try:
+            await fetch_file(transport, peers, file.digest, target, limit=file.limit, on_progress=on_bytes)
+            break
+        except NetworkError as error:
+            if transport.now() >= deadline:
+                raise NetworkError(
+                    f"no peer sent {file.name} ({error}); ask the organiser to keep the manifest's .files folder next "
+                    "to the manifest that the bootstrap peer serves"
+                ) from None
+            await asyncio.sleep(RETRY_DELAY)
+    with cache_errors():
+        await aside(partial(link, target, stored(file.digest)))
+        await aside(target.unlink)
+
+
+def _reporter(log: EventLog) -> OnProgress:
+    due = 0.0
+
+    def on_progress(name: str, done: int, total: int) -> None:
+        nonlocal due
+        if time.monotonic() >= due or done == total:
+            due = time.monotonic() + REPORT_EVERY
+            log.write("download", file=name, done=done, total=total)
+
+    return on_progress
+
+
+async def _prepare(model: AnyModelConfig) -> None:
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-P", "-m", "atoll.node.models.prepare", json.dumps(model.to_table()),
+        stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    try:
+        output, diagnostics = await process.communicate()
+    finally:
+        if process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process.pid, signal.SIGKILL)
+    if process.returncode == 0:
+        return
+    try:
+        kind, message = json.loads(output.splitlines()[-1])
+    except (IndexError, ValueError):
+        lines = diagnostics.decode("utf-8", "replace").strip().splitlines()
+        reason = "the machine ran out of memory" if process.returncode == -signal.SIGKILL else "".join(lines[-1:])
+        raise ResourceError(f"the model could not be prepared: {reason}") from None
+    raise error_named(kind, message)

@@ -1,0 +1,31 @@
+"""The options of ``atoll swarm``."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from atoll.node.organiser.model_choice import ModelChoice
+
+
+@dataclass(frozen=True)
+class SwarmOptions:
+    """What the command line passes to :func:`.command.run_swarm`."""
+
+    nodes: int = 4
+    manifest: Path | None = None
+    rounds: int | None = None
+    minutes: float | None = None
+    """None: four minutes, or with a manifest as many rounds as it says."""
+    report: Path | None = None
+    out: Path | None = None
+    seed: int | None = None
+    device: str = "cpu"
+    data: Path | None = None
+    as_json: bool = False
+    model: ModelChoice = field(default_factory=ModelChoice)
+    tokens: int | None = None
+    batch: int | None = None
+    lr: float | None = None
+    inner_steps: int | None = None
+    """None: the usual number, or fewer if the model is too slow for that on this machine."""

@@ -1,0 +1,56 @@
+"""Tiny Hugging Face models and a tokenizer, built locally so that tests download nothing."""
+
+from __future__ import annotations
+
+import random
+
+import torch
+
+WORDS = ["reef", "tide", "lagoon", "sailor", "watches", "crosses", "finds", "quiet", "small", "island", "boat", "the"]
+VOCAB = 300
+POSITIONS = 64
+
+
+def sentences(count, seed=0):
+    chance = random.Random(seed)
+    return "".join(" ".join(chance.choices(WORDS, k=8)) + ".\n" for _ in range(count))
+
+
+def write_tokenizer(folder, size=VOCAB - 10):
+    from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
+    from transformers import PreTrainedTokenizerFast
+
+    backend = Tokenizer(models.BPE())
+    backend.pre_tokenizer, backend.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
+    alphabet = pre_tokenizers.ByteLevel.alphabet()
+    trainer = trainers.BpeTrainer(
+        vocab_size=size, special_tokens=["<|endoftext|>"], initial_alphabet=alphabet, show_progress=False
+    )
+    backend.train_from_iterator([sentences(200)], trainer)
+    PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<|endoftext|>").save_pretrained(folder)
+    return folder
+
+
+def write_model(folder, family="llama", *, tied=True, vocab=VOCAB, dtype=torch.float32, **saving):
+    """Write a randomly initialised model of that family with a tokenizer, and return its folder."""
+    import transformers
+
+    transformers.utils.logging.disable_progress_bar()
+    common = {"vocab_size": vocab, "tie_word_embeddings": tied, "bos_token_id": 0, "eos_token_id": 0}
+    if family == "gpt2":
+        sizes = {"n_embd": 64, "n_layer": 2, "n_head": 2, "n_positions": POSITIONS}
+    else:
+        sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 4}
+        sizes |= {"num_key_value_heads": 2, "max_position_embeddings": POSITIONS, "head_dim": 16}
+    if family.endswith("moe"):
+        sizes |= {"num_experts": 4, "num_experts_per_tok": 1, "moe_intermediate_size": 16}
+    config = transformers.AutoConfig.for_model(family, **common, **sizes)
+    torch.manual_seed(1)
+    transformers.AutoModelForCausalLM.from_config(config).to(dtype).save_pretrained(folder, **saving)
+    return write_tokenizer(folder)
+
+
+def write_corpus(folder):
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "a.txt").write_text(sentences(1500))
+    return folder

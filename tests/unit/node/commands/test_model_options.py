@@ -1,0 +1,148 @@
+"""The model options of ``atoll manifest new``, and ``atoll export`` and ``generate`` on what they produce."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+import typer
+
+from atoll.__main__ import run
+from atoll.node.commands.counts import parse_count
+from atoll.node.models import export as checkpoints
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import read_model_table
+from atoll.protocol.rules.manifest import Manifest
+
+
+@pytest.fixture
+def sign(tmp_path, small_corpus, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def signed(*options, name="run"):
+        assert run(["manifest", "new", "-o", f"{name}.toml", "--data", str(small_corpus), *map(str, options)]) == 0
+        assert run(["manifest", "sign", f"{name}.toml", "--key", "owner.key"]) == 0
+        return Manifest.load(f"{name}.toml")
+
+    return signed
+
+
+def initial(manifest):
+    return spec_of(read_model_table(manifest.model)).initial()
+
+
+def finish(manifest, folder):
+    """Write a checkpoint with other weights than the initial ones, and return them."""
+    params = initial(manifest) + np.float32(0.01)
+    metadata = checkpoints.Metadata(manifest.run_id.hex(), "run", dict(manifest.model), 3, 2, 99, "0" * 64)
+    checkpoints.save(folder, params, metadata)
+    return params
+
+
+def test_only_a_manifest_with_a_newer_feature_needs_protocol_2(sign, llama, tmp_path):
+    plain = sign("--context", "32", name="plain")
+    assert (plain.protocol, plain.inner["optimizer"], plain.model["context"]) == (1, "muon", 32)
+    assert not (tmp_path / "plain.files").exists()
+    with_tokenizer = sign("--tokenizer", llama)
+    assert (with_tokenizer.protocol, with_tokenizer.inner["optimizer"]) == (2, "muon")
+    assert with_tokenizer.model["vocab"] > 256
+
+
+@pytest.mark.parametrize(
+    ("options", "rate"), [((), 5e-5), (("--lora", "4"), 2e-4), (("--from-scratch",), 6e-4), (("--lr", "1e-3"), 1e-3)]
+)
+def test_a_hugging_face_model_gets_adamw_and_a_rate_for_its_task(sign, llama, options, rate):
+    manifest = sign("--model", llama, *options)
+    assert (manifest.inner["optimizer"], manifest.inner["adamw_lr"]) == ("adamw", rate)
+    assert manifest.model["context"] == 64
+
+
+@pytest.mark.parametrize(
+    "options", [("--fragments", "2"), ("--codec", "lowrank", "--rank", "2"), ("--average", "radial")]
+)
+def test_rules_that_need_the_shapes_of_tensors_get_them(sign, llama, options):
+    assert len(sign("--model", llama, *options).state.layers) == 4
+
+
+def test_the_files_folder_is_enough_on_another_machine(sign, llama, tmp_path, monkeypatch, capsys):
+    folder = shutil.copytree(llama, tmp_path / "model")
+    sign("--model", folder, "--lora", "2")
+    shutil.rmtree(folder)
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "empty"))
+    assert run(["manifest", "check", "run.toml"]) == 0
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "also empty"))
+    shutil.rmtree(tmp_path / "run.files")
+    assert run(["manifest", "check", "run.toml"]) == 6
+    assert ".files folder" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("kind", ["built-in", "full", "lora"])
+def test_a_run_continues_from_a_checkpoint(sign, llama, kind, tmp_path, capsys):
+    options = {"built-in": (), "full": ("--model", llama), "lora": ("--model", llama, "--lora", "2")}[kind]
+    first = sign(*options)
+    params = finish(first, tmp_path / "checkpoint")
+    second = sign("--init-from", "checkpoint", name="second")
+    assert np.array_equal(initial(second), params)
+    assert (second.protocol, second.inner["optimizer"]) == (2, "adamw")
+    assert second.model["seed"] != first.model["seed"]
+    assert (tmp_path / "second.files" / second.model["initial_hash"]).exists()
+    capsys.readouterr()
+    assert run(["generate", "checkpoint", "-p", "the reef", "-n", "3"]) == 0
+    assert capsys.readouterr().out.startswith("the reef")
+
+
+@pytest.mark.parametrize("options", [(), ("--lora", "2")])
+def test_a_run_continues_from_an_export(sign, llama, options, tmp_path, capsys):
+    first = sign("--model", llama, *options)
+    params = finish(first, tmp_path / "checkpoint")
+    capsys.readouterr()
+    assert run(["export", "checkpoint", "-o", "out", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["run"] == first.run_id.hex()
+    (tmp_path / "out").rename(tmp_path / "moved")
+    assert np.array_equal(initial(sign("--init-from", "moved", name="second")), params)
+
+
+def test_lora_adapts_a_trained_built_in_model(sign, tmp_path):
+    finish(sign(), tmp_path / "checkpoint")
+    adapted = sign("--init-from", "checkpoint", "--lora", "2", name="second")
+    assert (adapted.model["source"], adapted.model["lora_rank"], adapted.model["context"]) == ("hf", 2, 128)
+
+
+def test_a_token_budget_does_not_depend_on_the_number_of_nodes(sign):
+    manifest = sign("--tokens", "1M", "--peers", "4")
+    assert (manifest.round.by, manifest.budget.rounds, manifest.round.every) == ("tokens", 10, 100_000)
+    assert manifest.protocol == 1
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "words"),
+    [
+        ("manifest new --lora 8", 2, "give --model or --init-from"),
+        ("manifest new --from-scratch", 2, "needs --model"),
+        ("manifest new --model m --preset 10m", 2, "only one of them"),
+        ("manifest new --model m --base-dtype NF4", 2, "needs --lora"),
+        ("manifest new --model ./missing/folder", 3, "there is no folder"),
+        ("manifest new --init-from nothing", 6, "there is no checkpoint at"),
+        ("manifest new --tokens 1M --rounds 3", 2, "only one of them"),
+        ("manifest new --tokens many", 2, "not a count"),
+        ("manifest new --tokens 10", 3, "less than one step"),
+        ("swarm --manifest run.toml --lora 8", 2, "already sets the model"),
+        ("export nothing -o out", 6, "there is no checkpoint at"),
+        ("export . -o out", 6, "there is no checkpoint in"),
+    ],
+)
+def test_contradictions_and_missing_sources_are_named(arguments, code, words, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert run(arguments.split()) == code
+    assert words in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_counts_are_read_as_people_type_them():
+    for text in ("1M", "1m", "1e6", "1,000,000", "1_000_000", "1000k", "0.001B", " 1000000 ", 10**6):
+        assert parse_count(text) == 10**6
+    for text in ("", "0", "-1", "1,5", "1.5", "1e99", "nan", "1MB", "9" * 5000):
+        with pytest.raises(typer.BadParameter):
+            parse_count(text)
