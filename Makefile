@@ -1,11 +1,11 @@
-# atoll: everything a developer or a first-time user runs. `make` alone lists it.
+# Commands for trying and developing atoll. Run `make` without a target to list them.
 #
-# Needs Python 3.11 or newer with its venv module, and make. Variables, given as `make swarm NODES=6`:
+# Requires make and Python 3.11 or newer with its venv module. Set variables as in `make swarm NODES=6`:
 #   PYTHON   the interpreter that creates the environment (default: the first suitable one on the PATH)
-#   VENV     where the environment is (default: .venv)
-#   NODES    node processes of `make swarm` (default: 4)
-#   ARGS     more arguments for `atoll swarm`, or for pytest in `make test`
-# pip's own settings (PIP_INDEX_URL, PIP_FIND_LINKS, PIP_CERT, ...) are honoured.
+#   VENV     the folder of the environment (default: .venv)
+#   NODES    the number of nodes in `make swarm` (default: 4)
+#   ARGS     extra arguments for `atoll swarm`; with `make test`, pytest runs with these instead of the usual selection
+# pip's own settings (PIP_INDEX_URL, PIP_FIND_LINKS, PIP_CERT, ...) apply.
 
 PYTHON ?=
 VENV ?= .venv
@@ -17,22 +17,22 @@ SHELL := /bin/sh
 .DELETE_ON_ERROR:
 .SUFFIXES:
 
-# make and the shell would take such a name for several, or for something else, and write or delete there.
-STRANGE := : ; = | % & < > ( ) * ? [ ] ~ \# $$ \ " ' `
-ifneq ($(strip $(words x$(VENV)x) $(foreach c,$(STRANGE),$(findstring $c,$(value VENV)))),1)
-$(error VENV='$(value VENV)': make cannot take a name with a blank or any of $(STRANGE); choose another one)
+# make or the shell would split or expand a name with these characters, and then write to or delete the wrong folder.
+UNSAFE := : ; = | % & < > ( ) * ? [ ] ~ \# $$ \ " ' `
+ifneq ($(strip $(words x$(VENV)x) $(foreach c,$(UNSAFE),$(findstring $c,$(value VENV)))),1)
+$(error VENV='$(value VENV)': make cannot handle a name that contains a space or any of $(UNSAFE); choose another name)
 endif
 ifeq ($(VENV),)
-$(error VENV is empty; name a folder, or leave it out for .venv)
+$(error VENV is empty; name a folder, or leave it out to use .venv)
 endif
 
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.atoll-installed
-# Stands while an installation is under way. Found by the next run, it means that the last one was interrupted.
+# This file exists during an installation. If a later run finds it, that installation was interrupted.
 UNDER_WAY := $(VENV)/.atoll-installing
-# Stands in an environment that was made here. No other one is ever emptied or removed: it may hold somebody's work.
+# This file marks an environment that this Makefile created. Other environments are never emptied or removed.
 MADE := $(VENV)/.atoll-made
-# Those of earlier versions have no such mark: under the usual name, how it was made stands in its pyvenv.cfg.
+# A .venv from an older Makefile has no such mark, and is recognised by the command in its pyvenv.cfg.
 OURS = { [ -e "$(MADE)" ] || { [ "$(VENV)" = .venv ] && { [ -e "$(STAMP)" ] || [ -e "$(UNDER_WAY)" ]; } && \
     grep -q '^command = .* -m venv --clear ' "$(VENV)/pyvenv.cfg" 2>/dev/null; }; }
 SOURCES := src protocol node bootstrap tests bench
@@ -41,33 +41,45 @@ SOURCES := src protocol node bootstrap tests bench
 help: ## list these targets
 	@echo "usage: make TARGET"
 	@echo
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  %-10s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-13s %s\n", $$1, $$2 }' Makefile
 
 .PHONY: install
-install: $(STAMP) ## create the environment with atoll and the development tools (the others do so when needed)
+install: $(STAMP) ## create the environment with atoll and the development tools (other targets do this when needed)
 
 .PHONY: swarm
-swarm: $(STAMP) ## train a model with four nodes on this machine, about four minutes after installation
-	@# Ctrl-C (130) ends it in order, which is no error of make's.
+swarm: $(STAMP) ## train a model with four nodes on this machine, which takes about four minutes
+	@# Exit code 130 is a clean shutdown after Ctrl-C, not an error.
 	$(info $(BIN)/atoll swarm --nodes $(NODES) $(ARGS))@trap : INT; \
 	$(BIN)/atoll swarm --nodes $(NODES) $(ARGS) || [ $$? -eq 130 ]
 
+# tests/conftest.py decides which tests are `quick`. Every test belongs to exactly one of the next two targets.
+PYTEST = $(BIN)/python -m pytest --durations=15
+PER_CORE := -n logical --maxprocesses 4
+
 .PHONY: test
-test: $(STAMP) ## all tests: unit, simulated swarm, real processes; about 25 minutes on two cores
+test: $(STAMP) ## run the quick tests of every package and one real swarm
 ifeq ($(ARGS),)
-	@# What only computes needs a core each; real processes wait for one another half of the time.
-	@# If some of the first fail, the others are run all the same.
-	@code=0; set -x; \
-	$(BIN)/python -m pytest -n logical --maxprocesses 4 --durations=15 tests/unit tests/simulated || code=$$?; \
-	$(BIN)/python -m pytest -n 3 --durations=15 tests/real || code=$$?; \
-	exit $$code
+	$(PYTEST) $(PER_CORE) -m quick
 else
-	$(BIN)/python -m pytest --durations=15 $(ARGS)
+	$(PYTEST) $(ARGS)
 endif
+
+.PHONY: test-slow
+test-slow: $(STAMP) ## run all other tests: long simulations, real processes and Hugging Face downloads
+	@# Real processes spend half of their time waiting for each other, so three such tests share two cores.
+	@# The second group runs even if the first one fails.
+	@code=0; set -x; \
+	$(PYTEST) $(PER_CORE) -m 'not quick' --ignore tests/real || code=$$?; \
+	$(PYTEST) -n 3 -m 'not quick' tests/real || code=$$?; \
+	exit $$code
+
+.PHONY: test-install
+test-install: wheel ## install from the wheel, a git URL and a zip archive, and check each installation
+	.ci/install_tests $(BIN)/python dist/*.whl
 
 CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.node.training.host_limits import cores; print(cores())')
 .PHONY: churn
-churn: $(STAMP) ## simulated swarms under every kind of fault, a fixed set of seeds, half a minute on two cores
+churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set of seeds
 	$(CHURN) --peers 3..8 --rounds 25 --step-time 0.5 --vary --seeds 1..12
 	$(CHURN) --peers 4..8 --rounds 25 --step-time 0.5 --vary --overlap 20 --fragments 4 --seeds 1..8
 	$(CHURN) --peers 6..8 --rounds 25 --step-time 0.5 --vary --computing 2 --max-group 4 --stale shorten \
@@ -76,10 +88,10 @@ churn: $(STAMP) ## simulated swarms under every kind of fault, a fixed set of se
 	$(CHURN) --peers 8 --rounds 40 --faults crash,power,freeze --seed 1
 	$(CHURN) --peers 32 --rounds 4 --step-time 2 --every 15 --back 20 --seed 3
 
-# seeds that once found something (docs/churn.md)
+# Regression seeds: each one exposed a bug (docs/testing.md).
 FOUND = 5024,6045,6046,20085,22149,23372,25082,25263,42271,42639,42842,43335,60089
 .PHONY: found
-found: $(STAMP) ## the same with the seeds that once found something, and with transfers that take their time
+found: $(STAMP) ## simulate swarms with the regression seeds, and with slow transfers
 	$(CHURN) --peers 8..12 --rounds 100 --step-time 0.5 --vary --seeds $(FOUND)
 	$(CHURN) --peers 8..12 --rounds 100 --step-time 0.5 --vary --computing 2 --seeds 80073,80361,80980,81675,101167,102328,102461
 	$(CHURN) --peers 4..8 --rounds 25 --step-time 0.5 --vary --computing 30 --overlap 20 --fragments 3 --seeds 115
@@ -88,39 +100,39 @@ found: $(STAMP) ## the same with the seeds that once found something, and with t
 	    --averaging 10..50 --faults all,lost-disk --seeds 4,9,20,29
 
 .PHONY: lint
-lint: $(STAMP) ## ruff: rules and formatting
+lint: $(STAMP) ## check the style and the formatting with ruff
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
 .PHONY: types
-types: $(STAMP) ## mypy, strict for protocol/
+types: $(STAMP) ## check the types of the source with mypy
 	$(BIN)/mypy
 
 .PHONY: format
-format: $(STAMP) ## rewrite the sources in the project's format
+format: $(STAMP) ## format the code and apply ruff's automatic fixes
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
 .PHONY: wheel
-wheel: $(STAMP) ## build dist/*.tar.gz and, from it, dist/*.whl
+wheel: $(STAMP) ## build the source archive and the wheel in dist/, and check the wheel
 	rm -rf dist
 	$(BIN)/python -m build --outdir dist .
 	$(BIN)/python tests/check_wheel.py dist/*.whl
 
 .PHONY: clean
-clean: ## remove what was built and cached (not the environment, not the results of runs)
+clean: ## remove build products and caches, but not the environment or the results of runs
 	rm -rf build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find $(SOURCES) -name __pycache__ -type d -prune -exec rm -rf {} +
 
 .PHONY: distclean
 distclean: clean ## remove the environment too
 	@[ ! -e "$(VENV)" ] || $(OURS) || { \
-	    echo "atoll: '$(VENV)' was not made by this Makefile; remove it yourself if you need it no more" >&2; exit 1; }
+	    echo "atoll: '$(VENV)' was not made by this Makefile; remove it yourself if you no longer need it" >&2; exit 1; }
 	rm -rf "$(VENV)"
 
-# The environment. The stamp is the last thing written, so an installation that was interrupted is redone: from nothing
-# where the environment was made here. One that is merely older than its two inputs is brought up to date in place.
-# The mark comes first, for all that follows takes seconds, in which somebody may press Ctrl-C.
+# Creates or updates the environment. The stamp is written last, so an interrupted installation is repeated (from scratch
+# if this Makefile created the environment). An environment that is only out of date is updated in place.
+# The MADE mark is written first, because the user may press Ctrl-C during any of the later steps.
 $(STAMP): pyproject.toml constraints.txt
 	@set -eu; \
 	suitable() { "$$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; }; \
@@ -142,14 +154,14 @@ $(STAMP): pyproject.toml constraints.txt
 	    fi; \
 	fi; \
 	if [ -d "$(VENV)" ] && [ ! -e "$(VENV)/pyvenv.cfg" ] && [ ! -e "$(MADE)" ] && [ -n "$$(find "$(VENV)" ! -type d | head -n 1)" ]; then \
-	    echo "atoll: '$(VENV)' is there and is no Python environment; remove it or name another: make VENV=..." >&2; exit 1; \
+	    echo "atoll: '$(VENV)' exists but is not a Python environment; remove it or name another: make VENV=..." >&2; exit 1; \
 	fi; \
 	lacks=; \
 	if ! suitable "$(BIN)/python"; then lacks="a Python 3.11 or newer that runs"; \
 	elif ! "$(BIN)/python" -m pip --version >/dev/null 2>&1; then lacks="pip ($(BIN)/python -m ensurepip adds it)"; fi; \
 	if [ -n "$$lacks" ] && [ -e "$(VENV)/pyvenv.cfg" ] && ! $(OURS); then \
-	    echo "atoll: '$(VENV)' was not made by this Makefile, which leaves it as it is. It lacks $$lacks." >&2; \
-	    echo "Mend it, remove it, or name another one: make VENV=..." >&2; exit 1; \
+	    echo "atoll: '$(VENV)' was not made by this Makefile, so it is left unchanged. It lacks $$lacks." >&2; \
+	    echo "Repair it, remove it, or name another one: make VENV=..." >&2; exit 1; \
 	fi; \
 	if [ -n "$$lacks" ] || { [ -e "$(UNDER_WAY)" ] && $(OURS); }; then \
 	    echo "atoll: creating $(VENV) with $$("$$python" --version 2>&1)"; \
@@ -162,6 +174,6 @@ $(STAMP): pyproject.toml constraints.txt
 	        exit 1; }; \
 	fi; \
 	: >"$(UNDER_WAY)"; rm -f "$@"; \
-	echo "atoll: installing with the versions of constraints.txt (the first time downloads PyTorch)"; \
+	echo "atoll: installing the versions in constraints.txt (the first installation downloads PyTorch)"; \
 	"$(BIN)/python" -m pip install --disable-pip-version-check --quiet -c constraints.txt -e '.[dev]'; \
 	rm -f "$(UNDER_WAY)"; : >"$@"

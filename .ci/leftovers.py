@@ -1,6 +1,7 @@
-"""Processes that a run of .ci/run left over: those whose environment carries its mark, ATOLL_CI_MARK.
+"""Find the processes that .ci/run left running. They are recognised by ATOLL_CI_MARK in their environment.
 
-Prints them and ends with 1 if there are any after ten seconds; with ``--end`` it ends them first. Linux only (/proc).
+If any are still alive after ten seconds, the script prints them and exits with code 1. With ``--end`` it kills them
+first. It reads /proc, so it does nothing on systems other than Linux.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ PROC = Path("/proc")
 
 
 def ancestors(pid: int) -> set[int]:
-    """``pid`` and everything above it."""
+    """Return ``pid`` and the ids of all its ancestors."""
     found = set()
     while pid > 0 and pid not in found:
         found.add(pid)
         try:
-            # The name in parentheses may hold anything; the parent is the second field after it.
+            # The process name in parentheses may contain any character. The parent id is the second field after it.
             pid = int((PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()[1])
         except (OSError, ValueError):
             break
@@ -28,7 +29,7 @@ def ancestors(pid: int) -> set[int]:
 
 
 def marked(mark: str) -> dict[int, str]:
-    """Command lines of the live processes with ``ATOLL_CI_MARK=mark``, by id, without this one and those above it."""
+    """Return the command line of each marked process by its id, except for this process and its ancestors."""
     wanted = f"ATOLL_CI_MARK={mark}".encode()
     own = ancestors(os.getpid())
     found = {}

@@ -1,15 +1,15 @@
-# atoll in a container: one image for bootstrap peers and nodes.
+# One image for bootstrap peers and nodes.
 #
 #   docker build -f docker/Dockerfile -t atoll:local .
 #
-# Build arguments, all empty by default (docs/operations.md has examples):
-#   PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS   your own package index, as pip takes them
-#   TORCH_INDEX_URL   one more index, asked for PyTorch alone: the one for CPU builds, or for a version of CUDA
-#   CUDA              a build of PyTorch by its suffix, e.g. cu130. Empty: for the CPU, any build will do.
+# Build arguments, all empty by default (docs/containers.md has examples):
+#   PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS   pip's settings for your own package index
+#   TORCH_INDEX_URL   an extra index that is used only for PyTorch, such as the one for CPU builds or a CUDA version
+#   CUDA              the suffix of a PyTorch build, such as cu130. Leave it empty for the CPU, where any build works.
 ARG PYTHON=3.11
 
 FROM python:${PYTHON}-slim AS requirements
-# A stage of its own: the layers of the dependencies are kept as long as what comes out here is the same.
+# This separate stage keeps the dependency layers cached until the list of dependencies changes.
 COPY pyproject.toml /tmp/
 RUN python3 -c 'import tomllib; print(*tomllib.load(open("/tmp/pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' \
     >/tmp/requirements.txt
@@ -19,7 +19,7 @@ ARG PIP_INDEX_URL=""
 ARG PIP_EXTRA_INDEX_URL=""
 ARG PIP_FIND_LINKS=""
 WORKDIR /source
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml setup.py README.md LICENSE ./
 COPY src src
 COPY protocol protocol
 COPY node node
@@ -36,7 +36,7 @@ ENV PATH=/opt/atoll/bin:$PATH \
     PIP_DISABLE_PIP_VERSION_CHECK=1 \
     PYTHONUNBUFFERED=1
 
-# PyTorch first and alone: it is most of the image, and seldom changes.
+# PyTorch gets its own layer, because it makes up most of the image and rarely changes.
 COPY constraints.txt /tmp/
 RUN python3 -m venv /opt/atoll \
     && version="$(sed -n 's/^torch==//p' /tmp/constraints.txt)" \
@@ -45,7 +45,7 @@ RUN python3 -m venv /opt/atoll \
 COPY --from=requirements /tmp/requirements.txt /tmp/
 RUN pip install --no-cache-dir -c /tmp/constraints.txt -r /tmp/requirements.txt
 
-# An ordinary user, who owns nothing but the state and the place where a run address is handed over.
+# The unprivileged user owns only the state folder and the folder in which the run address is shared.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /state --shell /usr/sbin/nologin atoll \
     && install -d -o atoll -g atoll -m 750 /state /run/atoll
 COPY --from=wheel /wheels /tmp/wheels
@@ -55,14 +55,17 @@ COPY docker/probe.py /usr/local/lib/atoll-probe.py
 
 USER 10001:10001
 WORKDIR /state
-# The state is the only place to write to, /tmp aside: the root may be read-only.
+# atoll writes only to /state and /tmp, so the root file system may be read-only. Downloaded models and data are cached
+# in the volume, where they survive the container.
 ENV ATOLL_STATE=/state \
+    ATOLL_CACHE=/state/cache/atoll \
+    HF_HOME=/state/cache/huggingface \
     HOME=/state \
     MPLCONFIGDIR=/tmp/matplotlib
 VOLUME ["/state"]
 EXPOSE 31330/tcp
 
-# Healthy is who has a head newer than ATOLL_HEALTHY_WITHIN seconds: who trains with the others, not who merely lives.
+# A running process is not enough: a healthy node has taken part in the run within ATOLL_HEALTHY_WITHIN seconds.
 HEALTHCHECK --interval=30s --timeout=20s --start-period=300s --retries=3 \
     CMD ["sh", "-c", "exec atoll status --state \"$ATOLL_STATE\" --max-age \"${ATOLL_HEALTHY_WITHIN:-300}\""]
 ENTRYPOINT ["atoll-entrypoint"]

@@ -1,8 +1,8 @@
-# The nodes of compose.yaml with this machine's NVIDIA GPUs (the NVIDIA container toolkit must be installed):
+# Gives the nodes of compose.yaml access to this machine's NVIDIA GPUs. It requires the NVIDIA container toolkit.
 #
 #   CUDA=cu130 TORCH_INDEX_URL=... docker compose -f docker/compose.yaml -f docker/compose.cuda.yaml up --build
 #
-# All three train on the first GPU; where there are more: ATOLL_DEVICE_1=cuda:0 ATOLL_DEVICE_2=cuda:1 and so on.
+# All three nodes use the first GPU by default. To spread them, set ATOLL_DEVICE_1=cuda:0 ATOLL_DEVICE_2=cuda:1 and so on.
 x-gpu: &gpu
   deploy:
     resources:

@@ -1,31 +1,22 @@
-# A whole swarm on one machine: a bootstrap peer and three nodes, the same processes as on any other machine.
+# A complete swarm on one machine: a bootstrap peer and three nodes, running the same commands as on separate machines.
 #
 #   docker compose -f docker/compose.yaml up --build
 #
-# Configured by environment (or a file docker/.env); everything has a default:
-#   ATOLL_MANIFEST_FILE   your signed manifest on this machine, an absolute path ($PWD/run.toml); without it the
-#                         bootstrap peer makes a small one
-#   ATOLL_TEXT            the text of a run on text: a folder or file on this machine, an absolute path
-#   ATOLL_ROUNDS          rounds of that small one
-#   ATOLL_ANNOUNCE        addresses under which nodes find the bootstrap peer, blank between two
-#   ATOLL_PUBLISH         where the bootstrap peer's port is published (127.0.0.1: this machine only)
-#   ATOLL_HEALTHY_WITHIN  seconds within which a healthy node has seen a commit
-#   ATOLL_DEVICE, ATOLL_THREADS   as `atoll node --help` says
-#   PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS, TORCH_INDEX_URL, CUDA   for building the image
+# All settings are optional. Set them in the environment or in the file docker/.env:
+#   ATOLL_MANIFEST_FILE   absolute path of your signed manifest ($PWD/run.toml); without it, the bootstrap peer creates
+#                         a small demo run
+#   ATOLL_TEXT            absolute path of the training text (a folder or file), if the manifest trains on text
+#   ATOLL_ROUNDS          number of rounds of the demo run
+#   ATOLL_ANNOUNCE        addresses at which nodes reach the bootstrap peer, separated by spaces
+#   ATOLL_PUBLISH         host address on which the bootstrap peer's port is published (default: 127.0.0.1)
+#   ATOLL_HEALTHY_WITHIN  a node is unhealthy after this many seconds without a commit
+#   ATOLL_DEVICE, ATOLL_THREADS   see `atoll node --help`
+#   PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS, TORCH_INDEX_URL, CUDA   build arguments of the image
 name: atoll
 
 x-atoll: &atoll
   image: atoll:local
-  build:
-    context: ..
-    dockerfile: docker/Dockerfile
-    args:
-      PIP_INDEX_URL: ${PIP_INDEX_URL:-}
-      PIP_EXTRA_INDEX_URL: ${PIP_EXTRA_INDEX_URL:-}
-      PIP_FIND_LINKS: ${PIP_FIND_LINKS:-}
-      TORCH_INDEX_URL: ${TORCH_INDEX_URL:-}
-      CUDA: ${CUDA:-}
-  # Ends what a process leaves behind, and hands signals on.
+  # An init process forwards signals and reaps orphaned child processes.
   init: true
   stop_grace_period: 30s
   read_only: true
@@ -36,10 +27,12 @@ x-atoll: &atoll
 
 x-node: &node
   <<: *atoll
+  # The bootstrap service builds the image. It is local, so the nodes must not look for it in a registry.
+  pull_policy: never
   command: [node]
-  # A node whose run is over ends with 0 and stays down; after any other code it is started again, after a minute at most.
-  # Docker cannot tell those apart: what needs a person (docs/operations.md) is said anew each time. Nodes end with 0 at
-  # a reboot, too: after it they want `docker compose up -d`.
+  # A node exits with code 0 when its run is over, and then stays down. After any other code Docker restarts it within a
+  # minute, even if the error needs a person (docs/troubleshooting.md). Nodes also exit with code 0 when the machine shuts
+  # down, so run `docker compose up -d` after a reboot.
   restart: on-failure
   depends_on:
     bootstrap:
@@ -49,10 +42,10 @@ x-node: &node
     ATOLL_DEVICE: ${ATOLL_DEVICE:-auto}
     ATOLL_THREADS: ${ATOLL_THREADS:-1}
     ATOLL_HEALTHY_WITHIN: ${ATOLL_HEALTHY_WITHIN:-300}
-    ATOLL_DATA: ${ATOLL_TEXT:+/text${ATOLL_TEXT}}
+    ATOLL_DATA: ${ATOLL_TEXT:+/text}${ATOLL_TEXT:-}
 
-# The whole path stands in the container's, too, for the name of a single file is a part of what the manifest pins.
-# Without a text this is an empty file that nobody reads.
+# The path in the container ends with the path on the host, because the manifest pins the name of a single file.
+# Without ATOLL_TEXT, the mount is an empty file that is never read.
 x-text: &text
   type: bind
   source: ${ATOLL_TEXT:-/dev/null}
@@ -64,8 +57,18 @@ x-text: &text
 services:
   bootstrap:
     <<: *atoll
+    # Only this service builds the image, because parallel builds of the same tag can fail.
+    build:
+      context: ..
+      dockerfile: docker/Dockerfile
+      args:
+        PIP_INDEX_URL: ${PIP_INDEX_URL:-}
+        PIP_EXTRA_INDEX_URL: ${PIP_EXTRA_INDEX_URL:-}
+        PIP_FIND_LINKS: ${PIP_FIND_LINKS:-}
+        TORCH_INDEX_URL: ${TORCH_INDEX_URL:-}
+        CUDA: ${CUDA:-}
     command: [bootstrap]
-    # It ends with 0 only when it is asked to, as by a reboot, and newcomers need it after that, too.
+    # The bootstrap peer exits with code 0 only when it is stopped, as in a reboot. New nodes still need it afterwards.
     restart: unless-stopped
     environment:
       ATOLL_LISTEN: /ip4/0.0.0.0/tcp/31330
@@ -75,8 +78,8 @@ services:
     volumes:
       - bootstrap:/state
       - address:/run/atoll
-      # Without a manifest of yours this is an empty file, and the entrypoint takes that for none.
-      # A path that does not exist is an error, and not a new folder.
+      # Without ATOLL_MANIFEST_FILE this is an empty file, which the entrypoint treats as no manifest.
+      # A path that does not exist is an error; Docker must not create a folder there.
       - type: bind
         source: ${ATOLL_MANIFEST_FILE:-/dev/null}
         target: /etc/atoll/manifest.toml
@@ -86,7 +89,7 @@ services:
     ports:
       - "${ATOLL_PUBLISH:-127.0.0.1}:31330:31330"
     healthcheck:
-      # libp2p answers, the address is written, and the process lives (it writes an event every few seconds).
+      # Checks that libp2p answers, the run address is written, and the event log was updated recently.
       test: [CMD, atoll-entrypoint, probe, 127.0.0.1, "31330", --written, /run/atoll/address, --fresh, /state/events.jsonl]
       interval: 10s
       timeout: 10s
@@ -119,5 +122,5 @@ volumes:
   node-1:
   node-2:
   node-3:
-  # The run address, written by the bootstrap peer, read by the nodes.
+  # The bootstrap peer writes the run address here, and the nodes read it.
   address:

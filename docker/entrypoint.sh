@@ -1,18 +1,18 @@
 #!/bin/sh
-# What a container of atoll starts, by its first argument:
+# The entrypoint of the atoll image. The first argument selects what to start:
 #
-#   bootstrap [OPTIONS]   a well-known peer. Serves the manifest at ATOLL_MANIFEST, else the one mounted at
-#                         /etc/atoll/manifest.toml, else one that it makes and signs itself, once.
-#   node [OPTIONS]        a volunteer. Takes ATOLL_ADDRESS, or waits for the file ATOLL_ADDRESS_FILE.
+#   bootstrap [OPTIONS]   a bootstrap peer. It serves the manifest at ATOLL_MANIFEST, or else the one mounted at
+#                         /etc/atoll/manifest.toml, or else a demo manifest that it creates and signs on its first start.
+#   node [OPTIONS]        a training node. It joins ATOLL_ADDRESS, or waits for an address in ATOLL_ADDRESS_FILE.
 #   probe HOST PORT ...   the health check of a bootstrap peer.
-#   anything else         a command of atoll (status, manifest, generate, ...), or a program.
+#   anything else         a program, or an atoll command (status, manifest, generate, ...).
 #
-# Nearly every option of node, observe and bootstrap has an ATOLL_ variable; `atoll node --help` names them.
+# Nearly every option of node, observe and bootstrap has an ATOLL_ variable; `atoll node --help` lists them.
 set -eu
 
 state=${ATOLL_STATE:-/state}
 
-# The run address is written when the bootstrap peer answers; a node may well be started before that.
+# The bootstrap peer writes the run address once it is ready, and a node may start before that.
 wait_for_address() {
     limit=${ATOLL_ADDRESS_WAIT:-300}
     waited=0
@@ -28,8 +28,8 @@ wait_for_address() {
 }
 
 make_manifest() {
-    echo "atoll: no manifest was given; making and signing one of ${ATOLL_ROUNDS:-60} rounds" >&2
-    # Under its name only when it is complete.
+    echo "atoll: no manifest was given; creating and signing a demo manifest with ${ATOLL_ROUNDS:-60} rounds" >&2
+    # The file gets its final name only after it is signed.
     draft=$state/.manifest.part.toml
     rm -f "$draft"
     atoll manifest new --name compose --rounds "${ATOLL_ROUNDS:-60}" -o "$draft" >/dev/null
@@ -41,7 +41,7 @@ case "${1:-node}" in
 bootstrap)
     shift
     if [ -z "${ATOLL_MANIFEST:-}" ]; then
-        # What compose mounts where there is no manifest has no content.
+        # Compose mounts an empty file when the user gives no manifest.
         if [ -s /etc/atoll/manifest.toml ]; then
             ATOLL_MANIFEST=/etc/atoll/manifest.toml
         else
@@ -65,7 +65,7 @@ probe)
     exec python3 /usr/local/lib/atoll-probe.py "$@"
     ;;
 *)
-    # A command of atoll, unless there is a program of that name.
+    # Run the program of that name if there is one, and an atoll command otherwise.
     if command -v "$1" >/dev/null 2>&1; then exec "$@"; fi
     exec atoll "$@"
     ;;

@@ -1,8 +1,8 @@
-"""Is the bootstrap peer of this container well? Ends with 0 if so, with 1 and the reason if not.
+"""Health check of a bootstrap peer. Exits with code 0 if the peer is healthy, or prints the reasons and exits with 1.
 
-An open port alone says little: a stuck daemon's still accepts connections. A libp2p listener greets with the name of
-its protocol, and atoll's own process writes to its event log every few seconds; both must be so. Standard library only
-and no import of atoll, since a health check runs often.
+An open port is not enough, because a hung daemon still accepts connections. The check therefore expects the libp2p
+handshake, and a recent write to the event log, which atoll updates every few seconds. It runs often, so it imports only
+the standard library.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ GREETING = b"/multistream/1.0.0\n"
 
 
 def silent(host: str, port: int, timeout: float = 5.0) -> str | None:
-    """Why no libp2p peer answers there, or None if one does."""
+    """Return the reason why no libp2p peer answers at this address, or None if one does."""
     try:
         with socket.create_connection((host, port), timeout=timeout) as connection:
-            # Multistream: either side names the protocol, behind its length in one byte.
+            # In the multistream handshake, each side sends a length byte and then the protocol name.
             connection.sendall(bytes([len(GREETING)]) + GREETING)
             received = b""
             while len(received) <= len(GREETING):
@@ -30,33 +30,33 @@ def silent(host: str, port: int, timeout: float = 5.0) -> str | None:
                 received += data
     except OSError as error:
         return f"{host}:{port} does not answer: {error}"
-    return None if received[1:] == GREETING else f"{host}:{port} is not a libp2p peer: it says {received!r}"
+    return None if received[1:] == GREETING else f"{host}:{port} is not a libp2p peer: it sent {received!r}"
 
 
 def empty(file: Path) -> str | None:
-    """Why a file holds nothing, or None."""
+    """Return a message if the file is missing or empty, and None otherwise."""
     try:
         return None if file.stat().st_size else f"{file} is empty"
     except OSError as error:
-        return f"cannot see {file}: {error.strerror}"
+        return f"cannot access {file}: {error.strerror}"
 
 
 def stale(file: Path, seconds: float) -> str | None:
-    """Why a file counts as old, or None if it was written within so many seconds."""
+    """Return a message if the file was not written within the last ``seconds``, and None otherwise."""
     try:
         age = time.time() - file.stat().st_mtime
     except OSError as error:
-        return f"cannot see {file}: {error.strerror}"
-    return None if age <= seconds else f"{file} was last written {age:.0f} s ago; at most {seconds:.0f} s are well"
+        return f"cannot access {file}: {error.strerror}"
+    return None if age <= seconds else f"{file} was last written {age:.0f} s ago; the limit is {seconds:.0f} s"
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Health check of a bootstrap peer.")
     parser.add_argument("host")
     parser.add_argument("port", type=int)
-    parser.add_argument("--written", type=Path, metavar="FILE", help="must have content")
-    parser.add_argument("--fresh", type=Path, metavar="FILE", help="must have been written lately")
-    parser.add_argument("--within", type=float, default=60.0, metavar="SECONDS", help="what is lately")
+    parser.add_argument("--written", type=Path, metavar="FILE", help="a file that must not be empty")
+    parser.add_argument("--fresh", type=Path, metavar="FILE", help="a file that must have been written recently")
+    parser.add_argument("--within", type=float, default=60.0, metavar="SECONDS", help="maximum age of --fresh")
     options = parser.parse_args()
     reasons = [
         silent(options.host, options.port),

@@ -1,6 +1,6 @@
 """Check the report of ``atoll swarm``: ``python tests/smoke_check.py REPORT [--nodes N] [--rounds N]``.
 
-Ends with 1 and the reasons when the run was not what it should be, so that a script needs no more than the exit code.
+Prints the problems and exits with code 1 if the run did not train as expected.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 
 def faults(report: Mapping[str, Any], nodes: int, rounds: int) -> list[str]:
-    """What is wrong with a report of a run of ``nodes`` nodes over ``rounds`` outer steps, in words."""
+    """Return the problems in the report of a run that should have had ``nodes`` nodes and ``rounds`` outer steps."""
     found = []
     needed = ("run_id", "nodes", "outer_steps", "tokens", "val_loss", "digests_equal", "bytes_sent_per_node", "seconds")
     missing = [key for key in (*needed, "rosters", "exit_codes") if key not in report]

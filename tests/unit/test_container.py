@@ -1,4 +1,4 @@
-"""The files in docker/: what the entrypoint starts, what the health check sees, what the compose file promises."""
+"""Tests of the files in docker/: the entrypoint, the health check, the compose files and the Dockerfile."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.skipif(not DOCKER.exists(), reason="needs the whole sou
 
 
 def entrypoint(tmp_path: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Run the entrypoint with an `atoll` that says how it was called and leaves a manifest where it is asked to."""
+    """Run the entrypoint with a fake `atoll` that prints its arguments and writes a manifest on request."""
     programs = tmp_path / "bin"
     programs.mkdir(exist_ok=True)
     fake = programs / "atoll"
@@ -89,7 +89,7 @@ def test_other_commands_are_those_of_atoll(tmp_path: Path) -> None:
 
 @contextmanager
 def listener(answer: bytes) -> Iterator[int]:
-    """A server on 127.0.0.1 that says ``answer`` to one connection; yields its port."""
+    """Yield the port of a server on 127.0.0.1 that sends ``answer`` to one connection."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(10)
 
@@ -127,7 +127,7 @@ def test_probe_knows_a_libp2p_peer(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("answer", [b"", b"HTTP/1.1 400 Bad Request\r\n"])
-def test_probe_is_not_content_with_an_open_port(answer: bytes) -> None:
+def test_probe_needs_more_than_an_open_port(answer: bytes) -> None:
     with listener(answer) as port:
         done = probe(port)
     assert done.returncode == 1
@@ -162,8 +162,8 @@ def test_compose_has_one_bootstrap_and_three_nodes_with_state_of_their_own() -> 
     assert "/dns4/bootstrap/tcp/31330" in found["bootstrap"]["environment"]["ATOLL_ANNOUNCE"]
 
 
-def test_compose_starts_again_what_is_not_over() -> None:
-    """Both end with 0 at a reboot; a node does so when its run is over, too, and would start for ever."""
+def test_compose_restarts_everything_but_finished_nodes() -> None:
+    """A node exits with code 0 when its run is over, so `unless-stopped` would restart it for ever."""
     restarts = {name: service["restart"] for name, service in services().items()}
     assert restarts.pop("bootstrap") == "unless-stopped"
     assert set(restarts.values()) == {"on-failure"}
@@ -171,10 +171,10 @@ def test_compose_starts_again_what_is_not_over() -> None:
 
 @pytest.mark.parametrize("text", ["", "/home/me/my text.txt"])
 def test_compose_gives_the_nodes_a_text_under_its_own_name(text: str) -> None:
-    """The name of a single file is a part of what a manifest pins."""
+    """A manifest pins the name of a single file, so the mount must keep that name."""
 
     def filled(value: str) -> str:
-        """What compose makes of it, which takes variables as a shell does."""
+        """Substitute the variables with a shell, whose syntax compose shares."""
         command = ["sh", "-c", f'printf %s "{value}"']
         return subprocess.run(command, env={"ATOLL_TEXT": text}, capture_output=True, text=True, check=True).stdout
 
@@ -189,6 +189,28 @@ def test_compose_gives_the_nodes_a_text_under_its_own_name(text: str) -> None:
         data = filled(service["environment"]["ATOLL_DATA"])
         assert data == (filled(mount["target"]) if text else "")
         assert Path(data).name == Path(text).name
+
+
+def test_compose_builds_the_image_once_and_never_pulls_it() -> None:
+    found = services()
+    assert [name for name, service in found.items() if "build" in service] == ["bootstrap"]
+    assert len({service["image"] for service in found.values()}) == 1
+    assert {service["pull_policy"] for service in found.values() if "build" not in service} == {"never"}
+
+
+@pytest.mark.parametrize("file", ["compose.yaml", "compose.cuda.yaml"])
+def test_every_compose_variable_has_a_default(file: str) -> None:
+    """Compose warns about an unset variable without a default, even in a branch that it does not use."""
+    content = str(yaml.safe_load((DOCKER / file).read_text(encoding="utf-8")))
+    assert re.findall(r"\$(?!\{\w+:[-+])\{?\w+", content) == []
+
+
+def test_downloads_are_cached_in_the_volume() -> None:
+    text = (DOCKER / "Dockerfile").read_text(encoding="utf-8")
+    (volume,) = re.findall(r'^VOLUME \["(.+)"\]$', text, re.MULTILINE)
+    for variable in ("HF_HOME", "ATOLL_CACHE"):
+        (folder,) = re.findall(rf"\b{variable}=(\S+)", text)
+        assert Path(folder).is_relative_to(volume)
 
 
 def test_compose_gives_gpus_to_the_nodes_and_to_nothing_else() -> None:

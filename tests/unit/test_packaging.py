@@ -1,4 +1,4 @@
-"""The package as users get it: layout, declared dependencies, pinned versions, and the files around the code."""
+"""Tests of the packaging: the layout, the declared and pinned dependencies, the Makefile and the CI scripts."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import signal
 import subprocess
 import sys
 import tomllib
+import zipfile
 from collections.abc import Iterator
 from importlib import resources
 from importlib.util import find_spec
@@ -27,13 +28,16 @@ from packaging.version import Version
 
 import atoll
 
+from ..check_wheel import faults
+from ..conftest import PATTERNS, matches
+
 TREE = Path(__file__).resolve().parents[2]
 PACKAGES = ("protocol", "node", "bootstrap")
 INSTALLED = Path(atoll.__file__).resolve().parent
 
 checkout = pytest.mark.skipif(not (TREE / "Makefile").exists(), reason="needs the whole source tree, not a wheel")
 
-# Names as they are imported, where they differ from those of the distributions that bring them.
+# Import names that differ from the name of their distribution.
 DISTRIBUTIONS = {"google": "protobuf", "yaml": "pyyaml"}
 
 
@@ -48,8 +52,8 @@ def sources(package: str) -> Iterator[Path]:
 
 
 def imports(path: Path) -> Iterator[str]:
-    """Absolute names of the modules that a file imports, those inside functions included."""
-    # The folder's symlink is resolved by now in a checkout: count from the package's own name.
+    """Yield the absolute names of the modules that a file imports, including imports inside functions."""
+    # The path may or may not go through the symlink, so the module name starts at the package's own folder.
     parts = path.with_suffix("").parts
     first = max(i for i, part in enumerate(parts) if part in PACKAGES and i > 0)
     package = ("atoll", *parts[first:-1])
@@ -75,14 +79,11 @@ def test_packages_are_typed_and_installed_under_one_name() -> None:
 
 
 @checkout
-def test_symlinks_lead_to_the_packages_and_git_keeps_them() -> None:
+def test_git_stores_relative_symlinks_to_the_packages() -> None:
     for package in PACKAGES:
         link = TREE / "src" / "atoll" / package
-        assert link.is_symlink(), (
-            f"{link} is no symlink; on Windows: git config core.symlinks true, and check out again"
-        )
-        assert link.resolve() == TREE / package
-        assert not Path(os.readlink(link)).is_absolute()
+        # Without support for symlinks, git writes the target of the link into a plain file.
+        assert (os.readlink(link) if link.is_symlink() else link.read_text()) == f"../../{package}"
     if not (TREE / ".git").exists():
         return
     listed = subprocess.run(
@@ -90,6 +91,46 @@ def test_symlinks_lead_to_the_packages_and_git_keeps_them() -> None:
     )
     modes = {line.split("\t")[1]: line.split()[0] for line in listed.stdout.splitlines()}
     assert {modes[f"src/atoll/{package}"] for package in PACKAGES} == {"120000"}
+
+
+@checkout
+@pytest.mark.parametrize("links", ["symlinks", "plain files"])
+def test_a_wheel_holds_all_packages_and_their_data(links: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Builds a miniature of the source tree. .ci/install_tests installs the real one."""
+    data = ["web/page.html", "web/static/app.js", "web/static/css/site.css", "web/board.json", "web/deploy/scrape.yml"]
+    for package in PACKAGES:
+        for name in ["__init__.py", "py.typed", "web/__init__.py", *data]:
+            (tmp_path / package / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / package / name).touch()
+    (tmp_path / "src/atoll").mkdir(parents=True)
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE", "src/atoll/__init__.py"):
+        shutil.copy(TREE / name, tmp_path / name)
+    for package in PACKAGES:
+        link = tmp_path / "src/atoll" / package
+        (link.symlink_to if links == "symlinks" else link.write_text)(f"../../{package}")
+    build = "from setuptools.build_meta import build_wheel; build_wheel('dist')"
+    done = subprocess.run([sys.executable, "-c", build], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+    monkeypatch.setattr("tests.check_wheel.ROOT", tmp_path)
+    with zipfile.ZipFile(next(tmp_path.glob("dist/*.whl"))) as wheel:
+        assert faults(zipfile.Path(wheel)) == []
+        (tmp_path / "node/web/font.woff").touch()
+        (tmp_path / "node/web/page.html").unlink()
+        missing, stale = faults(zipfile.Path(wheel))
+    assert missing.startswith("atoll/node/web/font.woff is missing")
+    assert stale == "atoll/node/web/page.html is not in the source tree"
+
+
+def test_every_pattern_for_slow_tests_matches_a_test() -> None:
+    folder = TREE / "tests"
+    tests = [
+        (path.relative_to(folder).as_posix(), function)
+        for path in folder.rglob("test_*.py")
+        for function in re.findall(r"^ *def (test_\w+)", path.read_text(encoding="utf-8"), re.MULTILINE)
+    ]
+    unused = [pattern for pattern in PATTERNS if not any(matches(pattern, *test) for test in tests)]
+    assert unused == [], "update tests/slow_tests.txt"
 
 
 def test_nothing_is_imported_by_a_generic_name() -> None:
@@ -144,7 +185,7 @@ def test_constraints_pin_every_requirement() -> None:
             seen.add(name)
             todo += [Requirement(line) for line in importlib.metadata.requires(name) or []]
     for extra in map(Requirement, table["optional-dependencies"]["bench"]):
-        # Not always installed, so what it needs itself is not followed.
+        # The extra may not be installed, so its own requirements are not followed.
         assert pins[canonicalize_name(extra.name)] in extra.specifier
         seen.add(canonicalize_name(extra.name))
     assert set(pins) == seen, f"constraints.txt pins what nothing needs: {sorted(set(pins) - seen)}"
@@ -164,8 +205,8 @@ def test_constraints_are_what_is_tested() -> None:
 @checkout
 def test_make_help_lists_every_target() -> None:
     makefile = (TREE / "Makefile").read_text(encoding="utf-8")
-    phony = set(re.findall(r"^\.PHONY: (\w+)$", makefile, re.MULTILINE))
-    assert phony >= {"help", "swarm", "test", "lint", "types", "format", "wheel", "clean"}
+    phony = set(re.findall(r"^\.PHONY: ([\w-]+)$", makefile, re.MULTILINE))
+    assert phony >= {"help", "swarm", "test", "test-slow", "lint", "types", "format", "wheel", "clean"}
     shown = subprocess.run(
         ["make", "--no-print-directory"], cwd=TREE, capture_output=True, text=True, check=True
     ).stdout
@@ -190,12 +231,12 @@ def test_make_says_what_is_wrong_with_python(interpreter: str, tmp_path: Path) -
     )
     assert done.returncode == 2
     assert "3.11" in done.stderr
-    assert "Copyright" not in done.stderr, "of what is no Python at all"
+    assert "Copyright" not in done.stderr, "only the first line of the version is shown"
     assert not (tmp_path / "venv").exists()
 
 
 def make(folder: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Run make in ``folder`` as if that were the project's: it removes nothing here."""
+    """Run the Makefile with ``folder`` as the project folder, so that nothing in the checkout is removed."""
     for name in ("pyproject.toml", "constraints.txt"):
         (folder / name).touch()
     (folder / "src").mkdir(exist_ok=True)
@@ -217,17 +258,17 @@ def test_make_touches_no_folder_that_is_not_an_environment(tmp_path: Path) -> No
 
 @checkout
 @pytest.mark.parametrize("name", ["my letters", "my:letters", "my$letters", "my'letters", "my=letters", ""])
-def test_make_refuses_names_that_it_would_take_for_others(name: str, tmp_path: Path) -> None:
+def test_make_refuses_unsafe_environment_names(name: str, tmp_path: Path) -> None:
     (tmp_path / "my").write_text("dear reader")
     done = make(tmp_path, "install", f"VENV={name}", "PYTHON=no-such-python")
     assert done.returncode == 2
     assert "VENV" in done.stderr
-    assert "no-such-python" not in done.stderr, "at once"
+    assert "no-such-python" not in done.stderr, "the name is checked first"
     assert (tmp_path / "my").read_text() == "dear reader"
 
 
 PYTHON = """#!/bin/sh
-# A Python that is too old, or has no pip, or whose pip fails, as LACKS says; it can make environments.
+# A fake Python that can create environments. LACKS selects its fault: too old, no pip, or a failing pip.
 case "$*" in
     *version_info*) [ "$LACKS" != python ] ;;
     *venv*) for last; do :; done; mkdir -p "$last/bin"; : >"$last/pyvenv.cfg"; cp "$0" "$last/bin/" ;;
@@ -253,7 +294,7 @@ def test_make_empties_only_an_environment_that_it_has_made(lacks: str, word: str
         program.chmod(0o755)
     (mine / "pyvenv.cfg").write_text("home = /usr/bin\ncommand = /usr/bin/python3 -m venv mine\n")
     (mine / "work.txt").write_text("of years")
-    for _ in range(2):  # the second time the first one's mark of an interrupted installation is there
+    for _ in range(2):  # the second run finds the mark of an interrupted installation
         done = run("install", lacks)
         assert (done.returncode == 0) == (lacks == "nothing")
         assert word in done.stderr
@@ -266,8 +307,8 @@ def test_make_empties_only_an_environment_that_it_has_made(lacks: str, word: str
     (mine / "work.txt").write_text("of make")
     done = run("install", "nothing")
     assert done.returncode == 0, done.stderr
-    assert not (mine / "work.txt").exists(), "an interrupted installation is redone from nothing"
-    # One that an earlier version has made, which left no mark: known under the usual name only.
+    assert not (mine / "work.txt").exists(), "an interrupted installation is repeated from scratch"
+    # An environment from an older Makefile has no mark, and is recognised only under the name .venv.
     (mine / ".atoll-made").unlink()
     (mine / "pyvenv.cfg").write_text("command = /usr/bin/python3 -m venv --clear mine\n")
     assert run("distclean", "nothing").returncode != 0
@@ -278,7 +319,7 @@ def test_make_empties_only_an_environment_that_it_has_made(lacks: str, word: str
 
 @checkout
 def test_no_file_names_a_package_index() -> None:
-    """A user's own index is a setting of pip or a build argument, never part of the project."""
+    """A package index is the user's pip setting or build argument, and never part of the project."""
     files = ["Makefile", "pyproject.toml", "constraints.txt", "README.md", "CONTRIBUTING.md", "CHANGELOG.md", ".ci/run"]
     paths = [TREE / name for name in files] + [
         p for d in ("docker", "docs") for p in (TREE / d).rglob("*") if p.is_file()
@@ -291,7 +332,7 @@ def test_no_file_names_a_package_index() -> None:
 
 @checkout
 def test_scripts_are_executable() -> None:
-    for name in (".ci/run", ".ci/wheel_tests", "docker/entrypoint.sh"):
+    for name in (".ci/run", ".ci/install_tests", "docker/entrypoint.sh"):
         path = TREE / name
         assert os.access(path, os.X_OK), f"{name} is not executable"
         assert path.read_bytes().startswith(b"#!")
@@ -302,21 +343,21 @@ beside 60 "beside" sh -c 'exit 5'
 step 60 "good" true || true
 step 60 "bad" sh -c 'exit 3' || true
 step 1 "slow" sleep 60 || true
-told
+collect
 step 20 "endless" sh -c 'trap "echo asked; exit" INT; echo begun; while :; do sleep 0.1; done'
 """
 
 
 @checkout
 @pytest.mark.parametrize("sent", [signal.SIGINT, signal.SIGTERM])
-def test_the_checks_tell_how_steps_ended_and_end_when_they_are_asked_to(sent: signal.Signals, tmp_path: Path) -> None:
+def test_ci_reports_each_step_and_stops_on_a_signal(sent: signal.Signals, tmp_path: Path) -> None:
     head, begins, _ = (TREE / ".ci" / "run").read_text(encoding="utf-8").partition("\nstep ")
     assert begins
     script = tmp_path / ".ci" / "run"
     script.parent.mkdir()
     script.write_text(head + CHECKS)
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
-    # A shell cannot take a signal that was ignored when it began, as it is for what a script starts with &.
+    # A shell cannot trap a signal that was ignored when it started, and background jobs of scripts ignore SIGINT.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     with subprocess.Popen(["bash", script], stdout=subprocess.PIPE, text=True, env=environment) as process:
         signal.signal(signal.SIGINT, before)
@@ -332,7 +373,7 @@ def test_the_checks_tell_how_steps_ended_and_end_when_they_are_asked_to(sent: si
         assert f"{title}: FAILED with exit code {code} " in text
     assert said[-1] == "asked\n"
     assert process.returncode == 128 + sent
-    assert [path.name for path in tmp_path.iterdir()] == [".ci"], "its own folder is gone"
+    assert [path.name for path in tmp_path.iterdir()] == [".ci"], "the temporary folder was removed"
 
 
 HASTY = f"""#!{sys.executable}
@@ -345,9 +386,11 @@ signal.pause()
 
 
 @checkout
-def test_the_checks_end_a_step_that_timeout_leaves_behind(tmp_path: Path) -> None:
-    """GNU timeout goes alone when it is interrupted before it has seen its child's id: on a busy machine that is after
-    the child has said its first words, and it went on for ever."""
+def test_ci_stops_a_step_that_timeout_leaves_running(tmp_path: Path) -> None:
+    """GNU timeout leaves its child running if it is interrupted before it has learned the child's process id.
+
+    On a busy machine, that can happen even after the child has printed its first output.
+    """
     head, _, _ = (TREE / ".ci" / "run").read_text(encoding="utf-8").partition("\nstep ")
     script, tool = tmp_path / ".ci" / "run", tmp_path / "timeout"
     script.parent.mkdir()
@@ -425,6 +468,6 @@ def test_links_between_the_documents_lead_somewhere() -> None:
 
 
 def anchors(document: Path) -> set[str]:
-    """The names under which a document's headings can be linked to."""
+    """Return the link anchors of a document's headings."""
     headings = re.findall(r"^#+ (.+)$", document.read_text(encoding="utf-8"), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
