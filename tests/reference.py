@@ -1,0 +1,151 @@
+"""Generate docs/commands.md and docs/manifest.md from the code: ``python -m tests.reference``.
+
+The command reference follows the typer application, and the manifest reference follows the pydantic models. A new
+command, option, table or field appears without a change to this file.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import typer.main
+from pydantic import BaseModel
+
+from atoll.__main__ import app
+from atoll.node.models import config
+from atoll.protocol.rules.manifest import Manifest
+
+DOCS = Path(__file__).parents[1] / "docs"
+COMMAND = "python -m tests.reference"
+GENERATED = f"This page is generated from the code by `{COMMAND}`. Edit the code, not the page."
+
+
+def prose(text: str | None) -> str:
+    """Return a help text or docstring as one line of Markdown."""
+    text = re.sub(r":\w+:`~?([^`]+)`", r"`\1`", text or "").replace("``", "`").replace("\\[", "[").replace("\b", "")
+    parts = " ".join(text.split()).split("`")
+    parts[::2] = [re.sub(r"([<*])", r"\\\1", part) for part in parts[::2]]
+    return "`".join(parts)
+
+
+def table(heading: list[str], rows: list[list[str]]) -> str:
+    """Return a Markdown table without the columns that are empty in every row."""
+    used = [column for column in range(len(heading)) if any(row[column] for row in rows)]
+    lines = [heading, ["---"] * len(heading), *rows]
+    return "\n".join("| " + " | ".join(line[i].replace("|", "\\|") for i in used) + " |" for line in lines)
+
+
+def parameter_row(parameter: Any) -> list[str]:
+    """Return the usage, default, environment variable and help text of an argument or option."""
+    kind = parameter.type
+    value = "|".join(map(str, getattr(kind, "choices", ()))) or parameter.metavar or kind.name.split()[0].upper()
+    if parameter.param_type_name == "argument":
+        usage = (parameter.metavar or parameter.name).upper()
+    else:
+        usage = ", ".join([*parameter.opts, *parameter.secondary_opts])
+        usage += "" if parameter.is_flag else f" {value}"
+    if parameter.multiple or parameter.nargs == -1:
+        usage += " ..."
+    default = getattr(parameter.default, "value", parameter.default)
+    if parameter.required:
+        shown = "required"
+    elif isinstance(parameter.show_default, str):
+        shown = prose(parameter.show_default)
+    elif not parameter.show_default or default is False or default in (None, "", (), []) or callable(default):
+        shown = ""
+    else:
+        shown = f"`{default}`"
+    variables = [parameter.envvar] if isinstance(parameter.envvar, str) else parameter.envvar or []
+    return [f"`{usage}`", shown, ", ".join(f"`{name}`" for name in variables), prose(parameter.help)]
+
+
+def commands(command: Any, name: str) -> Iterator[tuple[str, Any]]:
+    """Yield a command and all of its visible subcommands with their full names."""
+    yield name, command
+    for word, child in getattr(command, "commands", {}).items():
+        if not child.hidden:
+            yield from commands(child, f"{name} {word}")
+
+
+def commands_page() -> str:
+    found = list(commands(typer.main.get_command(app), "atoll"))
+    index = " · ".join(f"[{name.removeprefix('atoll ')}](#{name.replace(' ', '-')})" for name, _ in found[1:])
+    blocks = ["# Command reference", GENERATED, "[Troubleshooting](troubleshooting.md) lists the exit codes.", index]
+    for name, command in found:
+        blocks.append(f"## {name}")
+        paragraphs = inspect.cleandoc(command.help or "").split("\f")[0].split("\n\n")
+        blocks += [text if text.startswith("    ") else prose(text) for text in paragraphs if text]
+        rows = [parameter_row(parameter) for parameter in command.params if not parameter.hidden]
+        if rows:
+            blocks.append(table(["Argument", "Default", "Environment", "Meaning"], rows))
+    return "\n\n".join(blocks) + "\n"
+
+
+def number(value: float) -> str:
+    """Return a bound as text, with large powers of two written as powers."""
+    if value != int(value):
+        return str(value)
+    whole = int(value)
+    return f"2^{whole.bit_length() - 1}" if whole > 4096 and whole.bit_count() == 1 else str(whole)
+
+
+def allowed(schema: dict[str, Any]) -> str:
+    """Describe the values that a JSON schema allows."""
+    if "anyOf" in schema:
+        return " or ".join(allowed(choice) for choice in schema["anyOf"] if choice.get("type") != "null")
+    if "enum" in schema or "const" in schema:
+        return ", ".join(f"`{value}`" for value in schema.get("enum", [schema.get("const")]))
+    signs = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
+    bounds = [f"{sign} {number(schema[key])}" for key, sign in signs.items() if key in schema]
+    sizes = {"maxLength": "characters", "maxItems": "items"}
+    bounds += [f"≤ {number(schema[key])} {unit}" for key, unit in sizes.items() if key in schema]
+    return ", ".join([schema.get("type", "table"), *bounds])
+
+
+def model_of(name: str, fields: dict[str, str]) -> type[BaseModel]:
+    """Return the pydantic model of a table, which is a section of the manifest or one of the node's own tables."""
+    for model in [Manifest.model_fields[name].annotation, *vars(config).values()]:
+        if inspect.isclass(model) and issubclass(model, BaseModel) and model.model_fields.keys() == fields.keys():
+            return model
+    raise LookupError(f"no pydantic model has the fields that descriptions() lists for [{name}]")
+
+
+def fields_table(model: type[BaseModel], fields: dict[str, str]) -> str:
+    schema = model.model_json_schema()
+    rows = []
+    for name, text in fields.items():
+        field = schema["properties"][name]
+        values = schema["$defs"][field["$ref"].rpartition("/")[2]] if "$ref" in field else field
+        default = "" if field.get("default") is None else f"`{json.dumps(field['default'])}`"
+        rows.append([f"`{name}`", allowed(values), default, prose(text)])
+    return table(["Field", "Values", "Default", "Meaning"], rows)
+
+
+def manifest_page() -> str:
+    tables = config.descriptions()
+    top = {name: field.description or "" for name, field in Manifest.model_fields.items() if name not in tables}
+    blocks = [
+        "# Manifest reference",
+        GENERATED,
+        "A manifest is the TOML file that defines a run. The default of a field applies when the file omits it; "
+        "`atoll manifest new` may choose another value for a new run. [Organising a run](organising.md) explains how "
+        "to choose values, and [wire/records.md](wire/records.md#the-manifest) has the constraints between fields.",
+        "## Top level",
+        fields_table(Manifest, top),
+    ]
+    for name, fields in tables.items():
+        blocks += [f"## [{name}]", fields_table(model_of(name, fields), fields)]
+    return "\n\n".join(blocks) + "\n"
+
+
+PAGES = {"commands.md": commands_page, "manifest.md": manifest_page}
+
+if __name__ == "__main__":
+    for page, render in PAGES.items():
+        (DOCS / page).write_text(render(), encoding="utf-8")
+        print(f"wrote docs/{page}")
