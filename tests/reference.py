@@ -10,8 +10,9 @@ import inspect
 import json
 import re
 from collections.abc import Iterator
+from enum import Enum
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, get_args, get_origin
 
 import typer.main
 from pydantic import BaseModel
@@ -40,15 +41,24 @@ def table(heading: list[str], rows: list[list[str]]) -> str:
     return "\n".join("| " + " | ".join(line[i].replace("|", "\\|") for i in used) + " |" for line in lines)
 
 
+def placeholder(parameter: Any) -> str:
+    """Return what stands for an option's value: its choices, its metavar or the name of its type."""
+    kind = parameter.type_descriptor.annotation
+    if get_origin(kind) is Literal:
+        return "|".join(map(str, get_args(kind)))
+    kind = next(iter(get_args(kind)), kind)
+    if inspect.isclass(kind) and issubclass(kind, Enum):
+        return "|".join(str(choice.value) for choice in kind)
+    return parameter.metavar or ("TEXT" if kind is str else kind.__name__.upper())
+
+
 def parameter_row(parameter: Any) -> list[str]:
     """Return the usage, default, environment variable and help text of an argument or option."""
-    kind = parameter.type
-    value = "|".join(map(str, getattr(kind, "choices", ()))) or parameter.metavar or kind.name.split()[0].upper()
     if parameter.param_type_name == "argument":
         usage = (parameter.metavar or parameter.name).upper()
     else:
         usage = ", ".join([*parameter.opts, *parameter.secondary_opts])
-        usage += "" if parameter.is_flag else f" {value}"
+        usage += "" if parameter.is_flag else f" {placeholder(parameter)}"
     if parameter.multiple or parameter.nargs == -1:
         usage += " ..."
     default = getattr(parameter.default, "value", parameter.default)
