@@ -24,6 +24,7 @@ from atoll.protocol.rules.manifest import Manifest
 DOCS = Path(__file__).parents[1] / "docs"
 COMMAND = "python -m tests.reference"
 GENERATED = f"This page is generated from the code by `{COMMAND}`. Edit the code, not the page."
+FIELD_COLUMNS = ["Field", "Values", "Default", "Meaning"]
 
 
 def prose(text: str | None) -> str:
@@ -32,6 +33,13 @@ def prose(text: str | None) -> str:
     parts = " ".join(text.split()).split("`")
     parts[::2] = [re.sub(r"([<*])", r"\\\1", part) for part in parts[::2]]
     return "`".join(parts)
+
+
+def paragraph(text: str) -> str:
+    """Return a paragraph of a command's help, as a code block if it is an example command."""
+    if re.match(r"\s*(\w+=\S+ +)*atoll ", text):
+        return "\n".join(f"    {line.strip()}" for line in text.splitlines())
+    return prose(text)
 
 
 def table(heading: list[str], rows: list[list[str]]) -> str:
@@ -89,7 +97,7 @@ def commands_page() -> str:
     for name, command in found:
         blocks.append(f"## {name}")
         paragraphs = inspect.cleandoc(command.help or "").split("\f")[0].split("\n\n")
-        blocks += [text if text.startswith("    ") else prose(text) for text in paragraphs if text]
+        blocks += [paragraph(text) for text in paragraphs if text]
         rows = [parameter_row(parameter) for parameter in command.params if not parameter.hidden]
         if rows:
             blocks.append(table(["Argument", "Default", "Environment", "Meaning"], rows))
@@ -101,7 +109,11 @@ def number(value: float) -> str:
     if value != int(value):
         return str(value)
     whole = int(value)
-    return f"2^{whole.bit_length() - 1}" if whole > 4096 and whole.bit_count() == 1 else str(whole)
+    if whole > 4096 and whole.bit_count() == 1:
+        return f"2^{whole.bit_length() - 1}"
+    if whole > 4096 and (whole + 1).bit_count() == 1:
+        return f"2^{whole.bit_length()} - 1"
+    return str(whole)
 
 
 def allowed(schema: dict[str, Any]) -> str:
@@ -117,28 +129,45 @@ def allowed(schema: dict[str, Any]) -> str:
     return ", ".join([schema.get("type", "table"), *bounds])
 
 
-def model_of(name: str, fields: dict[str, str]) -> type[BaseModel]:
-    """Return the pydantic model of a table, which is a section of the manifest or one of the node's own tables."""
-    for model in [Manifest.model_fields[name].annotation, *vars(config).values()]:
-        if inspect.isclass(model) and issubclass(model, BaseModel) and model.model_fields.keys() == fields.keys():
-            return model
-    raise LookupError(f"no pydantic model has the fields that descriptions() lists for [{name}]")
+def models_of(name: str, fields: dict[str, str]) -> list[type[BaseModel]]:
+    """Return the pydantic models of a table: one section of the manifest, or each variant of a node's own table."""
+    candidates = dict.fromkeys(
+        [Manifest.model_fields[name].annotation, *filter(inspect.isclass, vars(config).values())]
+    )
+    models = [kind for kind in candidates if inspect.isclass(kind) and issubclass(kind, BaseModel)]
+    models = [kind for kind in models if kind.model_fields and kind.model_fields.keys() <= fields.keys()]
+    missing = fields.keys() - {key for kind in models for key in kind.model_fields}
+    if missing:
+        raise LookupError(f"no pydantic model defines the fields {sorted(missing)} of [{name}]")
+    return [kind for kind in models if not any(other is not kind and issubclass(other, kind) for other in models)]
 
 
-def fields_table(model: type[BaseModel], fields: dict[str, str]) -> str:
+def field_rows(model: type[BaseModel]) -> dict[str, list[str]]:
+    """Return the name, allowed values, default and description of each field of a model."""
     schema = model.model_json_schema()
-    rows = []
-    for name, text in fields.items():
-        field = schema["properties"][name]
+    rows = {}
+    for name, field in schema["properties"].items():
         values = schema["$defs"][field["$ref"].rpartition("/")[2]] if "$ref" in field else field
         default = "" if field.get("default") is None else f"`{json.dumps(field['default'])}`"
-        rows.append([f"`{name}`", allowed(values), default, prose(text)])
-    return table(["Field", "Values", "Default", "Meaning"], rows)
+        rows[name] = [f"`{name}`", allowed(values), default, prose(model.model_fields[name].description)]
+    return rows
+
+
+def table_blocks(models: list[type[BaseModel]]) -> Iterator[str]:
+    """Yield the fields that all variants of a table share, and then each variant's own fields."""
+    variants = [list(field_rows(model).values()) for model in models]
+    shared = [row for row in variants[0] if all(row in rows for rows in variants)]
+    if shared:
+        yield table(FIELD_COLUMNS, shared)
+    for model, rows in zip(models, variants, strict=True):
+        if own := [row for row in rows if row not in shared]:
+            yield "**" + prose((model.__doc__ or model.__name__).split("\n\n")[0]) + "**"
+            yield table(FIELD_COLUMNS, own)
 
 
 def manifest_page() -> str:
     tables = config.descriptions()
-    top = {name: field.description or "" for name, field in Manifest.model_fields.items() if name not in tables}
+    top = [row for name, row in field_rows(Manifest).items() if name not in tables]
     blocks = [
         "# Manifest reference",
         GENERATED,
@@ -146,10 +175,10 @@ def manifest_page() -> str:
         "`atoll manifest new` may choose another value for a new run. [Organising a run](organising.md) explains how "
         "to choose values, and [wire/records.md](wire/records.md#the-manifest) has the constraints between fields.",
         "## Top level",
-        fields_table(Manifest, top),
+        table(FIELD_COLUMNS, top),
     ]
     for name, fields in tables.items():
-        blocks += [f"## [{name}]", fields_table(model_of(name, fields), fields)]
+        blocks += [f"## [{name}]", *table_blocks(models_of(name, fields))]
     return "\n\n".join(blocks) + "\n"
 
 
