@@ -1,4 +1,4 @@
-"""Cases that the field's users reported and that need a whole swarm and a virtual clock (docs/field-cases.md)."""
+"""Cases that the field's users reported and that need a whole swarm and a virtual clock (docs/testing.md)."""
 
 from __future__ import annotations
 
@@ -210,7 +210,7 @@ def test_a_joiner_trains_in_the_stated_number_of_rounds(checkpoint_every: int, m
 
 def test_who_fetches_the_state_holds_up_no_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """The state is six times what a peer sends in a round, and the links of the three that have it are full for most of
-    a round: few rounds take longer by that, and none waits for it to end (docs/decisions.md has the figures)."""
+    a round: few rounds take longer by that, and none waits for it to end."""
     monkeypatch.setattr(small, "PARAMETERS", 1_000_000)
     monkeypatch.setattr(small, "CHUNK", 32_768)
     swarm = Swarm(manifest(budget={"rounds": 10**6}), bandwidth=1_250_000)

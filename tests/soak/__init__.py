@@ -1,1 +1,1 @@
-"""Long looks at single promises: ``python -m tests.soak --help``. What they found stands in docs/field-cases.md."""
+"""Long looks at single promises: ``python -m tests.soak --help``. docs/benchmarks.md has the results."""
