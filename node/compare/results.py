@@ -20,51 +20,38 @@ from atoll.protocol.base.state_folder import folder_error
 
 FILE = "results.jsonl"
 SOURCES = (
-    "node/compare/simulate.py",
+    "node/compare/local_round.py",
     "node/compare/lowrank.py",
-    "node/models/config.py",
-    "node/training/host_limits.py",
-    "node/data/*.py",
-    "node/training/evaluate.py",
-    "node/training/learner.py",
-    "node/training/microbatch.py",
-    "node/models/transformer.py",
-    "node/training/optim.py",
-    "node/training/device.py",
-    "node/models/tensor_specs.py",
-    "protocol/codecs/*.py",
-    "protocol/diloco/fragments.py",
-    "protocol/codecs/kernels_numpy.py",
-    "protocol/diloco/layout.py",
-    "protocol/diloco/lowrank.py",
-    "protocol/diloco/merging.py",
-    "protocol/diloco/outer_step.py",
-    "protocol/diloco/overlap.py",
-    "protocol/diloco/radial.py",
-    "protocol/diloco/staleness.py",
-    "protocol/diloco/global_state.py",
-    "protocol/diloco/initial_weights.py",
+    "node/compare/scheduler.py",
+    "node/compare/simulate.py",
+    "node/compare/ticks.py",
+    "node/compare/timetable.py",
+    "node/data/**/*.py",
+    "node/models/**/*.py",
+    "node/training/**/*.py",
+    "protocol/averaging/**/*.py",
+    "protocol/codecs/**/*.py",
+    "protocol/diloco/**/*.py",
+    "protocol/rules/**/*.py",
 )
-"""What a result depends on besides its manifest and scenario. (numba's kernels give numpy's bits, or are not used.)"""
+"""Glob patterns of the source files that a simulated run's result depends on."""
 
 
 REAL_SOURCES = (
-    "node/commands/*.py",
-    "node/islands/*.py",
-    "node/models/*.py",
-    "node/monitor/*.py",
-    "node/organiser/*.py",
-    "node/runtime/*.py",
-    "node/training/*.py",
+    "node/commands/**/*.py",
     "node/compare/real.py",
-    "node/data/*.py",
-    "node/swarm/launch.py",
-    "node/swarm/ledger.py",
-    "node/swarm/processes.py",
-    "bootstrap/*.py",
+    "node/data/**/*.py",
+    "node/islands/**/*.py",
+    "node/models/**/*.py",
+    "node/monitor/**/*.py",
+    "node/organiser/**/*.py",
+    "node/runtime/**/*.py",
+    "node/swarm/**/*.py",
+    "node/training/**/*.py",
+    "bootstrap/**/*.py",
     "protocol/**/*.py",
 )
-"""The same of a run with real nodes."""
+"""Glob patterns of the source files that the result of a run with real nodes depends on."""
 
 
 @cache

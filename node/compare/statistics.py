@@ -84,26 +84,13 @@ def t_quantile(share: float, freedom: int) -> float:
     """
     if not (0.5 <= share < 1.0 and freedom >= 1):
         raise ValueError(f"expected a share in [0.5, 1) and at least one degree of freedom, found {share}, {freedom}")
-    low, high = 0.0, 1.0
-    while t_cdf(high, freedom) < share:
-        low, high = high, 2 * high
-    for _ in range(200):
-        middle = (low + high) / 2
-        if middle in (low, high):
-            break
-        low, high = (middle, high) if t_cdf(middle, freedom) < share else (low, middle)
-    return (low + high) / 2
+    from scipy.special import stdtrit
+
+    return float(stdtrit(freedom, share))
 
 
 def t_cdf(value: float, freedom: int) -> float:
-    """P(T ≤ value) for value ≥ 0, by the finite sums for whole degrees of freedom (Abramowitz and Stegun 26.7.3–4)."""
-    angle = math.atan(value / math.sqrt(freedom))
-    cosine = math.cos(angle)
-    term = math.sin(angle) * (cosine if freedom % 2 else 1.0)
-    total = 0.0
-    for k in range(freedom % 2, freedom - 1, 2):
-        # odd: cos, 2/3·cos³, 2·4/(3·5)·cos⁵ …; even: 1, 1/2·cos², 1·3/(2·4)·cos⁴ …
-        total += term
-        term *= cosine**2 * (k + 1) / (k + 2)
-    inside = 2 / math.pi * (angle + total) if freedom % 2 else total
-    return (1.0 + inside) / 2
+    """Return P(T ≤ value) for Student's t with ``freedom`` degrees of freedom."""
+    from scipy.special import stdtr
+
+    return float(stdtr(freedom, value))

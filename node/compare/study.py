@@ -48,6 +48,9 @@ from atoll.protocol.rules.manifest import LATER, Manifest, RoundSection
 from .link import Link
 from .lowrank import largest_rank
 from .scenario import Scenario
+from .scheduler import feedback
+from .ticks import groups, round_ticks, run_ticks
+from .timetable import draws, rounds_made, rounds_within, run_seconds, unforeseen
 
 SWEEP_SEED = 1_000
 """The seed that sweeps are made on; no row is judged by it."""
@@ -244,8 +247,6 @@ def _row(
 
 def check_rows(rows: Iterable[Row]) -> None:
     """Raises :class:`ConfigError` for names that are there twice or missing, and for what no model or swarm can do."""
-    from .simulate import feedback
-
     rows = list(rows)
     texts: dict[str, object] = {}
     for row in rows:
@@ -322,8 +323,6 @@ def with_measures(rows: Sequence[Row], link: Link, wanted: Collection[str]) -> t
     """The rows, the wanted ones knowing which other one they have the tokens or the time of: the one that they are
     compared with. A row that stands for itself is swept at the tokens it has as it stands. Raises :class:`ConfigError`
     for times that nobody can know."""
-    from .timetable import unforeseen
-
     named = {row.name: row for row in rows}
 
     def measured(row: Row, asking: tuple[str, ...] = ()) -> Row:
@@ -396,8 +395,6 @@ class Job:
     @property
     def ticks(self) -> int:
         """How long it takes."""
-        from .simulate import run_ticks
-
         rules = self.manifest.round
         return run_ticks(self.row.scenario, self.manifest.budget.rounds, rules, _step_tokens(self.manifest))
 
@@ -421,8 +418,6 @@ class Job:
         """The name of its result: equal keys, equal results. Only what the result depends on is part of it.
 
         codec_version: as if the manifest had this one."""
-        from .timetable import rounds_made
-
         described = self.describe()
         planned = self.manifest.budget.rounds
         if (made := rounds_made(self.row.manifest, self.row.scenario, self.seed, planned)) != planned:
@@ -487,8 +482,6 @@ def job(row: Row, seed: int, tokens: int | None) -> Job:
 
 
 def _rounds(row: Row, seed: int, tokens: int | None) -> int:
-    from .simulate import groups, round_ticks, run_ticks
-
     scenario, manifest, step_tokens = row.scenario, row.manifest, _step_tokens(row.manifest)
     each_tick = scenario.peers * _pace(manifest, scenario) * step_tokens
     if row.measure is not None:
@@ -511,8 +504,6 @@ def _rounds(row: Row, seed: int, tokens: int | None) -> int:
 
 
 def _rounds_in_time(row: Row, seed: int, tokens: int | None) -> int:
-    from .timetable import draws, rounds_within, run_seconds
-
     assert row.measure is not None
     other, link = row.measure.row, row.measure.link
     theirs = job(other, seed, tokens).manifest.budget.rounds
@@ -579,8 +570,6 @@ def baseline_row(reference: Row, rates: tuple[float, ...], tokens: int | None) -
 
 def _pace(manifest: Manifest, scenario: Scenario) -> float:
     """Inner steps that a peer makes in a tick, the mean of all and of the whole run."""
-    from .simulate import round_ticks
-
     peers = [(scenario.speed(peer), scenario.life(peer)) for peer in range(scenario.peers)]
     if not scenario.idle:
         return sum(speed * life for speed, life in peers) / len(peers)

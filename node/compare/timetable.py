@@ -1,96 +1,53 @@
-"""The rounds of a run and how long they take on a link, known before it: what schedules of learning rates span, and
-what rows that are equal in wall time get their rounds from."""
+"""Predicts a run's number of rounds and its wall time without training.
+
+The number of rounds sets the length of the learning-rate schedule. The wall time decides how many rounds a row gets
+when it must take as long as its reference.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, cast
 
-import numpy as np
-import torch
-
-from atoll.node.training.learner import Learner
 from atoll.protocol.codecs import averages_codec, get_codec
-from atoll.protocol.codecs.base import Codec
-from atoll.protocol.diloco.lowrank import LowRankLayout
 from atoll.protocol.rules.manifest import Manifest
 
 from .link import ROUND_TRIPS, Link, wall_times
 from .scenario import Scenario
-from .simulate import Floats, Simulation, groups, run_ticks
+from .scheduler import Counters, Round, Scheduler
+from .ticks import groups
 
 
-class _Idler:
-    """In a learner's place: inner steps are counted, and change nothing."""
+class Timetable(Scheduler[Counters]):
+    """Schedules the rounds of a run and counts their traffic, without a model.
 
-    def __init__(self, tokens_per_step: int) -> None:
-        self.host = torch.zeros(0)
-        self.tokens_per_step = tokens_per_step
-        self.in_vain = 0
-
-
-class Timetable(Simulation):
-    """The rounds of a run without its training: the simulation itself, of a model without parameters, with messages as
-    long as those of the real one. For codecs whose lengths do not depend on the values (:func:`unforeseen`)."""
+    The traffic is exact only for codecs with a fixed payload size (see :func:`unforeseen`).
+    """
 
     def __init__(self, manifest: Manifest, scenario: Scenario, seed: int, rounds: int) -> None:
-        super().__init__(manifest, scenario, seed, lambda done, total: None)
-        step_tokens = self.inner.batch * self.model.context
-        self.ticks = run_ticks(scenario, rounds, manifest.round, step_tokens)
+        super().__init__(manifest, scenario, seed, rounds)
+        self.sizes: dict[int, tuple[int, int]] = {}
+        """The bytes of one contribution and of the average, by fragment."""
 
     def go(self) -> None:
-        """From the start to the end."""
+        """Run all ticks."""
         self.begin()
-        self.lowrank = None  # there are no matrices
         for now in range(1, self.ticks + 1):
             self.tick(now)
 
     def seconds(self, link: Link) -> float:
-        """Wall time of the whole run. Needs ``scenario.step_time``."""
+        """Run all ticks and return the wall time on ``link``. Requires ``scenario.step_time``."""
         assert self.scenario.step_time is not None
         self.go()
         return wall_times([self.ticks], self.traffic.transfers, self.scenario.step_time, link, ROUND_TRIPS)[0]
 
-    def _start(self) -> Floats:
-        return np.zeros(0, np.float32)
+    def _new_peer(self, counters: Counters) -> Counters:
+        return counters
 
-    def _learner(self, host: Floats, batch: int | None = None) -> Learner:
-        return cast(Learner, _Idler((batch or self.inner.batch) * self.model.context))
-
-    def _estimate(self, layout: LowRankLayout) -> int:
-        return layout.rank
-
-    def _step(self, learner: Learner, outer: int, steps: int) -> int:
-        return learner.tokens_per_step
-
-    def _renew(self, learner: Learner) -> None:
-        pass
-
-    def _packed(self, chunk: slice, x: Floats, codec: Codec) -> bytes:
-        return b""
-
-    def _unpacked(self, chunk: slice, payload: bytes, codec: Codec) -> Floats:
-        return self._start()
-
-    def _means(self, fragment: int, *_: Any) -> list[Floats]:
-        return [self._start() for _ in self.fragments[fragment]]
-
-    def _fragments(self) -> list[list[slice]]:
-        """One empty chunk each, at the fragment's number."""
-        self.chunks = super()._fragments()
-        self.sizes = dict[int, tuple[int, int]]()
-        return [[slice(number, number)] for number in range(len(self.chunks))]
-
-    def _sizes(self, chunks: Sequence[slice], entered: Any) -> tuple[int, int]:
-        number = chunks[0].start
-        if number not in self.sizes:
-            counts = [self._travelling(chunk) for chunk in self.chunks[number]]
-            self.sizes[number] = (
-                sum(self.codec.encoded_size(n) for n in counts), sum(self.averages.encoded_size(n) for n in counts)
-            )  # fmt: skip
-        return self.sizes[number]
+    def _sizes(self, fragment: int, flight: Round) -> tuple[int, int]:
+        if fragment not in self.sizes:
+            self.sizes[fragment] = self._fixed_size(fragment, self.codec), self._fixed_size(fragment, self.averages)
+        return self.sizes[fragment]
 
 
 def unforeseen(manifest: Manifest, scenario: Scenario) -> str:

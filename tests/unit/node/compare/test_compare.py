@@ -885,22 +885,24 @@ def unhashed(modules: str, sources: tuple[str, ...]) -> set[str]:
 
 
 def test_what_runs_real_nodes_is_part_of_their_key() -> None:
-    """All that the run's process imports of the package is hashed, but for what only shows something."""
+    """Everything that the run's process imports is hashed, except the scenario, whose values are in the key."""
     found = unhashed(
         "atoll.node.compare.real, atoll.node.training.evaluate, atoll.node.islands.process_island", REAL_SOURCES
     )
-    assert found <= {"compare/scenario.py", "swarm/table.py"}
+    assert found <= {"compare/scenario.py"}
 
 
 def test_what_simulates_peers_is_part_of_the_key() -> None:
-    """All that the simulation imports is hashed, but for what reads, completes and signs a manifest, which is itself
-    part of the key, what counts time alone, and what only nodes on a network use."""
-    manifests = {"models/presets.py", "organiser/manifest_draft.py", "compare/scenario.py", "diloco/round_schedule.py"}
-    manifests |= {"base/canonical_json.py", "base/validation_errors.py", "base/toml_writer.py", "rules/manifest.py"}
-    network = {"base/digest.py", "base/errors.py", "base/printable.py", "averaging/island.py"}
-    network |= {"wire/identity.py", "wire/messages.py", "wire/transport.py"}
+    """Everything that the simulation imports is hashed, except code that cannot change a loss: utilities, message
+    types, manifest drafts (the manifest is in the key), the scenario and the wall-time model."""
     found = unhashed("atoll.node.compare.simulate", SOURCES)
-    assert found <= manifests | network | {"compare/link.py", "compare/results.py"}
+    found = {path for path in found if path.partition("/")[0] not in ("base", "wire", "organiser")}
+    assert found <= {"compare/scenario.py", "compare/link.py"}
+
+
+@pytest.mark.parametrize("pattern", sorted({*SOURCES, *REAL_SOURCES}))
+def test_every_source_pattern_matches_a_file(pattern):
+    assert any(Path(atoll.__file__).parent.glob(pattern))
 
 
 @pytest.mark.parametrize("end", ['{"key": "b", "lo', '{"key": "b", "lo\n', '{"key": "b", "loss": "\xff'])
