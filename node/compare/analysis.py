@@ -8,9 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from .jobs import SWEEP_SEED, Job, aa_row, job
 from .link import ROUND_TRIPS, STEP_TRIPS, Link, unpack_transfers, wall_times
+from .rows import Row
 from .statistics import FIXED, Paired, adding, paired
-from .study import SWEEP_SEED, Job, Row, aa_row, job
 
 Find = Callable[[Job], Mapping[str, Any] | None]
 """The result of a job, if it has finished."""

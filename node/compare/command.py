@@ -8,7 +8,7 @@ import json
 import math
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,6 @@ from rich.console import Console
 from atoll.node.data.apart import check_apart
 from atoll.node.monitor.console import several
 from atoll.node.monitor.terminal import LastingConsole
-from atoll.node.organiser.manifest_draft import read_template
 from atoll.node.swarm.launch import text_of
 from atoll.node.swarm.processes import Family, Interrupts
 from atoll.node.training.host_limits import cores
@@ -25,23 +24,15 @@ from atoll.protocol.base.errors import ConfigError, StateLocked, UsageError
 
 from . import report as reports
 from .analysis import Terms, survey
+from .jobs import BASELINE, SWEEP_SEED, Job, aa_row, baseline_row
 from .link import Link
 from .plot import plot
 from .results import Results, code_version, writing
+from .rows import Row, Study
 from .runner import Runner
 from .scenario import Scenario
-from .study import (
-    BASELINE,
-    SWEEP_SEED,
-    Job,
-    Row,
-    Study,
-    aa_row,
-    baseline_row,
-    check_rows,
-    read_study,
-    with_measures,
-)
+from .study import check_rows, read_study, with_measures
+from .supported import read_manifest
 
 INTERRUPTED = 130
 DEFAULT_LINK = Link(20e6 / 8, 0.05)
@@ -88,6 +79,7 @@ def run_compare(options: CompareOptions) -> int:
     # Whoever only looks at what there is need not wait for the one who runs it.
     with _alone(options.out) if options.run else contextlib.nullcontext():
         results = Results(options.out)
+        _note_other_versions(rows, terms, results, options, console)
         complete = not options.run or _run_all(rows, terms, results, options, console)
         lines, missing = survey(rows, terms, _finder(results, options))
         if not any(line.results for line in lines):
@@ -110,6 +102,24 @@ def run_compare(options: CompareOptions) -> int:
     if missing:
         console.print(f"{len(missing)} runs are missing; the same command goes on", highlight=False)
     return 0 if complete else INTERRUPTED
+
+
+def _note_other_versions(
+    rows: list[Row], terms: Terms, results: Results, options: CompareOptions, console: Console
+) -> None:
+    """Tell the user about stored runs that only ``--any-code`` would use."""
+    if options.any_code or not results.found:
+        return
+    find_any = _finder(results, replace(options, any_code=True))
+    count = sum(find_any(job) is not None for job in survey(rows, terms, _finder(results, options))[1])
+    if count:
+        otherwise = "they are run again" if options.run else "they are left out"
+        console.print(
+            f"{results.path} has {several(count, 'run')} of this comparison from another version of atoll, torch or "
+            f"numpy. Pass --any-code to use such runs; without it {otherwise}.",
+            highlight=False,
+            soft_wrap=True,
+        )
 
 
 def _print_json(report: Mapping[str, Any]) -> None:
@@ -171,7 +181,7 @@ def read(options: CompareOptions) -> Study:
         scenario["step_time"] = options.step_time
     if options.real:
         scenario["real"] = True
-    manifests = [(path, read_template(path)) for path in options.manifests]
+    manifests = [(path, read_manifest(path)) for path in options.manifests]
     if options.study is not None:
         if len(manifests) > 1:
             raise UsageError("with --study give at most one manifest: the one that its rows change")

@@ -21,8 +21,8 @@ from atoll.node.swarm.processes import Child, Family, Interrupts, child_environm
 from atoll.node.swarm.table import exit_text, human_time
 from atoll.protocol.base.errors import StateError
 
+from .jobs import Job
 from .results import Results, code_version, writing
-from .study import Job
 
 TICK = 0.25
 LINE_EVERY = 10.0

@@ -27,133 +27,33 @@ A study file is TOML::
 
 from __future__ import annotations
 
-import contextlib
-import itertools
-import json
-import math
 import tomllib
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from blake3 import blake3
+from atoll.protocol.base.errors import ConfigError, why_unreadable
+from atoll.protocol.rules.manifest import Manifest
 
-from atoll.node.models.presets import PRESETS
-from atoll.node.organiser.manifest_draft import DERIVED, PINNED, complete, read_template
-from atoll.protocol.base.errors import ConfigError, UsageError, why_unreadable
-from atoll.protocol.rules.manifest import LATER, Manifest, RoundSection
-
+from .jobs import AA_SEED as AA_SEED
+from .jobs import BASELINE as BASELINE
+from .jobs import SWEEP_SEED as SWEEP_SEED
+from .jobs import WITHOUT_EFFECT as WITHOUT_EFFECT
+from .jobs import Job as Job
+from .jobs import aa_row as aa_row
+from .jobs import baseline_row as baseline_row
+from .jobs import job as job
 from .link import Link
 from .lowrank import largest_rank
+from .rows import Measure as Measure
+from .rows import Row as Row
+from .rows import Study as Study
+from .rows import changed as changed
 from .scenario import Scenario
 from .scheduler import feedback
-from .ticks import groups, round_ticks, run_ticks
-from .timetable import draws, rounds_made, rounds_within, run_seconds, unforeseen
-
-SWEEP_SEED = 1_000
-"""The seed that sweeps are made on; no row is judged by it."""
-AA_SEED = 1_000_003
-"""Added to the seed of the text in the A/A row."""
-BASELINE = "data-parallel"
-"""The name of the row that --baseline adds."""
-WITHOUT_EFFECT: Mapping[str, tuple[str, ...]] = {
-    "data": ("path", "python", "count"),
-    "round": ("silence", "grace", "first_lease", "max_lease"),
-    "state": ("checkpoint_every",),
-}
-"""Fields of a manifest that the simulation does not look at; real nodes do at those of rounds."""
-
-
-@dataclass(frozen=True)
-class Row:
-    """One line of the table."""
-
-    name: str
-    manifest: Manifest
-    scenario: Scenario
-    against: str | None = None
-    """Name of the row it is compared with."""
-    margin: float | None = None
-    """Percent; 0: it is to be better; None: no verdict is asked for."""
-    seeds: int | None = None
-    tokens: int | None = None
-    sweep: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
-    chosen: Mapping[str, float] = field(default_factory=dict)
-    """What the sweep has found."""
-    measure: Measure | None = None
-    """Whose tokens or time it has; None: it has its own tokens, those of the study, or its manifest's rounds."""
-    repeats: bool = False
-    """Whether it is the row it is compared with, once more: with what that one's sweep finds."""
-
-    @property
-    def title(self) -> str:
-        """Its name, and what it has of a sweep."""
-        chosen = ", ".join(f"{key.partition('.')[2]} {value:g}" for key, value in self.chosen.items())
-        return f"{self.name} ({chosen})" if chosen else self.name
-
-    def variants(self) -> list[Row]:
-        """A row for each point of the sweep; none without one."""
-        if not self.sweep or self.chosen:
-            return []
-        names = list(self.sweep)
-        return [self.at(dict(zip(names, values, strict=True))) for values in itertools.product(*self.sweep.values())]
-
-    def at(self, point: Mapping[str, float]) -> Row:
-        """The row with these values of what is swept."""
-        changes: dict[str, dict[str, Any]] = {}
-        for key, value in point.items():
-            table, _, name = key.partition(".")
-            changes.setdefault(table, {})[name] = value
-        scenario = changes.pop("scenario", {})
-        return replace(
-            self,
-            manifest=changed(self.manifest, changes) if changes else self.manifest,
-            scenario=Scenario.of({**self.scenario.model_dump(), **scenario}, f"row {self.name!r}"),
-            chosen=dict(point),
-        )
-
-
-@dataclass(frozen=True)
-class Measure:
-    """The row that another one has as many tokens as, or ticks, or as much wall time on this link, as its
-    ``scenario.budget`` says."""
-
-    row: Row
-    link: Link
-
-
-@dataclass(frozen=True)
-class Study:
-    rows: tuple[Row, ...]
-    tokens: int | None = None
-    seeds: int | None = None
-    max_seeds: int | None = None
-
-
-def changed(manifest: Manifest, changes: Mapping[str, Any]) -> Manifest:
-    """``manifest`` with some fields changed, unsigned; what had followed from others follows from the new ones.
-
-    Raises :class:`ManifestError`.
-    """
-    raw = manifest.model_dump(exclude={"owner", "signature"})
-    bare = {key: dict(value) if isinstance(value, Mapping) else value for key, value in raw.items()}
-    for section, key in DERIVED:
-        del bare[section][key]
-    usual = complete(bare)
-    usual["round"].setdefault("stale", RoundSection.model_fields["stale"].default)  # with several rounds in flight
-    for section, key in DERIVED:
-        if raw[section][key] != usual[section][key]:
-            bare[section][key] = raw[section][key]
-    if "preset" in changes.get("model", {}):
-        sizes = PRESETS[raw["model"]["preset"]].items()
-        bare["model"] = {key: value for key, value in bare["model"].items() if (key, value) not in sizes}
-    if changes.get("data"):
-        bare["data"] = {key: value for key, value in bare["data"].items() if ("data", key) not in PINNED}
-    for key, value in changes.items():
-        bare[key] = {**bare[key], **value} if isinstance(value, Mapping) and key in bare else value
-    return Manifest.from_dict(complete(bare))
+from .supported import check_supported, read_manifest
+from .timetable import unforeseen
 
 
 def read_study(
@@ -182,7 +82,7 @@ def read_study(
     if peers is not None:
         raw["scenario"] = {**_typed(raw.get("scenario", {}), dict, f"{path}: scenario"), "peers": peers}
     if "base" in raw:
-        base = read_template(path.parent / _typed(raw["base"], str, f"{path}: base"))
+        base = read_manifest(path.parent / _typed(raw["base"], str, f"{path}: base"))
     if base is None:
         from atoll.node.organiser.manifest_draft import new_manifest
 
@@ -250,6 +150,7 @@ def check_rows(rows: Iterable[Row]) -> None:
     rows = list(rows)
     texts: dict[str, object] = {}
     for row in rows:
+        check_supported({"model": row.manifest.model, "data": row.manifest.data}, f"row {row.name!r}: ")
         if row.name in texts:
             raise ConfigError(f"there are two rows {row.name!r}; give each a name of its own")
         texts[row.name] = row.manifest.data.get("files")
@@ -378,205 +279,3 @@ def _whole(value: Any, where: str) -> int | None:
     if value is not None and (not isinstance(value, int) or isinstance(value, bool) or value < 1):
         raise ConfigError(f"{where}: expected a whole number of at least 1, found {value!r}")
     return value
-
-
-# ---------------------------------------------------------------------- runs
-
-
-@dataclass(frozen=True)
-class Job:
-    """One run: a row at a seed."""
-
-    row: Row
-    seed: int
-    manifest: Manifest
-    """With this seed's initial parameters, and as many rounds as the budget allows."""
-
-    @property
-    def ticks(self) -> int:
-        """How long it takes."""
-        rules = self.manifest.round
-        return run_ticks(self.row.scenario, self.manifest.budget.rounds, rules, _step_tokens(self.manifest))
-
-    @property
-    def tokens(self) -> int:
-        """About how many tokens it trains on: what its work is measured by."""
-        scenario = self.row.scenario
-        return round(self.ticks * scenario.peers * _pace(self.manifest, scenario) * _step_tokens(self.manifest))
-
-    def describe(self) -> dict[str, Any]:
-        """All that is to be told to whoever runs it."""
-        dump = self.manifest.model_dump(exclude={"name", "owner", "signature", "access"})
-        return {"manifest": dump, "scenario": self.row.scenario.model_dump(), "seed": self.seed}
-
-    def subjects(self) -> list[str]:
-        """Names of this run whatever code makes it, the best first. The version of a codec's format is code, too:
-        manifests of the earlier ones are refused, so that no row could ask for those runs."""
-        return [self.key("", version) for version in range(self.manifest.codec.version, 0, -1)]
-
-    def key(self, code: str, codec_version: int | None = None) -> str:
-        """The name of its result: equal keys, equal results. Only what the result depends on is part of it.
-
-        codec_version: as if the manifest had this one."""
-        described = self.describe()
-        planned = self.manifest.budget.rounds
-        if (made := rounds_made(self.row.manifest, self.row.scenario, self.seed, planned)) != planned:
-            described["schedule"] = made  # which once spanned the planned ones
-        manifest = {section: dict(v) if isinstance(v, dict) else v for section, v in described["manifest"].items()}
-        real = self.row.scenario.real
-        for section, names in WITHOUT_EFFECT.items():
-            for name in names:
-                if not real or section != "round":
-                    manifest[section].pop(name, None)
-        if not manifest["round"]["overlap"]:
-            for name in ("overlap", "merge", "mix"):
-                del manifest["round"][name]
-        if self.manifest.round.merge != "eager":
-            del manifest["round"]["eager"]
-        if manifest["round"]["max_group"] >= self.row.scenario.peers:
-            del manifest["round"]["max_group"]
-        if manifest["round"]["fragments"] == 1:
-            for section, name in LATER:
-                del manifest[section][name]
-        del manifest["state"]["embeddings"]  # those of the model
-        del manifest["state"]["columns"]  # those of the model
-        for section, name in (("codec", "rank"), ("codec", "window"), ("codec", "kept"), ("round", "least_steps")):
-            if not manifest[section][name]:
-                del manifest[section][name]
-        manifest["codec"]["version"] = codec_version or manifest["codec"]["version"]
-        if manifest["codec"]["version"] == 1:
-            del manifest["codec"]["version"]
-        if manifest["outer"]["period"] == 1:
-            del manifest["outer"]["period"]
-        if manifest["round"]["stale"] == "keep":
-            for name in ("stale", "max_age"):
-                del manifest["round"][name]
-        if manifest["round"]["by"] == "steps":
-            for name in ("by", "every"):
-                del manifest["round"][name]
-        # Once a circumstance, and results of then are to be found.
-        once = {name: manifest["round"].pop(name) for name in ("weights", "average")}
-        scenario = {**described["scenario"], **once}
-        if scenario["budget"] == "wall":  # the rounds say it all
-            scenario["budget"] = "tokens"
-        if not real:
-            del scenario["real"], scenario["again"]
-        if real or self.manifest.round.by != "time":
-            del scenario["step_time"]
-        elif scenario["method"] == "data-parallel":  # which has no rounds, and once knew no time
-            scenario["step_time"] = None
-        text = json.dumps([{**described, "manifest": manifest, "scenario": scenario}, code], sort_keys=True)
-        return blake3(text.encode()).hexdigest()[:32]
-
-
-def job(row: Row, seed: int, tokens: int | None) -> Job:
-    """The run of ``row`` at ``seed``.
-
-    tokens: of all its peers together, unless the row says how many, or has as many as another one, or as much time
-    (:class:`Measure`; at this seed, which draws what is lost). None: the manifest's rounds. Raises :class:`UsageError`
-    when not even one round fits.
-    """
-    in_time = row.measure is not None and row.scenario.budget == "wall"
-    rounds = _rounds_in_time(row, seed, tokens) if in_time else _rounds(row, seed, tokens)
-    return Job(row, seed, _seeded(row.manifest.replace(budget={"rounds": rounds}), seed))
-
-
-def _rounds(row: Row, seed: int, tokens: int | None) -> int:
-    scenario, manifest, step_tokens = row.scenario, row.manifest, _step_tokens(row.manifest)
-    each_tick = scenario.peers * _pace(manifest, scenario) * step_tokens
-    if row.measure is not None:
-        theirs = job(row.measure.row, seed, tokens)
-        ticks = theirs.ticks if scenario.budget == "time" else theirs.tokens / each_tick
-    elif (asked := row.tokens or tokens) is not None:
-        ticks = asked / each_tick
-    else:
-        return manifest.budget.rounds
-    if round(ticks) == run_ticks(scenario, manifest.budget.rounds, manifest.round, step_tokens):
-        return manifest.budget.rounds
-    each = round_ticks(scenario, manifest.round, step_tokens)
-    rounds = round(ticks / each) * groups(scenario, manifest.round)
-    if rounds < 1:
-        raise UsageError(
-            f"row {row.name!r}: the {ticks:.1f} inner steps that it has are less than one round, which takes {each}; "
-            f"give --tokens {math.ceil(each * each_tick)} or more"
-        )
-    return rounds
-
-
-def _rounds_in_time(row: Row, seed: int, tokens: int | None) -> int:
-    assert row.measure is not None
-    other, link = row.measure.row, row.measure.link
-    theirs = job(other, seed, tokens).manifest.budget.rounds
-    seconds = run_seconds(other.manifest, other.scenario, draws(other.scenario, seed), link, theirs)
-    rounds = rounds_within(row.manifest, row.scenario, draws(row.scenario, seed), link, seconds)
-    if rounds < 1:
-        raise UsageError(
-            f"row {row.name!r}: the {seconds:.1f} s of row {other.name!r} are less than one round; give more --tokens"
-        )
-    return rounds
-
-
-@lru_cache(maxsize=4096)
-def _seeded(manifest: Manifest, seed: int) -> Manifest:
-    """With other initial parameters and another order of the text."""
-    return changed(manifest, {"model": {"seed": int(manifest.model.get("seed", 0)) + seed}})
-
-
-def aa_row(reference: Row) -> Row:
-    """The reference on other text, or with real nodes once more: what no setting has caused."""
-    was = reference.scenario
-    other = {"again": was.again + 1} if was.real else {"data_seed": was.data_seed + AA_SEED}
-    scenario = was.model_copy(update=other)
-    return replace(
-        reference, name=f"{reference.name} (A/A)", scenario=scenario, against=reference.name, margin=None, sweep={},
-        repeats=True,
-    )  # fmt: skip
-
-
-def baseline_row(reference: Row, rates: tuple[float, ...], tokens: int | None) -> Row:
-    """Synchronous data-parallel training at equal tokens and steps, with its own sweep of the learning rate.
-
-    tokens: as of :func:`job`. Raises :class:`UsageError` where nobody can know the reference's tokens.
-    """
-    was = reference.scenario
-    if was.real and reference.manifest.round.by == "time":
-        raise UsageError(
-            f'--baseline: row {reference.name!r} is run by real nodes with manifest.round.by = "time", so how many '
-            "tokens it takes is known when it is over, and the baseline is to have as many; leave --baseline out, or "
-            "let the first row be a simulated one"
-        )
-    scenario = Scenario(method="data-parallel", peers=was.peers, step_time=was.step_time)
-    row = replace(
-        reference, name=BASELINE, scenario=scenario, against=reference.name, margin=None, chosen={}, measure=None,
-        manifest=reference.manifest.replace(outer={"period": 1}),  # it may have fewer rounds, and takes no outer steps
-        sweep={"scenario.rate": rates} if len(rates) > 1 else {},
-    )  # fmt: skip
-    theirs = job(reference, 0, tokens)
-    steps = theirs.ticks if was.budget == "time" else round(theirs.ticks * _pace(reference.manifest, was))
-    with contextlib.suppress(UsageError):  # H steps may be more than all of theirs
-        if job(row, 0, tokens).ticks == steps:
-            return row
-    # Rounds are nothing but a measure here, so they may be shorter.
-    most = reference.manifest.round.inner_steps
-    rules = {
-        "by": "steps", "every": 0, "overlap": 0, "merge": "carry", "eager": 0.5, "fragments": 1, "packing": "balanced",
-        "least_steps": 0, "weights": "tokens",
-        "inner_steps": next(each for each in range(most, 0, -1) if steps % each == 0),
-    }  # fmt: skip
-    return replace(
-        row, manifest=changed(row.manifest, {"round": rules}), tokens=steps * was.peers * _step_tokens(row.manifest),
-    )  # fmt: skip
-
-
-def _pace(manifest: Manifest, scenario: Scenario) -> float:
-    """Inner steps that a peer makes in a tick, the mean of all and of the whole run."""
-    peers = [(scenario.speed(peer), scenario.life(peer)) for peer in range(scenario.peers)]
-    if not scenario.idle:
-        return sum(speed * life for speed, life in peers) / len(peers)
-    each = round_ticks(scenario, manifest.round, _step_tokens(manifest))
-    most = manifest.round.inner_steps
-    return sum(min(int(each * speed), most) * life for speed, life in peers) / (each * len(peers))
-
-
-def _step_tokens(manifest: Manifest) -> int:
-    return int(manifest.inner["batch"]) * int(manifest.model["context"])

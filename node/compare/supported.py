@@ -1,0 +1,51 @@
+"""Refuses manifests with models or data sources that ``atoll compare`` cannot train."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from atoll.node.organiser.manifest_draft import naming, read_template
+from atoll.protocol.base.errors import ManifestError
+from atoll.protocol.rules.manifest import Manifest, read_manifest_file, read_toml
+
+UNSUPPORTED_MODEL_KEYS = ("source", "tokenizer", "lora_rank", "files")
+"""Keys of ``[model]`` that select a pretrained model, a tokenizer or LoRA."""
+DATA_SOURCES = ("stdlib", "text")
+
+
+def check_supported(tables: Mapping[str, Any], prefix: str = "") -> None:
+    """Check that a manifest uses the built-in byte-level model and plain text.
+
+    Args:
+        tables: A manifest, or changes to one, as nested tables. Malformed tables are left to the manifest's own checks.
+        prefix: Text to put in front of the error message.
+
+    Raises:
+        ManifestError: The model or the data source is not supported.
+    """
+    model, data = tables.get("model"), tables.get("data")
+    if isinstance(model, Mapping) and (keys := [f"model.{key}" for key in UNSUPPORTED_MODEL_KEYS if key in model]):
+        raise ManifestError(
+            f"{prefix}atoll compare trains only the built-in byte-level models, but the manifest sets "
+            f"{', '.join(keys)}; compare with a model preset instead"
+        )
+    if isinstance(data, Mapping) and (source := data.get("source", "auto")) not in (*DATA_SOURCES, "auto"):
+        raise ManifestError(
+            f'{prefix}atoll compare reads only data.source = "stdlib" or "text", but the manifest sets {source!r}; '
+            "compare on text files instead"
+        )
+
+
+def read_manifest(path: Path) -> Manifest:
+    """Read a manifest or a draft for a comparison.
+
+    The check for support comes first, because completing a draft may download its model or read all of its data.
+
+    Raises:
+        ConfigError: The file is unreadable, invalid or not supported.
+    """
+    with naming(path):
+        check_supported(read_toml(read_manifest_file(path)))
+    return read_template(path)

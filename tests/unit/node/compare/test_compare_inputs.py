@@ -1,0 +1,81 @@
+"""``atoll compare`` shows results stored by format version 1, and refuses manifests that it cannot train."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from atoll.node.compare.command import CompareOptions, run_compare
+from atoll.protocol.base.errors import ManifestError
+
+# Written by the first release with: atoll compare float32.toml int4.toml --seeds 2 --no-aa --margin 5 --peers 2
+RELEASED = Path(__file__).with_name("released")
+
+
+@pytest.fixture
+def options(tmp_path, monkeypatch):
+    """The command that wrote the released results, in a copy of its folder."""
+    monkeypatch.chdir(tmp_path)
+    Path("text").mkdir()
+    for number in range(24):
+        Path(f"text/{number}.txt").write_text("a reef around a lagoon " * 20 + f"{number}\n")
+    manifests = tuple(Path(shutil.copy(RELEASED / name, name)) for name in ("float32.toml", "int4.toml"))
+    Path("out").mkdir()
+    shutil.copy(RELEASED / "results.jsonl", "out")
+    return CompareOptions(manifests, seeds=2, aa=False, margin=5.0, peers=2, out=Path("out"), as_json=True)
+
+
+def test_released_results_give_the_released_report_with_any_code(options, capsys):
+    assert run_compare(replace(options, any_code=True)) == 0
+    out, err = capsys.readouterr()
+    expected = json.loads((RELEASED / "compare.json").read_text())
+    expected["rows"][1]["half_width_percent"] = pytest.approx(expected["rows"][1]["half_width_percent"], rel=1e-9)
+    assert json.loads(out) == expected
+    assert "--any-code" not in err
+    assert Path("out/results.jsonl").read_bytes() == (RELEASED / "results.jsonl").read_bytes()
+
+
+@pytest.mark.parametrize(("how", "effect"), [({"run": False}, "left out"), ({"minutes": 0.0}, "run again")])
+def test_released_results_are_announced_without_any_code(options, capsys, how, effect):
+    assert run_compare(replace(options, **how)) == 0
+    first_line = capsys.readouterr().err.splitlines()[0]
+    assert first_line.startswith("out/results.jsonl has 4 runs of this comparison from another version")
+    assert first_line.endswith(f"Pass --any-code to use such runs; without it they are {effect}.")
+    assert Path("out/results.jsonl").read_bytes() == (RELEASED / "results.jsonl").read_bytes()
+
+
+def test_results_of_other_rows_are_not_announced(options, capsys):
+    assert run_compare(replace(options, peers=3, run=False)) == 0
+    assert "--any-code" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("place", ["manifest", "base", "study", "row"])
+@pytest.mark.parametrize(
+    ("setting", "named"),
+    [
+        ('model.source = "hf"', "model.source"),
+        ('model.tokenizer = "gpt2"', "model.tokenizer"),
+        ("model.lora_rank = 8", "model.lora_rank"),
+        ('model.files = "auto"', "model.files"),
+        ('data.source = "parquet"', "'parquet'"),
+    ],
+)
+def test_unsupported_manifests_are_refused_before_anything_starts(options, place, setting, named):
+    Path("new.toml").write_text(f'protocol = 2\nname = "new"\n{setting}\n')
+    row = '[[row]]\nname = "a"\n'
+    studies = {
+        "base": f'base = "new.toml"\n{row}',
+        "study": f'base = "int4.toml"\nmanifest.{setting}\n{row}',
+        "row": f'base = "int4.toml"\n{row}manifest.{setting}\n',
+    }
+    options = replace(options, manifests=(Path("new.toml"),), out=Path("fresh"))
+    if place in studies:
+        Path("study.toml").write_text(studies[place])
+        options = replace(options, manifests=(), study=Path("study.toml"))
+    with pytest.raises(ManifestError, match=f"^(new|study).toml: .*atoll compare .* only .*{named}; compare .*$"):
+        run_compare(options)
+    assert not Path("fresh").exists()
