@@ -1,4 +1,4 @@
-"""What the benchmarks share: rows and tables, real processes that take orders, memory of other processes, test data."""
+"""Shared benchmark code: result rows and tables, worker processes that run commands, memory readings and test data."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ BLOCK = 1 << 20
 
 
 def read_rows(path: Path | None) -> list[Row]:
-    """The rows of an earlier run; none when there is no such file."""
+    """Return the rows stored in the file, or an empty list if it does not exist."""
     if path is None or not path.exists():
         return []
     rows: list[Row] = json.loads(path.read_text())
@@ -51,7 +51,7 @@ _EARLIER: dict[Path, list[Row]] = {}
 
 
 def add_rows(path: Path | None, rows: Sequence[Row]) -> None:
-    """Write all rows of this run behind those of earlier ones, whole or not at all."""
+    """Atomically write this run's rows after those that the file already had."""
     if path is not None:
         write_rows(path, [*_EARLIER.setdefault(path, read_rows(path)), *rows])
 
@@ -94,7 +94,7 @@ def machine() -> str:
 
 
 def same(row: Row, wanted: Row) -> bool:
-    """Whether a row of an earlier run is what would be measured now: all these settings, this commit, this machine."""
+    """Whether a stored row was measured with these settings, at this commit and on this machine."""
     wanted = {"commit": commit(), "machine": machine()} | wanted
     return all(key in row and row[key] == value for key, value in wanted.items())
 

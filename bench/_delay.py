@@ -1,7 +1,7 @@
-"""Hold packets back: ``python -m bench._delay NAMESPACE QUEUE SECONDS``.
+"""Adds latency to a network namespace: ``python -m bench._delay NAMESPACE QUEUE SECONDS``.
 
-The kernel's own means (netem) is missing on many machines, so packets are queued to this process (NFQUEUE over
-netlink, headers only) and released in order when they are due. Ends with its namespace or its parent.
+Many kernels lack netem, so packets are queued to this process instead (NFQUEUE over netlink, headers only). It releases
+them in order after the delay, and exits when its namespace or its parent is gone.
 """
 
 from __future__ import annotations

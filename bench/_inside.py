@@ -1,4 +1,4 @@
-"""Run a module in a network namespace: ``python -m bench._inside NAMESPACE MODULE ARGUMENT…``, as the same process."""
+"""Runs a module in a network namespace without forking: ``python -m bench._inside NAMESPACE MODULE ARGUMENT…``."""
 
 from __future__ import annotations
 

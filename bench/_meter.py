@@ -1,5 +1,7 @@
-"""What links carry, moment by moment: when they were not full, how much of their time that cost, and how busy the
-machine was meanwhile, which carries all of them."""
+"""Samples link traffic over time, to report when the links were not saturated and how much time that cost.
+
+It also samples the CPU load, because one machine emulates all links.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Several hosts on one machine for benchmarks: network namespaces on a bridge, with bounded rates and real delays.
+"""Emulates several hosts on one machine, as network namespaces on a bridge with limited bandwidth and added latency.
 
-Needs root, ``ip``, ``tc`` and ``iptables``. Names begin with ``atb`` and the process id, so that runs do not meet, and
-what a killed run left is swept away by the next one.
+Requires root, ``ip``, ``tc`` and ``iptables``. Names start with ``atb`` and the process id, so concurrent benchmarks do
+not collide. Each benchmark removes what a killed one left behind.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Values that the benchmarks take on the command line, checked before anything is measured."""
+"""Argument types for the benchmarks, which reject invalid values before any measurement starts."""
 
 from __future__ import annotations
 

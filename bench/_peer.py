@@ -1,6 +1,6 @@
-"""A peer for benchmarks: the real transport, Round, Reducer and Replica; a roster written by hand; no training.
+"""A benchmark peer that uses the real transport, Round, Reducer and Replica, with a fixed roster and no training.
 
-It runs in a process of its own and does what :class:`~bench._common.Crew` asks of it.
+It runs in its own process and executes commands from :class:`~bench._common.Crew`.
 """
 
 from __future__ import annotations

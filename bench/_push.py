@@ -1,8 +1,7 @@
-"""As many bytes alone: what a round's bytes take over plain TCP, over libp2p, and over the streams of this project.
+"""Baselines that only transfer a round's bytes: over plain TCP, over raw libp2p streams, and over atoll's streams.
 
-``BARE`` are the p2p daemons' streams as they are, a socket to the own daemon; ``STREAMS`` what
-:class:`~atoll.protocol.libp2p.transport.HivemindTransport` makes of them: frames, in segments that bound what is
-under way.
+``BARE`` uses the p2p daemon's streams directly, through a socket to the local daemon. ``STREAMS`` uses
+:class:`~atoll.protocol.libp2p.transport.HivemindTransport`, which adds framing and limits the bytes in flight.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
-"""Which levels for ``int4``, and what lossy codecs cost in loss: ``python -m bench.codec_levels``.
+"""Compares quantisation levels for ``int4``, and the effect of lossy codecs on loss: ``python -m bench.codec_levels``.
 
-First the error (norm of what is lost over the norm of the values) of several sets of levels in blocks of 64 with the
-scales of ``int8``, on normally distributed values, on Student's t with three degrees of freedom, and on
-pseudo-gradients of a small byte model after its first and a later round. Then the loss of short runs of four simulated
-peers in which contributions and means pass through each codec, with and without error feedback.
+The first table gives the relative error (the norm of the error over the norm of the values) of several sets of levels,
+in blocks of 64 values with the scales of ``int8``. The inputs are normal values, values from Student's t with three
+degrees of freedom, and the pseudo-gradients of a small byte-level model after its first round and a later one.
+
+The second table gives the loss of short runs with four simulated peers. Contributions and averages pass through each
+codec, with and without error feedback.
 """
 
 from __future__ import annotations
@@ -142,10 +144,10 @@ def errors(sets: dict[str, Callable[[Floats], Floats]]) -> list[Row]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
-        "--rounds", type=at_least(0), default=15, help="rounds of each run (default: %(default)s); 0: none"
+        "--rounds", type=at_least(0), default=15, help="rounds per run; 0 skips training (default: %(default)s)"
     )
-    parser.add_argument("--only", default="", help="train only with codecs whose name contains this, without errors")
-    parser.add_argument("--json", type=rows_file, help="write the rows there")
+    parser.add_argument("--only", default="", help="train only codecs whose name contains this; skip the error table")
+    parser.add_argument("--json", type=rows_file, help="append the result rows to this JSON file")
     options = parser.parse_args()
     torch.set_num_threads(1)
 

@@ -1,22 +1,22 @@
-"""Speed and error of the codecs, and speed of what else touches every parameter: ``python -m bench.codecs``.
+"""Measures the speed and error of the codecs and other per-parameter operations: ``python -m bench.codecs``.
 
-Chunks of 65,536 values out of a vector too large for the caches, as in a round; gigabytes are of float32 values, not
-of payload. Threads are Python threads on different chunks, which is how a peer runs the kernels; torch and
-bitsandbytes use as many threads of their own, on pieces of 2^20 values, which suits them better. Errors are the norm of
-what is lost over the norm of the values, for normally distributed values and for Student's t with three degrees of
-freedom. ``--json FILE`` writes the rows.
+As in a round, the input is processed in chunks of 65,536 values from a vector too large for the CPU caches. Throughput
+counts the bytes of the float32 values, not of the payload. atoll's kernels run in Python threads on separate chunks, as
+they do in a peer. torch and bitsandbytes use the same number of their own threads on blocks of 2^20 values, which suits
+them better. The error is the norm of the difference over the norm of the values, for normal values and for Student's t
+with three degrees of freedom.
 
-``lowrank`` is rank 8 of matrices of 256 by 256, with directions that are known already; finding them is a row of its
-own. Its error says little: random values have no directions, and what is not sent stays with the sender.
+``lowrank`` uses rank 8 on 256 by 256 matrices with precomputed directions. Computing the directions has its own row.
+Its error means little, because random values have no dominant directions and the sender keeps what it does not send.
 
-torch.compile may contract and reassociate, so its bytes are compared and not trusted; it runs in a process of its own
-that is ended when compiling takes too long. bitsandbytes is measured where it is installed (``atoll[bench]``).
+torch.compile may fuse and reorder floating-point operations, so its output is compared byte for byte. It runs in a
+separate process, which is stopped if compiling takes too long. bitsandbytes is measured if installed
+(``atoll[bench]``).
 
-``--device cuda`` measures instead what a trainer does on a GPU (``atoll.node.islands.codecs_torch``): encoding and
-decoding there, encoding with the copy of the payload to the host, and beside it the copy of the float32 values that
-this replaces, and the closest kernels of bitsandbytes. Then what a round costs a trainer that encodes: its
-contribution, from parameters to bytes in the memory that it shares with its node, and a commit out of it; page-locked,
-and not.
+``--device cuda`` measures a trainer's work on a GPU instead (``atoll.node.islands.codecs_torch``): encoding, decoding,
+and encoding plus copying the payload to the host. The baselines are copying the float32 values and the closest
+bitsandbytes kernels. It then measures a round's cost to a trainer that encodes, with and without page-locked memory:
+writing its contribution to the memory shared with its node, and applying a commit from that memory.
 """
 
 from __future__ import annotations
@@ -490,13 +490,25 @@ def main() -> None:
     parser.add_argument(
         "--elements", type=at_least(1), default=1 << 24, help="length of the vector (default: %(default)s)"
     )
-    parser.add_argument("--threads", type=at_least(1), nargs="+", default=[1, 2])
-    parser.add_argument("--seconds", type=above_zero, default=1.0, help="for each figure (default: %(default)s)")
-    parser.add_argument("--codecs", nargs="+", choices=list(CODECS), default=list(CODECS))
-    parser.add_argument("--implementations", nargs="+", choices=IMPLEMENTATIONS, default=list(IMPLEMENTATIONS))
-    parser.add_argument("--patience", type=above_zero, default=180.0, help="seconds for torch.compile (default: 180)")
-    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="where (default: %(default)s)")
-    parser.add_argument("--json", type=rows_file, help="write the rows there")
+    parser.add_argument("--threads", type=at_least(1), nargs="+", default=[1, 2], help="thread counts to measure")
+    parser.add_argument(
+        "--seconds", type=above_zero, default=1.0, help="seconds per measurement (default: %(default)s)"
+    )
+    parser.add_argument("--codecs", nargs="+", choices=list(CODECS), default=list(CODECS), help="codecs to measure")
+    parser.add_argument(
+        "--implementations",
+        nargs="+",
+        choices=IMPLEMENTATIONS,
+        default=list(IMPLEMENTATIONS),
+        help="implementations to measure",
+    )
+    parser.add_argument(
+        "--patience", type=above_zero, default=180.0, help="time limit for torch.compile in seconds (default: 180)"
+    )
+    parser.add_argument(
+        "--device", choices=["cpu", "cuda"], default="cpu", help="device to measure (default: %(default)s)"
+    )
+    parser.add_argument("--json", type=rows_file, help="append the result rows to this JSON file")
     parser.add_argument("--rows-of", choices=IMPLEMENTATIONS, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.elements % PIECE:

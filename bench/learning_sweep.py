@@ -1,11 +1,11 @@
-"""A small study of the demonstration's defaults: one factor at a time, at equal CPU time.
+"""Varies the demo's default settings one at a time, and compares the loss at equal CPU time.
 
-Peers of a simulated swarm take turns in this process: each does H inner steps, then the mean of their encoded
-pseudo-gradients makes one outer step (DiLoCo, arXiv:2311.08105), with the codecs and the outer kernel of the
-protocol. For every variant the speed is measured first, and the number of rounds chosen so that it trains for the same
-CPU time; schedules end with the run. ::
+Simulated peers take turns in this process. Each takes its inner steps, and the mean of their encoded pseudo-gradients
+makes one outer step (DiLoCo, arXiv:2311.08105), using the protocol's codecs and outer optimizer. Each variant's speed
+is measured first, to choose a number of rounds that takes the given CPU time. Learning-rate schedules end with the run.
+::
 
-    python -m bench.learning_sweep --cpu-seconds 60 --write docs/study-default.md
+    python -m bench.learning_sweep --cpu-seconds 60 --write sweep.md
 """
 
 from __future__ import annotations
@@ -128,11 +128,11 @@ def run(variant: Variant, cpu_seconds: float, evaluator_data: DataConfig) -> dic
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--cpu-seconds", type=above_zero, default=60.0, help="training time of each variant")
-    parser.add_argument("--only", type=pattern, help="only variants whose name matches this")
-    parser.add_argument("--variants", help="instead: a JSON list of variants")
+    parser.add_argument("--cpu-seconds", type=above_zero, default=60.0, help="CPU seconds of training per variant")
+    parser.add_argument("--only", type=pattern, help="run only variants whose name matches this regular expression")
+    parser.add_argument("--variants", help="a JSON list of variants to run instead of the built-in ones")
     parser.add_argument("--write", type=output, help="append the table to this file")
-    parser.add_argument("--json", type=rows_file, help="write the rows there")
+    parser.add_argument("--json", type=rows_file, help="append the result rows to this JSON file")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     variants = [Variant(**v) for v in json.loads(arguments.variants)] if arguments.variants else VARIANTS

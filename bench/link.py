@@ -1,23 +1,26 @@
-"""A round over links of bounded rate, against bytes/bandwidth: ``python -m bench.link``.
+"""Compares a round's duration on bandwidth-limited links with the ideal transfer time: ``python -m bench.link``.
 
-Peers, each in a network namespace behind a link of so many Mbit/s up and as many down, with a round trip of so many
-milliseconds between any two; the very Round, Reducer and Replica over libp2p. One round warms up and is not counted;
-of the others the median counts. ``ideal`` is what the busiest link has to carry over its nominal rate, headers of
-TCP, IP and Ethernet (about 5 %) not deducted: (n-1)/n of the fragment, encoded as contribution and as average, with
-equal parts and links. ``of ideal`` is what the round took from the seal to all chunks at every peer, less two round
-trips, against it. Beside it the same for as many bytes alone, pushed over the same links between the rounds: ``TCP``,
-one plain connection a pair; ``libp2p``, bare streams of the p2p daemons; ``streams``, ours, which bound what is under
-way. ``on the wire`` are the bytes that the links carried, headers and all, against the same bytes as ``bytes/ideal``;
-``link busy`` is the share of the round's time that they take on the busiest uplink. A second table says when the
-uplinks were not full, in percent of the ideal time: before each was first full (a congestion control that looks for the
-rate, the first chunks), between, and from when it was last full to the end (what others still send, the last averages);
-and what share of the time the machine's cores were busy, which carry all links and encrypt what goes over them.
+Each peer runs the real Round, Reducer and Replica over libp2p, in its own network namespace. Links have the same
+bandwidth in both directions, and all pairs of peers have the same round-trip time. The table gives the median of the
+rounds that follow one warm-up round.
 
-``--unequal 100 20 20`` gives every peer a link of its own and runs the same rounds three times: with equal parts, with
-parts by the nominal bandwidth of the links, and by what the peers state when they have measured it themselves (a round
-with equal parts, then each probes in turn; the rounds that count add what they see).
+- ``ideal``: the bytes on the busiest link divided by its nominal bandwidth, ignoring TCP, IP and Ethernet headers
+  (about 5 %). With equal partitions and links, that is (n-1)/n of the encoded contribution and of the encoded average.
+- ``of ideal``: the time from the final roster until every peer has all chunks, minus two round trips, over ``ideal``.
+- ``TCP``, ``libp2p``, ``streams``: the same ratio for only transferring as many bytes, measured between the rounds.
+  They use one TCP connection per pair, raw p2p daemon streams, and atoll's streams, which limit the bytes in flight.
+- ``on the wire``: the bytes that the links carried, including headers, over the same base as ``bytes/ideal``.
+- ``link busy``: the share of the round's time that those bytes occupy the busiest uplink.
 
-Needs root, and a machine that has nothing else to do: delays are made by processes.
+A second table shows when the uplinks were not saturated, in percent of the ideal time: at the start (congestion control
+ramps up, first chunks), in the middle, and at the end (other peers still send, last averages). It also shows the CPU
+load, because this machine emulates all links and encrypts their traffic.
+
+``--unequal 100 20 20`` gives each peer its own bandwidth and runs the rounds three times: with equal partitions, with
+partitions sized by nominal bandwidth, and with partitions sized by the peers' own measurements. For those, the peers
+run one round with equal partitions, probe in turn, and refine their estimates during the timed rounds.
+
+Requires root and an otherwise idle machine, because user processes add the latency.
 """
 
 from __future__ import annotations
@@ -179,21 +182,27 @@ def main() -> int:
     codecs = [name for name in CODECS if name != "lowrank"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
-        "--mbit", type=above_zero, nargs="*", default=[20, 100, 500], help="a row each, all links alike"
+        "--mbit", type=above_zero, nargs="*", default=[20, 100, 500], help="link bandwidths in Mbit/s, one row each"
     )
-    parser.add_argument("--unequal", type=above_zero, nargs="+", help="Mbit/s of each peer's link, for three rows more")
-    parser.add_argument("--rtt", type=at_least(0, float), nargs="+", default=[20, 100], help="milliseconds")
-    parser.add_argument("--peers", type=at_least(2), default=4)
     parser.add_argument(
-        "--params", type=at_least(0), default=0, help="default: 10, 40, 100 million at 20, 100, 500 Mbit/s"
+        "--unequal", type=above_zero, nargs="+", help="one bandwidth per peer in Mbit/s; adds three rows"
     )
-    parser.add_argument("--codec", default="int8", choices=codecs)
-    parser.add_argument("--chunk", type=chunk, default=0, help="elements in a chunk (default: as a new run would have)")
-    parser.add_argument("--congestion", default=_default(), help="TCP's control of it (default: %(default)s)")
     parser.add_argument(
-        "--repeats", type=at_least(1), default=3, help="rounds after the one that warms up; the median counts"
+        "--rtt", type=at_least(0, float), nargs="+", default=[20, 100], help="round-trip time in milliseconds"
     )
-    parser.add_argument("--json", type=rows_file, help="write the rows there, and leave out what it has of this commit")
+    parser.add_argument("--peers", type=at_least(2), default=4, help="number of peers")
+    parser.add_argument(
+        "--params", type=at_least(0), default=0, help="model size (default: 10M, 40M, 100M at 20, 100, 500 Mbit/s)"
+    )
+    parser.add_argument("--codec", default="int8", choices=codecs, help="codec for contributions")
+    parser.add_argument("--chunk", type=chunk, default=0, help="elements per chunk (default: as in a new manifest)")
+    parser.add_argument("--congestion", default=_default(), help="TCP congestion control (default: %(default)s)")
+    parser.add_argument(
+        "--repeats", type=at_least(1), default=3, help="timed rounds after the warm-up; the median is reported"
+    )
+    parser.add_argument(
+        "--json", type=rows_file, help="JSON file for the results; rows it has for this commit are skipped"
+    )
     options = parser.parse_args()
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     end_on_sigterm()

@@ -1,15 +1,14 @@
-"""Which way of low rank for ``lowrank``: ``python -m bench.lowrank``.
+"""Compares low-rank compression schemes for the ``lowrank`` codec: ``python -m bench.lowrank``.
 
-Loss of short runs of four simulated peers (a byte model of 0.13M parameters, as :mod:`bench.codec_levels`) whose
-pseudo-gradients travel as factors, packed by int4, with error feedback, and the bytes of a contribution and of the
-averages. The ways differ in who chooses the directions, and in what is averaged:
+Four simulated peers briefly train the 0.13M-parameter byte-level model of :mod:`bench.codec_levels`. They send their
+pseudo-gradients as int4 factors, with error feedback. The table gives the loss and the bytes of a contribution and of
+the averages. The schemes differ in who chooses the directions and in what is averaged:
 
-  two phases  PowerSGD (arXiv 1905.13727): all share Q; the mean of M·Q, made orthonormal, is P; the mean of Mᵀ·P is
-              the next Q. Two averages a round.
-  own         each peer sends the best factors of its own matrix; the reducer sends the mean whole, as int8.
-  turns       ACP-SGD (arXiv 2306.08881): all share one side, in one round the right, in the next the left one, and send
-              the other.
-  momentum    ``lowrank``: both sides' directions are those of the outer momentum
+- ``two phases``: PowerSGD (arXiv 1905.13727). All peers share Q. The orthonormalised mean of M·Q is P, and the mean of
+  Mᵀ·P is the next Q. This takes two averages per round.
+- ``own``: each peer sends the best factors of its own matrix, and the reducer returns the full mean as int8.
+- ``turns``: ACP-SGD (arXiv 2306.08881). All peers share one factor and send the other, alternating each round.
+- ``momentum``: the ``lowrank`` codec, which takes the directions of both sides from the outer momentum
   (:mod:`atoll.protocol.diloco.lowrank`).
 """
 
@@ -216,20 +215,22 @@ WAYS: dict[str, Callable[[int, str], Way]] = {
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=at_least(1), default=15, help="rounds of each run (default: %(default)s)")
-    parser.add_argument("--only", nargs="+", default=list(WAYS), choices=list(WAYS), help="ways to try (default: all)")
-    parser.add_argument("--rank", type=at_least(1), default=4)
+    parser.add_argument("--rounds", type=at_least(1), default=15, help="rounds per run (default: %(default)s)")
+    parser.add_argument(
+        "--only", nargs="+", default=list(WAYS), choices=list(WAYS), help="schemes to run (default: all)"
+    )
+    parser.add_argument("--rank", type=at_least(1), default=4, help="rank of the factors")
     parser.add_argument(
         "--back",
         default="int8",
         choices=[name for name in CODECS if name != "lowrank"],
-        help="codec of averages (default: %(default)s)",
+        help="codec for averages (default: %(default)s)",
     )
-    parser.add_argument("--lr", type=float, default=0.7)
-    parser.add_argument("--mu", type=float, default=0.6)
-    parser.add_argument("--beta", type=float, default=1.0)
-    parser.add_argument("--optimizer", default="muon", choices=["muon", "adamw"])
-    parser.add_argument("--json", type=rows_file, help="write the rows there")
+    parser.add_argument("--lr", type=float, default=0.7, help="outer learning rate")
+    parser.add_argument("--mu", type=float, default=0.6, help="outer momentum")
+    parser.add_argument("--beta", type=float, default=1.0, help="error-feedback factor")
+    parser.add_argument("--optimizer", default="muon", choices=["muon", "adamw"], help="inner optimizer")
+    parser.add_argument("--json", type=rows_file, help="append the result rows to this JSON file")
     options = parser.parse_args()
     torch.set_num_threads(1)
     rows: list[Row] = []

@@ -1,26 +1,26 @@
-"""What a round in flight costs the trainer: ``python -m bench.overlap``.
+"""Measures how much an overlapping round slows down training: ``python -m bench.overlap``.
 
-A node's own trainer child (one thread, AdamW) trains a model of some 10M parameters while its peer goes through real
-rounds over libp2p with another one, which brings numbers but does not train: its processes are bound to the last core
-and give way to all others, since in a run they would be on another machine. The trainer has the first core, and its
-peer and p2p daemon the others (``--free`` binds none of these): the scheduler of a machine with a core to spare finds
-that by itself, but not beside the second peer.
+A node's trainer process (one thread, AdamW) trains a model of about 10M parameters, while its peer runs real rounds
+over libp2p with a second peer that contributes values without training. The second peer stands for another machine, so
+it is pinned to the last core at low priority. The trainer is pinned to the first core, and its peer and p2p daemon to
+the others. A scheduler with a spare core would choose that placement by itself, but not with the second peer present.
+``--free`` leaves the trainer, its peer and its daemon unpinned.
 
-Inner steps that a round in flight touches (from the copy at the freeze until the digest after the commit is known) are
-compared with those around it, in time and in processor time, which other load on the machine changes less: one ratio
-a round, for a machine drifts within seconds by more than what is looked for. ``in/out`` is the mean over the rounds of
-all ``--windows``, runs of their own; beside it half of its 95 % interval (Student's t, the rounds taken as independent:
-no step is in two of their ratios). All other figures are the windows' medians.
+Inner steps that overlap a round, from the copy of the weights until the new state digest is known, are compared with
+the steps around them. The comparison uses wall time and CPU time, which depends less on other load. Each round gives
+its own ratio, because a machine's speed drifts within seconds by more than the effect being measured.
 
-``busy`` is what the bare presence of work costs on this machine: the same steps, with no round, while the last core
-runs a loop that touches no memory, over those while it rests. ``peer CPU s`` is what the peer and its p2p daemon used
-in a whole round, training not included. ``copy`` is one copy of the parameters between the same two memories, measured
-after the run, each time after other memory has been through the caches, as inner steps do; ``freeze`` and ``move`` are
-how long training stood still in a round, at the contribution and at the commit. With ``--device cuda`` the trainer
-computes there, and encodes there as a node's does; ``CPU`` is then the processor's time alone.
+- ``in/out``: the mean ratio over the rounds of all ``--windows`` (separate runs), with the half-width of its 95 %
+  interval (Student's t; rounds count as independent, since they share no step). Other columns are medians over windows.
+- ``busy``: the slowdown from any load on this machine. It compares steps without a round while the last core runs a
+  loop that touches no memory with steps while that core is idle.
+- ``peer CPU s``: the CPU time of the peer and its p2p daemon per round, without training.
+- ``copy``: one copy of the weights between the same two buffers, measured after the run with cold caches.
+- ``freeze``, ``move``: how long training paused per round, to contribute and to apply the commit.
+- ``peak MB``: what a peer sends in the largest round. ``--fragments`` averages the model in parts, one at a time.
 
-With ``--fragments`` the model is averaged in so many parts, in turn; ``peak MB`` is what a peer sends in the largest
-round. First on loopback, where a round is as dense as it can be, then behind links of so many Mbit/s (needs root).
+With ``--device cuda`` the trainer computes and encodes on the GPU, as a node's does, and ``CPU`` counts only CPU time.
+The benchmark runs on loopback first, where a round's work is most concentrated, then on limited links (requires root).
 """
 
 from __future__ import annotations
@@ -424,19 +424,28 @@ def together(mbit: float, windows: Sequence[Row], options: argparse.Namespace) -
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--mbit", type=at_least(0, float), nargs="*", default=[0, 50], help="0: loopback")
-    parser.add_argument("--steps", type=at_least(1), default=16, help="inner steps in a round (H)")
-    parser.add_argument("--overlap", type=at_least(0), default=12, help="inner steps that may run ahead (τ)")
-    parser.add_argument("--rounds", type=at_least(1), default=12, help="of each fragment")
     parser.add_argument(
-        "--fragments", type=at_least(1), default=1, help="parts of the model that are averaged in turn (P)"
+        "--mbit",
+        type=at_least(0, float),
+        nargs="*",
+        default=[0, 50],
+        help="link bandwidths in Mbit/s; 0 means loopback",
     )
-    parser.add_argument("--codec", default="int8", choices=list(CODECS))
-    parser.add_argument("--free", action="store_true", help="leave it to the scheduler where the trainer's peer runs")
-    parser.add_argument("--windows", type=at_least(1), default=3, help="runs of each link (default: %(default)s)")
-    parser.add_argument("--device", default="cpu", help="where the trainer computes: cpu, cuda (default: %(default)s)")
-    parser.add_argument("--encode", default="auto", choices=["auto", "host", "device"], help="as of a node")
-    parser.add_argument("--json", type=rows_file, help="write the rows there")
+    parser.add_argument("--steps", type=at_least(1), default=16, help="inner steps per round")
+    parser.add_argument("--overlap", type=at_least(0), default=12, help="inner steps that may overlap a round")
+    parser.add_argument("--rounds", type=at_least(1), default=12, help="rounds per fragment")
+    parser.add_argument("--fragments", type=at_least(1), default=1, help="number of model fragments, averaged in turn")
+    parser.add_argument("--codec", default="int8", choices=list(CODECS), help="codec for contributions")
+    parser.add_argument("--free", action="store_true", help="do not pin the trainer and its peer to cores")
+    parser.add_argument("--windows", type=at_least(1), default=3, help="runs per link (default: %(default)s)")
+    parser.add_argument("--device", default="cpu", help="training device: cpu or cuda (default: %(default)s)")
+    parser.add_argument(
+        "--encode",
+        default="auto",
+        choices=["auto", "host", "device"],
+        help="where contributions are encoded, as in atoll node",
+    )
+    parser.add_argument("--json", type=rows_file, help="append the result rows to this JSON file")
     options = parser.parse_args()
     from atoll.node.training.learner import choose_device  # torch, which --help does without
 

@@ -1,23 +1,26 @@
-"""A whole reduction on this machine's loopback, beside hivemind's averager: ``python -m bench.reduction``.
+"""Compares atoll's all-reduce with hivemind's averager on loopback: ``python -m bench.reduction``.
 
-Real processes, one a peer, each with a p2p daemon of its own. One run measures, on the same data and in turns, so that
-what the machine does meanwhile is in both,
-- ``libp2p`` and ``streams``: all pairs push as many bytes as a round does and nothing else, over bare streams of the
-  p2p daemons, and over the streams of this project, which bound what is under way;
-- atoll: from the seal to all averaged chunks at every peer, and to the commit; then decoding them, and applying it;
-- hivemind's DecentralizedAverager with the closest codec: from the assembled group to the end of the all-reduce,
-  without its matchmaking. By then it has added the decoded averages to its tensors.
-So ``faster`` is hivemind's time over atoll's with decoding, of the same turn, the median; beside it the least and the
-most, and ``to chunks``, the median without decoding. Where memory does not suffice for both at once (``turns`` says
-so) these are ratios of the medians.
+Each peer is a process with its own p2p daemon. These measurements take turns on the same data, so that background load
+affects them equally:
 
-Memory is what a peer's processes take above what they had before anything was sent, without the p2p daemons, whose
-code is the same on both sides. Bytes are what the streams carry, control messages included, against (n-1) times the
-fragment as it is encoded as a contribution and as averages: 2(n-1) times where that is the same. ``of encoded`` is the
-memory beyond 64 MiB against the encoded contribution.
+- ``libp2p`` and ``streams``: all pairs only transfer as many bytes as a round does, over raw p2p daemon streams and
+  over atoll's streams, which limit the bytes in flight.
+- atoll: the time from the final roster until every peer has all averaged chunks, and until the commit. Then the time to
+  decode the chunks and to apply the commit.
+- hivemind's DecentralizedAverager with the closest codec: the time from the assembled group to the end of the
+  all-reduce, without matchmaking. This includes adding the decoded averages to its tensors.
 
-Without --peers the whole grid runs, row by row; with --json FILE rows that are there already are not measured again:
-of the same settings, commit and machine.
+``faster`` is the median over the turns of hivemind's time divided by atoll's time including decoding, shown with its
+minimum and maximum. ``to chunks`` is the same median without decoding. If both do not fit in memory at once, which the
+``turns`` column shows, these are ratios of medians.
+
+Memory is the growth of a peer's processes from before anything was sent. It excludes the p2p daemons, which are the
+same on both sides. ``of encoded`` is the memory above 64 MiB divided by the size of the encoded contribution. Bytes are
+the streams' traffic, including control messages, divided by (n-1) times the encoded sizes of a contribution and an
+average together.
+
+Without --peers, the whole grid runs row by row. With --json FILE, rows already in the file for the same settings,
+commit and machine are not measured again.
 """
 
 from __future__ import annotations
@@ -415,17 +418,23 @@ def main() -> None:
     # What is averaged here is a vector, without matrices in it.
     codecs = [name for name in CODECS if name != "lowrank"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--peers", type=at_least(2), nargs="+", default=[2, 4, 8])
-    parser.add_argument("--params", type=at_least(1), nargs="+", default=[10_000_000, 100_000_000])
-    parser.add_argument("--codec", nargs="+", default=codecs, choices=codecs)
-    parser.add_argument("--chunk", type=chunk, default=0, help="elements in a chunk (default: as a new run would have)")
-    parser.add_argument("--repeats", type=at_least(1), default=3, help="the median counts, and the most memory")
-    parser.add_argument("--memory", type=above_zero, default=24.0, help="GiB that may be used (default: %(default)s)")
-    parser.add_argument("--no-hivemind", dest="hivemind", action="store_false")
+    parser.add_argument("--peers", type=at_least(2), nargs="+", default=[2, 4, 8], help="number of peers")
+    parser.add_argument(
+        "--params", type=at_least(1), nargs="+", default=[10_000_000, 100_000_000], help="model sizes in parameters"
+    )
+    parser.add_argument("--codec", nargs="+", default=codecs, choices=codecs, help="codec for contributions")
+    parser.add_argument("--chunk", type=chunk, default=0, help="elements per chunk (default: as in a new manifest)")
+    parser.add_argument(
+        "--repeats", type=at_least(1), default=3, help="repetitions; reports the median time and the peak memory"
+    )
+    parser.add_argument("--memory", type=above_zero, default=24.0, help="memory limit in GiB (default: %(default)s)")
+    parser.add_argument("--no-hivemind", dest="hivemind", action="store_false", help="skip hivemind's averager")
     parser.add_argument(
         "--profile", type=output, help="write one peer's profile (cProfile) of the last round to this file"
     )
-    parser.add_argument("--json", type=rows_file, help="write the rows there, and leave out what it has of this commit")
+    parser.add_argument(
+        "--json", type=rows_file, help="JSON file for the results; rows it has for this commit are skipped"
+    )
     options = parser.parse_args()
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     end_on_sigterm()

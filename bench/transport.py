@@ -1,7 +1,7 @@
-"""What the libp2p transport does on this machine's loopback: ``python -m bench.transport``.
+"""Measures the libp2p transport on loopback: ``python -m bench.transport``.
 
-Prints a table: the throughput of one stream by frame size with the CPU time of the process (both ends live in it)
-and of the two p2p daemons, the time to open a stream, and what a node costs that only takes part in the DHT.
+The table gives one stream's throughput by frame size, with the CPU time of this process (which runs both ends) and of
+the two p2p daemons. It also gives the time to open a stream, and the cost of a node that only takes part in the DHT.
 """
 
 from __future__ import annotations
@@ -132,7 +132,9 @@ async def main(idle: float, file: Path | None) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--idle", type=at_least(0, float), default=30.0, help="seconds to watch idle nodes, twice")
-    parser.add_argument("--json", type=rows_file, help="write the rows there")
+    parser.add_argument(
+        "--idle", type=at_least(0, float), default=30.0, help="seconds for each of the two measurements of idle nodes"
+    )
+    parser.add_argument("--json", type=rows_file, help="append the result rows to this JSON file")
     options = parser.parse_args()
     asyncio.run(main(options.idle, options.json))

@@ -1,24 +1,28 @@
-"""How much of the time machines compute on a slow link, and what they learn in it: ``python -m bench.utilisation``.
+"""Measures compute utilisation and loss on slow links, with and without overlap: ``python -m bench.utilisation``.
 
-A real swarm, ``atoll node`` processes that train on Python's standard library, each in a network namespace behind a
-link of so many Mbit/s up and as many down, with a round trip of so many milliseconds between any two (20 Mbit/s and
-100 ms: the link of ``atoll compare --link 20mbit,50ms``, which says what one way takes). Two settings one after the
-other, alike but for what is compared:
+Real ``atoll node`` processes train on Python's standard library, each in its own network namespace with limited
+bandwidth and added latency. The default of 20 Mbit/s and a 100 ms round trip equals ``atoll compare --link
+20mbit,50ms``, which takes the one-way latency. Two settings run one after the other:
 
-``plain``       DiLoCo, float16, the whole model at once, trainers stand still while a round is in flight
-``overlapped``  fragments, int4, inner steps go on
+- ``plain``: DiLoCo with float16 and one fragment. Training pauses during each round.
+- ``overlapped``: several fragments with int4. Training continues during rounds.
 
-``in steps`` is the share of the time that trainers spent in inner steps, by their own account (``trained`` in their
-event logs), from a node's first commit (of leases: before it nobody has samples) to its last; the mean of the nodes,
-``least`` the least of them. ``held``: kept from them by rounds, or to be saved; ``waited``: without samples. ``loss``:
-nats per byte of the global parameters on the whole held-out text, as the last checkpoint within ``--seconds`` of the
-first commit holds them; the curve (``--json``) is scored on an eighth of it. ``sent``: what a node sends, ``on the
-wire`` with all headers; ``link busy``: the share of the uplinks' capacity that this is. The learning rate is constant,
-so that runs of equal time compare, whatever they have got done.
+The columns are:
 
-All trainers share this machine's cores with one another, with the nodes and with the emulated links: a step takes as
-long as that makes it (``step ms``), which is part of ``in steps``. So choose the model and H for which a round's steps
-take about as long as its transfer. Needs root, and a machine that has nothing else to do.
+- ``in steps``: the share of time that trainers spent in inner steps (``trained`` in their event logs), as a mean over
+  the nodes. It covers the time from a node's first commit, which leases the first samples, to its last commit.
+- ``least``: the lowest such share of any node.
+- ``held``: the share of time that training was paused for rounds or for saving. ``waited``: the share without samples.
+- ``loss``: nats per byte on the whole held-out text, for the last checkpoint within ``--seconds`` of the first commit.
+  The curve in the ``--json`` file uses an eighth of that text.
+- ``sent``: what one node sends. ``on the wire`` includes all headers, and ``link busy`` is that as a share of the
+  uplinks' capacity.
+
+The learning rate is constant, so runs of equal duration are comparable however many steps they made. All trainers,
+nodes and emulated links share this machine's cores. That lengthens each step (``step ms``) and counts towards ``in
+steps``. Choose the model and the number of inner steps so that a round's steps take about as long as its transfer.
+
+Requires root and an otherwise idle machine.
 """
 
 from __future__ import annotations
@@ -301,21 +305,27 @@ def _compared(plain: Row, other: Row) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=list(SETTINGS))
-    parser.add_argument("--seconds", type=above_zero, default=600, help="from the first commit, of each setting")
-    parser.add_argument("--mbit", type=above_zero, default=20)
-    parser.add_argument("--rtt", type=at_least(0, float), default=100, help="milliseconds")
-    parser.add_argument("--peers", type=at_least(2), default=4)
-    parser.add_argument("--preset", default="10m", help="size of the model")
-    parser.add_argument("--context", type=at_least(1), default=128)
-    parser.add_argument("--batch", type=at_least(1), default=2, help="sequences of a step")
-    parser.add_argument("--steps", type=at_least(1), default=32, help="inner steps in a round (H)")
-    parser.add_argument("--lr", type=float, default=1e-3)
-    parser.add_argument("--fragments", type=at_least(1), default=4, help="P, overlapped")
-    parser.add_argument("--overlap", type=at_least(0), default=8, help="inner steps that may run ahead, overlapped")
-    parser.add_argument("--congestion", default="", help="TCP's control of it (default: this machine's)")
-    parser.add_argument("--folder", type=Path, help="where the nodes' folders go, and stay (default: none stays)")
-    parser.add_argument("--json", type=rows_file, help="write the rows there, and leave out what it has of this commit")
+    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=list(SETTINGS), help="settings to run")
+    parser.add_argument(
+        "--seconds", type=above_zero, default=600, help="seconds per setting, counted from the first commit"
+    )
+    parser.add_argument("--mbit", type=above_zero, default=20, help="link bandwidth in Mbit/s")
+    parser.add_argument("--rtt", type=at_least(0, float), default=100, help="round-trip time in milliseconds")
+    parser.add_argument("--peers", type=at_least(2), default=4, help="number of peers")
+    parser.add_argument("--preset", default="10m", help="model preset")
+    parser.add_argument("--context", type=at_least(1), default=128, help="tokens per sequence")
+    parser.add_argument("--batch", type=at_least(1), default=2, help="sequences per inner step")
+    parser.add_argument("--steps", type=at_least(1), default=32, help="inner steps per round")
+    parser.add_argument("--lr", type=float, default=1e-3, help="inner learning rate")
+    parser.add_argument("--fragments", type=at_least(1), default=4, help="fragments in the overlapped setting")
+    parser.add_argument(
+        "--overlap", type=at_least(0), default=8, help="inner steps that may overlap a round in the overlapped setting"
+    )
+    parser.add_argument("--congestion", default="", help="TCP congestion control (default: this machine's)")
+    parser.add_argument("--folder", type=Path, help="keep the nodes' state folders here (default: delete them)")
+    parser.add_argument(
+        "--json", type=rows_file, help="JSON file for the results; rows it has for this commit are skipped"
+    )
     options = parser.parse_args()
     try:
         for setting in options.settings:

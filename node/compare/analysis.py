@@ -1,4 +1,4 @@
-"""From finished runs to rows: which runs are still to be made, and what those that are there say."""
+"""Works out which runs are still missing, and summarises the finished runs row by row."""
 
 from __future__ import annotations
 
@@ -14,36 +14,36 @@ from .rows import Row
 from .statistics import FIXED, Paired, adding, paired
 
 Find = Callable[[Job], Mapping[str, Any] | None]
-"""The result of a job, if it has finished."""
+"""Looks up a job's result. Returns None if the job has not finished."""
 
 
 @dataclass(frozen=True)
 class Terms:
-    """What holds for all rows."""
+    """Settings that apply to all rows."""
 
     tokens: int | None
     seeds: int
-    """For rows that don't say."""
+    """The number of seeds for rows that do not set their own."""
     max_seeds: int
-    """Up to which seeds are added where the interval is too wide for the margin."""
+    """Seeds are added up to this number while a row's interval is too wide for its margin."""
 
 
 @dataclass(frozen=True)
 class Line:
-    """What is known of one row."""
+    """The results of one row so far."""
 
     row: Row
     results: Mapping[int, Mapping[str, Any]] = field(default_factory=dict)
-    """By seed."""
+    """The finished runs, by seed."""
     planned: int = 0
-    """Seeds asked for so far."""
+    """The number of seeds requested so far."""
     difference: Paired | None = None
     tried: Mapping[str, float | None] = field(default_factory=dict)
-    """Loss of each point of the sweep; None: diverged."""
+    """The loss at each finished point of the sweep, or None where the run diverged."""
 
     @property
     def whole(self) -> list[Mapping[str, Any]]:
-        """The results that have not diverged: of the others nothing more is known."""
+        """The results of the runs that did not diverge. A diverged run records no measurements."""
         return [result for result in self.results.values() if result["loss"] is not None]
 
     @property
@@ -71,7 +71,12 @@ class Line:
 
 
 def settle(row: Row, terms: Terms, find: Find) -> tuple[Row | None, list[Job], dict[str, float | None]]:
-    """The row with what its sweep chose (None while that is open), the sweep's missing runs, and what was tried."""
+    """Resolve a row's sweep.
+
+    Returns:
+        The row with the best sweep values (None while sweep runs are missing), the missing sweep runs, and the loss at
+            each finished point.
+    """
     tried: dict[str, float | None] = {}
     missing: list[Job] = []
     best: tuple[float, Row] | None = None
@@ -89,12 +94,12 @@ def settle(row: Row, terms: Terms, find: Find) -> tuple[Row | None, list[Job], d
         return row, [], {}
     if missing:
         return None, missing, tried
-    # all have diverged: as the row stands, which will show it
+    # If every point diverged, the row runs unswept, and the report shows what happens.
     return best[1] if best is not None else row, [], tried
 
 
 def survey(rows: Sequence[Row], terms: Terms, find: Find) -> tuple[list[Line], list[Job]]:
-    """A line for each row, and the runs that are to be made next; none when all is known."""
+    """Return one line per row, and the runs to make next. The second list is empty when the comparison is complete."""
     settled = {row.name: settle(row, terms, find) for row in rows}
     for row in rows:
         if row.repeats and row.against is not None:
@@ -105,7 +110,7 @@ def survey(rows: Sequence[Row], terms: Terms, find: Find) -> tuple[list[Line], l
     _raise_references(rows, seeds)
     if not jobs:
         lines = _lines(rows, settled, seeds, terms, find)
-        # Again and again: what an earlier look has added counts only where this one comes to it, too.
+        # Seed counts are not stored, so each call adds the extra seeds again, one at a time.
         while more := [row.name for row in rows if _wants_more(row, lines, seeds, terms)]:
             for name in more:
                 seeds[name] += 1
@@ -125,13 +130,13 @@ def survey(rows: Sequence[Row], terms: Terms, find: Find) -> tuple[list[Line], l
         if key not in known:
             known.add(key)
             unique.append(wanted)
-    # seed by seed, so that whoever interrupts has whole columns
+    # Sweeps run first, then one seed at a time, so an interrupted comparison has complete pairs.
     unique.sort(key=lambda wanted: (wanted.seed != SWEEP_SEED, wanted.seed))
     return list(_lines(rows, settled, seeds, terms, find).values()), unique
 
 
 def _raise_references(rows: Sequence[Row], seeds: dict[str, int]) -> None:
-    """A seed helps only where the row that this one is compared with has it, too, and so on."""
+    """Give each reference at least as many seeds as the rows compared with it, because losses are paired by seed."""
     against = {row.name: row.against for row in rows}
     for row in rows:
         name = row.name
@@ -175,9 +180,12 @@ def _wants_more(row: Row, lines: Mapping[str, Line], seeds: Mapping[str, int], t
 
 
 def step_seconds(lines: Sequence[Line], given: float | None) -> dict[str, float]:
-    """Seconds of one tick, by row: what its scenario says, ``given``, or the median CPU time of an inner step in all
-    runs of that model and inner optimizer. (In data-parallel training every machine takes its own part of the batch.)
-    Of real rows the time that inner steps took."""
+    """Return the duration of one tick in seconds, by row name.
+
+    A row with real nodes uses its measured step time. A simulated row uses ``scenario.step_time``, else ``given``, else
+    the median CPU time of an inner step over all runs with the same model and inner optimizer. A data-parallel step is
+    divided among the peers, because each machine would compute its own part of the batch.
+    """
     samples: dict[str, list[float]] = {}
     for line in lines:
         if line.row.scenario.method != "data-parallel" and not line.row.scenario.real:
@@ -198,9 +206,16 @@ def step_seconds(lines: Sequence[Line], given: float | None) -> dict[str, float]
 
 
 def curve(line: Line, seconds: float | None, link: Link) -> dict[str, list[float]]:
-    """Means over the seeds of ``loss``, ``tokens``, ``bytes`` and ``seconds`` (of real runs as measured, else on the
-    link), at the points that all of them have, the last of which is the end: real nodes may be ahead of who keeps their
-    checkpoints, and where rounds come to nothing there are fewer points."""
+    """Return a row's ``loss``, ``tokens``, ``bytes`` and ``seconds`` curves, averaged over its seeds.
+
+    Only points that every seed has are used, and the last one is always the end of the run. Seeds can lack points
+    because a real node deleted a checkpoint before it was copied, or because rounds were aborted.
+
+    Args:
+        line: The row's results.
+        seconds: The duration of a tick. With None, a simulated row gets no ``seconds`` curve.
+        link: The link on which simulated time is computed. Rows with real nodes use their measured time.
+    """
     trips = STEP_TRIPS if line.row.scenario.method == "data-parallel" else ROUND_TRIPS
     curves = list[dict[float, Mapping[str, Any]]]()
     for result in line.whole:

@@ -1,4 +1,4 @@
-"""``atoll compare``: run what is missing, show what is known."""
+"""The ``atoll compare`` command: makes the missing runs, then prints and writes the report."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ class CompareOptions:
     max_seeds: int | None = None
     tokens: int | None = None
     peers: int | None = None
-    """Of all rows that do not say it themselves; None: as the study says, or 4."""
+    """The number of peers in rows that do not set their own. With None, the study's value or 4 is used."""
     out: Path = Path("runs/compare")
     real: bool = False
-    """Whether real nodes run what rows do not say otherwise."""
+    """Whether rows use real nodes unless they set ``scenario.real`` themselves."""
     baseline: bool = False
     rates: tuple[float, ...] = (0.5, 1.0, 2.0)
-    """Factors on the learning rates that the baseline's sweep tries."""
+    """The learning-rate factors that the baseline's sweep tries."""
     margin: float | None = None
     aa: bool = True
     link: Link = DEFAULT_LINK
@@ -66,7 +66,7 @@ class CompareOptions:
 
 
 def run_compare(options: CompareOptions) -> int:
-    """Returns the exit code: 0 when everything asked for is there, 130 when interrupted."""
+    """Run the command. Return the exit code: 130 if it was interrupted, otherwise 0."""
     study = read(options)
     rows = chosen(study, options)
     for text in {text_of(row.manifest) for row in rows}:
@@ -76,14 +76,14 @@ def run_compare(options: CompareOptions) -> int:
     console = LastingConsole(stderr=options.as_json, markup=False, emoji=False)
     with writing(options.out):
         options.out.mkdir(parents=True, exist_ok=True)
-    # Whoever only looks at what there is need not wait for the one who runs it.
+    # --no-run takes no lock, so it can show results while another command is running.
     with _alone(options.out) if options.run else contextlib.nullcontext():
         results = Results(options.out)
         _note_other_versions(rows, terms, results, options, console)
         complete = not options.run or _run_all(rows, terms, results, options, console)
         lines, missing = survey(rows, terms, _finder(results, options))
         if not any(line.results for line in lines):
-            console.print("nothing has finished yet; the same command goes on", highlight=False)
+            console.print("nothing has finished yet; repeat the command to continue", highlight=False)
             if options.as_json:
                 _print_json(reports.build(lines, options.link, options.step_time))
             return 0 if complete else INTERRUPTED
@@ -97,10 +97,12 @@ def run_compare(options: CompareOptions) -> int:
         console.print(reports.render(report, console.width))
         console.print(reports.notes(report), highlight=False)
         if console.width < reports.WIDE:
-            console.print(f"A window of {reports.WIDE} columns shows more of them, as does this file:", highlight=False)
-    console.print(f"table, figures and plot: {options.out}/compare.md, .json, .png", highlight=False, soft_wrap=True)
+            console.print(
+                f"To see all columns, widen the terminal to {reports.WIDE} or open compare.md.", highlight=False
+            )
+    console.print(f"table, data and plot: {options.out}/compare.md, .json, .png", highlight=False, soft_wrap=True)
     if missing:
-        console.print(f"{len(missing)} runs are missing; the same command goes on", highlight=False)
+        console.print(f"{several(len(missing), 'run')} missing; repeat the command to continue", highlight=False)
     return 0 if complete else INTERRUPTED
 
 
@@ -127,17 +129,19 @@ def _print_json(report: Mapping[str, Any]) -> None:
 
 
 def _run_all(rows: list[Row], terms: Terms, results: Results, options: CompareOptions, console: Console) -> bool:
-    """Run until nothing is missing; False when interrupted."""
+    """Make runs until none is missing or the time limit is reached. Return False if interrupted."""
     find = _finder(results, options)
     deadline = time.monotonic() + 60 * options.minutes if options.minutes is not None else math.inf
     parallel = options.jobs or cores()
-    how = f"{parallel} at a time" + (", those with real nodes alone" if any(row.scenario.real for row in rows) else "")
+    how = f"{parallel} at a time" + (
+        ", runs with real nodes one at a time" if any(row.scenario.real for row in rows) else ""
+    )
     with Interrupts() as interrupts, Family() as family:
         runner = Runner(results, options.out, parallel, console, interrupts, family, deadline)
         while jobs := survey(rows, terms, find)[1]:
             console.print(
                 f"{several(len(jobs), 'run')}, {sum(job.tokens for job in jobs) / 1e6:.1f}M tokens, {how}"
-                + ("; then those that rest on the sweeps" if any(job.seed == SWEEP_SEED for job in jobs) else ""),
+                + ("; more follow when the sweeps are done" if any(job.seed == SWEEP_SEED for job in jobs) else ""),
                 highlight=False,
             )
             if not runner.run(jobs):
@@ -159,7 +163,7 @@ def _finder(results: Results, options: CompareOptions) -> Any:
 
 @contextlib.contextmanager
 def _alone(folder: Path) -> Iterator[None]:
-    """Two commands would run everything twice."""
+    """Lock the output folder, so that two commands do not make the same runs."""
     with writing(folder):
         file = (folder / "lock").open("w")
     with file:
@@ -167,13 +171,18 @@ def _alone(folder: Path) -> Iterator[None]:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             raise StateLocked(
-                f"another `atoll compare` works in {folder}; wait for it, or choose another --out"
+                f"another `atoll compare` is using {folder}; wait for it, or choose another --out"
             ) from None
         yield
 
 
 def read(options: CompareOptions) -> Study:
-    """The rows that the command line asks for. Raises :class:`UsageError`, or :class:`ConfigError`."""
+    """Read the rows that the command line asks for.
+
+    Raises:
+        UsageError: The arguments name no rows or contradict each other.
+        ConfigError: A manifest or the study file is invalid.
+    """
     if not options.manifests and options.study is None:
         raise UsageError("give one or more manifests, or --study FILE with the rows to compare")
     scenario: dict[str, Any] = {"peers": options.peers} if options.peers is not None else {}
@@ -184,7 +193,7 @@ def read(options: CompareOptions) -> Study:
     manifests = [(path, read_manifest(path)) for path in options.manifests]
     if options.study is not None:
         if len(manifests) > 1:
-            raise UsageError("with --study give at most one manifest: the one that its rows change")
+            raise UsageError("with --study give at most one manifest, which becomes the base of the study's rows")
         base = manifests[0][1] if manifests else None
         study = read_study(options.study, base, scenario, margin=options.margin, peers=options.peers)
     else:
@@ -205,8 +214,14 @@ def read(options: CompareOptions) -> Study:
 
 
 def chosen(study: Study, options: CompareOptions) -> list[Row]:
-    """The rows to run, with baseline and A/A row; those that have as much of something as another one know whose.
-    Raises :class:`UsageError`, or :class:`ConfigError` for times that nobody can know, of these rows only."""
+    """Return the rows to run: those that ``--only`` selects, including the baseline and the A/A row.
+
+    Each row that takes its budget from a reference is linked to it.
+
+    Raises:
+        UsageError: ``--only`` is invalid, or the baseline's budget cannot be determined.
+        ConfigError: An added row's name is taken, or a selected row needs a wall time that cannot be predicted.
+    """
     first = study.rows[0].name
     again = aa_row(study.rows[0]).name
     against = {row.name: row.against for row in study.rows}
@@ -214,11 +229,11 @@ def chosen(study: Study, options: CompareOptions) -> list[Row]:
     if options.aa:
         added[again] = first
     for name in added.keys() & against.keys():
-        option, without = ("--baseline", "leave it out") if name == BASELINE else ("--aa", "say --no-aa")
-        raise ConfigError(f"{option} adds a row {name!r}, and there is one; {without}, or give that row another name")
+        option, without = ("--baseline", "leave it out") if name == BASELINE else ("--aa", "pass --no-aa")
+        raise ConfigError(f"{option} adds a row {name!r}, but that name is taken; {without}, or rename your row")
     wanted = _matching({first: against[first], **added, **against}, options.only)
     baseline = options.baseline and BASELINE in wanted
-    # The baseline has the tokens of the first row, and those may follow from its time.
+    # The baseline matches the first row's tokens, which may depend on that row's time budget.
     rows = list(with_measures(study.rows, options.link, {first, *wanted} if baseline else wanted))
     if options.aa and again in wanted:
         rows.insert(1, aa_row(rows[0]))
@@ -228,7 +243,10 @@ def chosen(study: Study, options: CompareOptions) -> list[Row]:
 
 
 def _matching(against: Mapping[str, str | None], only: str | None) -> set[str]:
-    """The names in which a regular expression is found, and all that they are compared with. against: by name."""
+    """Return the row names that match the regular expression ``only``, and the names of their references.
+
+    ``against`` maps each row's name to the name of its reference.
+    """
     import re
 
     if only is None:
@@ -236,10 +254,10 @@ def _matching(against: Mapping[str, str | None], only: str | None) -> set[str]:
     try:
         wanted = {name for name in against if re.search(only, name)}
     except re.error as error:
-        raise UsageError(f"--only: {only!r} is no regular expression: {error}") from None
+        raise UsageError(f"--only: {only!r} is not a valid regular expression: {error}") from None
     if not wanted:
-        raise UsageError(f"--only {only!r} matches no row; there are {', '.join(against)}")
-    # what they are compared with may be compared itself
+        raise UsageError(f"--only {only!r} matches no row; the rows are {', '.join(against)}")
+    # A reference may have a reference of its own.
     while more := {other for name in wanted if (other := against[name]) is not None} - wanted:
         wanted |= more
     return wanted

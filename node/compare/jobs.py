@@ -21,58 +21,67 @@ from .ticks import groups, round_ticks, run_ticks
 from .timetable import draws, rounds_made, rounds_within, run_seconds
 
 SWEEP_SEED = 1_000
-"""The seed that sweeps are made on; no row is judged by it."""
+"""The seed for sweep runs. It is separate from the seeds by which rows are judged."""
 AA_SEED = 1_000_003
-"""Added to the seed of the text in the A/A row."""
+"""The offset that the A/A row adds to the seed of the data order."""
 BASELINE = "data-parallel"
-"""The name of the row that --baseline adds."""
+"""The name of the row that ``--baseline`` adds."""
 WITHOUT_EFFECT: Mapping[str, tuple[str, ...]] = {
     "data": ("path", "python", "count"),
     "round": ("silence", "grace", "first_lease", "max_lease"),
     "state": ("checkpoint_every",),
 }
-"""Fields of a manifest that the simulation does not look at; real nodes do at those of rounds."""
+"""Manifest fields that do not affect a simulated run, and so stay out of its key. The ``round`` fields do affect
+real nodes."""
 
 
 @dataclass(frozen=True)
 class Job:
-    """One run: a row at a seed."""
+    """One run: a row trained with one seed."""
 
     row: Row
     seed: int
     manifest: Manifest
-    """With this seed's initial parameters, and as many rounds as the budget allows."""
+    """The row's manifest, with this seed's initial weights and as many rounds as the budget allows."""
 
     @property
     def ticks(self) -> int:
-        """How long it takes."""
+        """The length of the run in ticks."""
         rules = self.manifest.round
         return run_ticks(self.row.scenario, self.manifest.budget.rounds, rules, _step_tokens(self.manifest))
 
     @property
     def tokens(self) -> int:
-        """About how many tokens it trains on: what its work is measured by."""
+        """The approximate number of tokens that the run trains on, used as the measure of its work."""
         scenario = self.row.scenario
         return round(self.ticks * scenario.peers * _pace(self.manifest, scenario) * _step_tokens(self.manifest))
 
     def describe(self) -> dict[str, Any]:
-        """All that is to be told to whoever runs it."""
+        """Return everything that a worker needs to make this run, as JSON-compatible values."""
         dump = self.manifest.model_dump(exclude={"name", "owner", "signature", "access"})
         return {"manifest": dump, "scenario": self.row.scenario.model_dump(), "seed": self.seed}
 
     def subjects(self) -> list[str]:
-        """Names of this run whatever code makes it, the best first. The version of a codec's format is code, too:
-        manifests of the earlier ones are refused, so that no row could ask for those runs."""
+        """Return the keys of this run that ignore the code version, with the preferred one first.
+
+        There is one key per version of the codec's format. Manifests with an old format are refused, so this is the
+        only way to find runs that used one.
+        """
         return [self.key("", version) for version in range(self.manifest.codec.version, 0, -1)]
 
     def key(self, code: str, codec_version: int | None = None) -> str:
-        """The name of its result: equal keys, equal results. Only what the result depends on is part of it.
+        """Return the key under which the run's result is stored. It hashes only what the result depends on.
 
-        codec_version: as if the manifest had this one."""
+        Stored results are found by this key, so its derivation must not change.
+
+        Args:
+            code: The code version, or an empty string for a key that ignores it.
+            codec_version: A codec format version to use instead of the manifest's.
+        """
         described = self.describe()
         planned = self.manifest.budget.rounds
         if (made := rounds_made(self.row.manifest, self.row.scenario, self.seed, planned)) != planned:
-            described["schedule"] = made  # which once spanned the planned ones
+            described["schedule"] = made  # Keeps apart stored runs whose schedule spanned the planned rounds.
         manifest = {section: dict(v) if isinstance(v, dict) else v for section, v in described["manifest"].items()}
         real = self.row.scenario.real
         for section, names in WITHOUT_EFFECT.items():
@@ -89,8 +98,8 @@ class Job:
         if manifest["round"]["fragments"] == 1:
             for section, name in LATER:
                 del manifest[section][name]
-        del manifest["state"]["embeddings"]  # those of the model
-        del manifest["state"]["columns"]  # those of the model
+        del manifest["state"]["embeddings"]  # Follows from [model].
+        del manifest["state"]["columns"]  # Follows from [model].
         for section, name in (("codec", "rank"), ("codec", "window"), ("codec", "kept"), ("round", "least_steps")):
             if not manifest[section][name]:
                 del manifest[section][name]
@@ -105,27 +114,32 @@ class Job:
         if manifest["round"]["by"] == "steps":
             for name in ("by", "every"):
                 del manifest["round"][name]
-        # Once a circumstance, and results of then are to be found.
+        # Stored keys hash these two fields as part of the scenario.
         once = {name: manifest["round"].pop(name) for name in ("weights", "average")}
         scenario = {**described["scenario"], **once}
-        if scenario["budget"] == "wall":  # the rounds say it all
+        if scenario["budget"] == "wall":  # The number of rounds already reflects the budget.
             scenario["budget"] = "tokens"
         if not real:
             del scenario["real"], scenario["again"]
         if real or self.manifest.round.by != "time":
             del scenario["step_time"]
-        elif scenario["method"] == "data-parallel":  # which has no rounds, and once knew no time
+        elif scenario["method"] == "data-parallel":  # It has no rounds, and stored keys have no step time.
             scenario["step_time"] = None
         text = json.dumps([{**described, "manifest": manifest, "scenario": scenario}, code], sort_keys=True)
         return blake3(text.encode()).hexdigest()[:32]
 
 
 def job(row: Row, seed: int, tokens: int | None) -> Job:
-    """The run of ``row`` at ``seed``.
+    """Return the run of ``row`` with ``seed``.
 
-    tokens: of all its peers together, unless the row says how many, or has as many as another one, or as much time
-    (:class:`Measure`; at this seed, which draws what is lost). None: the manifest's rounds. Raises :class:`UsageError`
-    when not even one round fits.
+    Args:
+        row: The row. Its own ``tokens``, or the budget of its :class:`~.rows.Measure`, takes precedence over
+            ``tokens``.
+        seed: The seed. It also selects the faults, so a wall-time budget can give each seed a different length.
+        tokens: The tokens of all peers together. With None, the run has the manifest's number of rounds.
+
+    Raises:
+        UsageError: The budget is less than one round.
     """
     in_time = row.measure is not None and row.scenario.budget == "wall"
     rounds = _rounds_in_time(row, seed, tokens) if in_time else _rounds(row, seed, tokens)
@@ -148,7 +162,7 @@ def _rounds(row: Row, seed: int, tokens: int | None) -> int:
     rounds = round(ticks / each) * groups(scenario, manifest.round)
     if rounds < 1:
         raise UsageError(
-            f"row {row.name!r}: the {ticks:.1f} inner steps that it has are less than one round, which takes {each}; "
+            f"row {row.name!r}: its budget of {ticks:.1f} inner steps is less than one round, which takes {each}; "
             f"give --tokens {math.ceil(each * each_tick)} or more"
         )
     return rounds
@@ -162,19 +176,22 @@ def _rounds_in_time(row: Row, seed: int, tokens: int | None) -> int:
     rounds = rounds_within(row.manifest, row.scenario, draws(row.scenario, seed), link, seconds)
     if rounds < 1:
         raise UsageError(
-            f"row {row.name!r}: the {seconds:.1f} s of row {other.name!r} are less than one round; give more --tokens"
+            f"row {row.name!r}: row {other.name!r} takes {seconds:.1f} s, less than one round; raise --tokens"
         )
     return rounds
 
 
 @lru_cache(maxsize=4096)
 def _seeded(manifest: Manifest, seed: int) -> Manifest:
-    """With other initial parameters and another order of the text."""
+    """Return the manifest with ``seed`` added to its model seed, which changes initial weights and data order."""
     return changed(manifest, {"model": {"seed": int(manifest.model.get("seed", 0)) + seed}})
 
 
 def aa_row(reference: Row) -> Row:
-    """The reference on other text, or with real nodes once more: what no setting has caused."""
+    """Return the A/A row, which measures the noise between runs with equal settings.
+
+    It repeats the reference with another data order. With real nodes it simply repeats the run.
+    """
     was = reference.scenario
     other = {"again": was.again + 1} if was.real else {"data_seed": was.data_seed + AA_SEED}
     scenario = was.model_copy(update=other)
@@ -185,29 +202,35 @@ def aa_row(reference: Row) -> Row:
 
 
 def baseline_row(reference: Row, rates: tuple[float, ...], tokens: int | None) -> Row:
-    """Synchronous data-parallel training at equal tokens and steps, with its own sweep of the learning rate.
+    """Return a row of synchronous data-parallel training with the reference's tokens and steps.
 
-    tokens: as of :func:`job`. Raises :class:`UsageError` where nobody can know the reference's tokens.
+    Args:
+        reference: The row to match.
+        rates: The learning-rate factors to sweep.
+        tokens: As for :func:`job`.
+
+    Raises:
+        UsageError: The reference's number of tokens is not known in advance.
     """
     was = reference.scenario
     if was.real and reference.manifest.round.by == "time":
         raise UsageError(
-            f'--baseline: row {reference.name!r} is run by real nodes with manifest.round.by = "time", so how many '
-            "tokens it takes is known when it is over, and the baseline is to have as many; leave --baseline out, or "
-            "let the first row be a simulated one"
+            f'--baseline: row {reference.name!r} uses real nodes with manifest.round.by = "time", so its tokens are '
+            "not known in advance and the baseline cannot match them; remove --baseline, or make the first row a "
+            "simulated one"
         )
     scenario = Scenario(method="data-parallel", peers=was.peers, step_time=was.step_time)
     row = replace(
         reference, name=BASELINE, scenario=scenario, against=reference.name, margin=None, chosen={}, measure=None,
-        manifest=reference.manifest.replace(outer={"period": 1}),  # it may have fewer rounds, and takes no outer steps
+        manifest=reference.manifest.replace(outer={"period": 1}),  # It may have fewer rounds than the period.
         sweep={"scenario.rate": rates} if len(rates) > 1 else {},
     )  # fmt: skip
     theirs = job(reference, 0, tokens)
     steps = theirs.ticks if was.budget == "time" else round(theirs.ticks * _pace(reference.manifest, was))
-    with contextlib.suppress(UsageError):  # H steps may be more than all of theirs
+    with contextlib.suppress(UsageError):  # One round may be longer than the whole reference run.
         if job(row, 0, tokens).ticks == steps:
             return row
-    # Rounds are nothing but a measure here, so they may be shorter.
+    # The baseline uses rounds only to count steps, so choose a round length that divides the total.
     most = reference.manifest.round.inner_steps
     rules = {
         "by": "steps", "every": 0, "overlap": 0, "merge": "carry", "eager": 0.5, "fragments": 1, "packing": "balanced",
@@ -220,7 +243,7 @@ def baseline_row(reference: Row, rates: tuple[float, ...], tokens: int | None) -
 
 
 def _pace(manifest: Manifest, scenario: Scenario) -> float:
-    """Inner steps that a peer makes in a tick, the mean of all and of the whole run."""
+    """Return the inner steps per peer and tick, averaged over all peers and the whole run."""
     peers = [(scenario.speed(peer), scenario.life(peer)) for peer in range(scenario.peers)]
     if not scenario.idle:
         return sum(speed * life for speed, life in peers) / len(peers)

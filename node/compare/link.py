@@ -1,4 +1,4 @@
-"""Simulated wall time: when a run's ticks would have gone by on a link of given rate and latency."""
+"""Estimates a simulated run's wall time on a link with a given bandwidth and latency."""
 
 from __future__ import annotations
 
@@ -10,23 +10,27 @@ from typing import NamedTuple
 from atoll.protocol.base.errors import UsageError
 
 ROUND_TRIPS = 5
-"""Round trips of a round besides its bytes: call, seal, hello and welcome, the first contribution and its average,
-proposal and votes."""
+"""The network round trips in one round, which add to its transfer time: the invitation, the final roster, the stream
+handshake, the first contribution and its average, and the proposal and its votes."""
 STEP_TRIPS = 1
-"""Of an all-reduce in data-parallel training: half of one to scatter, half to gather."""
+"""The round trips in one data-parallel all-reduce: half of one to scatter and half to gather."""
 
 
 @dataclass(frozen=True)
 class Link:
-    """What each peer has, up and down at once."""
+    """Each peer's network link. The full bandwidth is available in both directions at once."""
 
     bytes_per_second: float
     latency: float
-    """Seconds one way."""
+    """The one-way latency in seconds."""
 
     @classmethod
     def parse(cls, text: str) -> Link:
-        """``20mbit,50ms``: rate, and latency one way. Raises :class:`UsageError`."""
+        """Parse a bandwidth and a one-way latency, such as ``20mbit,50ms``.
+
+        Raises:
+            UsageError: The text has another form, or the bandwidth is zero.
+        """
         found = re.fullmatch(r"\s*([\d.]+)\s*([kmg]?)bit\s*,\s*([\d.]+)\s*(ms|s)\s*", text.lower())
         try:
             if found is None:
@@ -44,18 +48,18 @@ class Link:
 
 
 class Transfer(NamedTuple):
-    """The reduction of one round."""
+    """The all-reduce of one round."""
 
     begin: int
-    """Tick at which it begins."""
+    """The tick at which the transfer starts."""
     meanwhile: int
-    """Ticks for which training goes on before it must have ended."""
+    """How many ticks training may continue before it must wait for the transfer."""
     size: int
-    """Bytes that one peer sends."""
+    """The bytes that one peer sends."""
 
 
 def pack_transfers(transfers: Sequence[Transfer]) -> list[list[int]]:
-    """Runs of evenly spaced, equal transfers as [begin, meanwhile, size, count, spacing]."""
+    """Compress evenly spaced, equal transfers into entries ``[begin, meanwhile, size, count, spacing]``."""
     packed: list[list[int]] = []
     for begin, meanwhile, size in transfers:
         if packed and packed[-1][1:3] == [meanwhile, size]:
@@ -68,7 +72,7 @@ def pack_transfers(transfers: Sequence[Transfer]) -> list[list[int]]:
 
 
 def unpack_transfers(packed: Sequence[Sequence[int]]) -> list[Transfer]:
-    """The opposite of :func:`pack_transfers`."""
+    """Invert :func:`pack_transfers`."""
     return [
         Transfer(begin + k * spacing, meanwhile, size)
         for begin, meanwhile, size, count, spacing in packed
@@ -79,19 +83,24 @@ def unpack_transfers(packed: Sequence[Sequence[int]]) -> list[Transfer]:
 def wall_times(
     ticks: Sequence[int], transfers: Sequence[Transfer], step_seconds: float, link: Link, trips: float
 ) -> list[float]:
-    """Seconds from the start of a run to each of these ticks (rising).
+    """Return the seconds from the start of a run to each of the given ticks.
 
-    transfers: by tick. They use the link one after the other; training stands still when the ticks are over before the
-    transfer is, and a run is over when the last transfer is. One of no bytes has nobody to go to, and takes no time
-    (results of a single peer had such).
-    step_seconds: of a tick. trips: round trips of a transfer.
+    Transfers use the link one after another. Training stalls when a transfer outlasts its overlap, and the run ends
+    when its last transfer does. A transfer of zero bytes, which stored single-peer results may contain, takes no time.
+
+    Args:
+        ticks: The ticks, in ascending order. The last one is the end of the run.
+        transfers: The transfers, ordered by their first tick.
+        step_seconds: The duration of one tick.
+        link: Each peer's link.
+        trips: The round trips that each transfer needs.
     """
     stalls: list[tuple[int, float]] = []
     stalled = free = 0.0
     pending: list[tuple[int, float]] = []
 
     def settle(until: float) -> None:
-        """Stall for transfers that must be over by this tick."""
+        """Record the stalls caused by transfers that must finish by tick ``until``."""
         nonlocal stalled
         while pending and pending[0][0] <= until:
             tick, done = pending.pop(0)

@@ -1,9 +1,11 @@
-"""Low-rank contributions with factors that all peers share (PowerSGD, arXiv 1905.13727, as DiLoCoX uses it,
-arXiv 2506.21263): an experiment of ``atoll compare``, not part of the wire protocol.
+"""Low-rank compression with factors shared by all peers (PowerSGD, arXiv 1905.13727, as in DiLoCoX, arXiv 2506.21263).
 
-A round takes two averages. With M_i the matrix of peer i and Q the shared right factor of the round before: the mean of
-M_i·Q, orthonormalised, is P; the mean of M_iᵀ·P is the next Q; and what everyone applies is P·Qᵀ. A peer's own part
-is P·Pᵀ·M_i as its packed factor gives it, so it knows exactly what was taken, and error feedback stays its own.
+This is the ``scenario.rank`` experiment of ``atoll compare``. It is not part of the wire protocol.
+
+A round computes two averages. Let M_i be peer i's matrix and Q the shared right factor from the previous round. The
+mean of M_i·Q, orthonormalised, is P. The mean of M_iᵀ·P is the next Q, and every peer applies P·Qᵀ. Peer i's share of
+that is P·Pᵀ·M_i, as decoded from its own payload. Each peer therefore knows exactly what it has sent, and can keep its
+own error-feedback residual.
 """
 
 from __future__ import annotations
@@ -18,27 +20,30 @@ from atoll.protocol.diloco.initial_weights import TensorSpec
 
 Floats = NDArray[np.float32]
 Pack = Callable[[Floats], tuple[Floats, int]]
-"""What a codec makes of a vector: the decoded values, and the bytes that crossed the network."""
+"""Encodes and decodes a vector. Returns the decoded values and the payload's size in bytes."""
 
 
 @dataclass(frozen=True)
 class Reduced:
-    """One matrix of a round."""
+    """The result of averaging one matrix."""
 
     parts: list[Floats]
-    """What each contributor sent, decoded to the whole matrix: its residual is what it had minus this."""
+    """What each contributor sent, decoded to a full matrix. Its residual is its input minus this."""
     mean: Floats
-    """The weighted mean of the parts, as everybody decodes it."""
+    """The weighted mean of the parts, as every peer decodes it."""
     sent: int
-    """Bytes of one contribution: both factors."""
+    """The bytes of one contribution, counting both factors."""
     received: int
-    """Bytes of the averages: both factors."""
+    """The bytes of the averages, counting both factors."""
 
 
 class LowRank:
-    """The shared right factors of a run, one a matrix; warm-started from round to round.
+    """Holds a run's shared right factors, one per matrix. Each round starts from the previous round's factors.
 
-    specs: the tensors of the model in flat order. rank: columns of each factor. seed: of the first right factors.
+    Args:
+        specs: The model's tensors, in flat order.
+        rank: The number of columns in each factor.
+        seed: Seeds the initial right factors.
     """
 
     def __init__(self, specs: Sequence[TensorSpec], rank: int, seed: int) -> None:
@@ -52,9 +57,14 @@ class LowRank:
     def reduce(
         self, name: str, matrices: Sequence[Floats], weights: Sequence[float], pack: Pack, back: Pack
     ) -> Reduced:
-        """Average matrices float32 [rows, columns] of one shape, one a contributor, and advance the right factor.
+        """Average one matrix over all contributors, and update its right factor.
 
-        weights: one a contributor, their sum above 0. pack: the codec of contributions; back: that of averages.
+        Args:
+            name: The tensor's name.
+            matrices: One float32 matrix per contributor, all of the same shape.
+            weights: One weight per contributor. The sum must be positive.
+            pack: The codec for contributions.
+            back: The codec for averages.
         """
         shares = [np.float32(weight / sum(weights)) for weight in weights]
         right = self.factors[name]
@@ -62,7 +72,7 @@ class LowRank:
         basis = orthonormal(left)
         packed = [_packed(m.T @ basis, pack) for m in matrices]
         mean, back_bytes = _packed(_mean([values for values, _ in packed], shares), back)
-        # a column that has come to nothing would stay nothing
+        # A column of zeros would stay zero in all later rounds, so it keeps its previous value.
         empty = ~np.any(mean, axis=0)
         self.factors[name] = np.where(empty, right, mean)
         parts = [basis @ values.T for values, _ in packed]
@@ -70,12 +80,12 @@ class LowRank:
 
 
 def gains(shape: Sequence[int], rank: int) -> bool:
-    """Whether two factors of that rank are at most half as large as the matrix. Vectors never gain."""
+    """Whether two factors of this rank are at most half the size of the matrix. Always False for vectors."""
     return len(shape) == 2 and 2 * rank * (shape[0] + shape[1]) <= shape[0] * shape[1] and rank < min(shape)
 
 
 def largest_rank(specs: Sequence[TensorSpec]) -> int:
-    """The highest rank at which some tensor still gains; 0 when none ever does."""
+    """Return the highest rank at which some tensor is still worth factoring, or 0 if there is none."""
     rank = 0
     while any(gains(spec.shape, rank + 1) for spec in specs):
         rank += 1
@@ -83,7 +93,7 @@ def largest_rank(specs: Sequence[TensorSpec]) -> int:
 
 
 def orthonormal(matrix: Floats) -> Floats:
-    """An orthonormal basis [rows, rank] of the columns, by QR in float64."""
+    """Return an orthonormal basis ``[rows, rank]`` of the matrix's columns, computed by QR in float64."""
     return np.linalg.qr(matrix.astype(np.float64))[0].astype(np.float32)
 
 
@@ -103,6 +113,6 @@ def _mean(values: Sequence[Floats], shares: Sequence[np.float32]) -> Floats:
 
 
 def _packed(matrix: Floats, pack: Pack) -> tuple[Floats, int]:
-    # by columns: values of one column are of one size, and share the codec's scales
+    # Encode column by column: a column's values have similar magnitudes, so they can share the codec's scales.
     values, size = pack(np.ascontiguousarray(matrix.T).ravel())
     return np.ascontiguousarray(values.reshape(matrix.T.shape).T), size

@@ -1,4 +1,4 @@
-"""Loss against tokens, bytes and simulated wall time."""
+"""Plots the loss against tokens, bytes sent and simulated wall time."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ AXES = (("tokens", 1e6, "tokens, millions"), ("bytes", 1e6, "sent by all peers, 
 
 
 def plot(report: Mapping[str, Any], path: Path) -> bool:
-    """Write a PNG; False when there is nothing to plot."""
+    """Write the report's plot as a PNG file. Return False if there is nothing to plot."""
     from matplotlib import colormaps
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
@@ -34,7 +34,7 @@ def plot(report: Mapping[str, Any], path: Path) -> bool:
         axis.grid(alpha=0.25)
         if key == "bytes":
             axis.set_xscale("symlog", linthresh=0.1)
-    # The untrained model's loss would leave no room for what matters.
+    # The untrained model's loss is cut off, because it would squeeze the rest of the plot.
     ends = [entry["curve"]["loss"][-1] for entry in entries]
     axes[0].set_ylim(min(ends) - 0.05, max(ends) + 1.0)
     axes[0].set_ylabel("held-out loss (an eighth of the text), nats per byte")

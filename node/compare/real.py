@@ -1,7 +1,7 @@
-"""One run of a manifest with real nodes: processes of this machine that meet over loopback, as in ``atoll swarm``.
+"""Trains one manifest with real nodes, which run as local processes and connect over loopback as in ``atoll swarm``.
 
-What is learned, when, and by whom is theirs; this only starts them, reads their event logs, and scores the checkpoints
-that they write when they have ended.
+This module does not steer the training. It starts the nodes, reads their event logs, and evaluates their checkpoints
+after they have exited.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from atoll.protocol.wire.identity import load_or_create_identity
 from .scenario import Scenario
 
 POINTS = 8
-"""Points of the curve, besides the end."""
+"""The number of points on the loss curve, not counting the final one."""
 SAMPLE = 8
-"""The curve is scored on every eighth batch of the held-out text, the end on all of it."""
+"""Curve points are evaluated on every eighth batch of the held-out text. The final loss uses all of it."""
 TICK = 0.25
-"""Seconds between two looks at the event logs."""
+"""Seconds between two reads of the event logs."""
 LEAVE = 5.0
-"""Seconds for the nodes to leave a run that has failed; less than whoever interrupts this process gives it."""
+"""Seconds that the nodes get to leave a failed run. This is less than the time that the parent gives this process."""
 PATIENCE = 600.0
-"""Seconds without a commit or an inner step of anybody after which the run is given up, or ten times what commits have
-taken at most."""
+"""A run fails after this many seconds without any commit or inner step. If ten times the longest gap between commits
+is more, that limit applies instead."""
 
 
 @dataclass
 class _Nodes:
-    """The processes and what they have told."""
+    """The node processes of one run, and what their event logs have reported."""
 
     family: Family
     interrupts: Interrupts
@@ -51,11 +51,11 @@ class _Nodes:
     ledger: Ledger = field(default_factory=Ledger)
     step_times: dict[str, float] = field(default_factory=dict)
     trained: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
-    """Of each node's first and newest commit: when, and the seconds in inner steps until then."""
+    """For each node, the time of its first and latest commit, each with its seconds in inner steps up to then."""
     codes: dict[str, int] = field(default_factory=dict)
-    """Exit codes of those that have ended, all of whose events are known."""
+    """The exit codes of the nodes that have exited. All their events have been read."""
     kept: dict[int, Path] = field(default_factory=dict)
-    """Checkpoints by outer step; of each node's only the newest stay where they are."""
+    """Preserved checkpoints by outer step. The nodes themselves keep only their newest ones."""
 
     def start(self, count: int, text: Path | None) -> None:
         threads = max(1, cores() // count)
@@ -67,7 +67,7 @@ class _Nodes:
 
     def collect(self) -> None:
         for child in self.children:
-            # The code first: what a process has written is complete when it has ended.
+            # Read the exit code first: if the process has exited, the events read afterwards are complete.
             code = child.code
             for event in child.events():
                 self.ledger.add(child.name, event)
@@ -84,17 +84,21 @@ class _Nodes:
             self.trained[name] = [*self.trained.get(name, [])[:1], (event["t"], event["trained"])]
         elif kind == "checkpoint" and event["outer_step"] not in self.kept:
             kept = checkpoint.keep(Path(event["path"]), self.folder / "kept")
-            if kept is not None:  # of a node that is far ahead of this reader they may be gone again
+            if kept is not None:  # A node that is far ahead may have deleted the checkpoint already.
                 self.kept[event["outer_step"]] = kept
 
     def watch(self, manifest: Manifest, on_progress: Callable[[int, int], None]) -> None:
-        """Wait until all nodes have ended.
+        """Wait until all nodes have exited.
 
-        Raises what a node fails with, as soon as it does (the others would go on without it, and that is another run),
-        and :class:`ResourceError` when one leaves early, or when none makes an inner step or a commit for too long.
+        A node's failure is raised at once, because the other nodes would continue with fewer peers than the row asks
+        for.
+
+        Raises:
+            Interrupted: The user interrupted the run.
+            ResourceError: A node left early, or no node made an inner step or a commit for too long.
         """
         rules, outer_steps = manifest.round, manifest.outer_steps
-        # Until a round by time is due, nodes may have no samples left.
+        # Nodes may run out of samples while they wait for a time-triggered round.
         patience = PATIENCE + (rules.every if rules.by == "time" else 0)
         last = committed = time.monotonic()
         commits, steps, longest = 0, list[int](), 0.0
@@ -131,7 +135,7 @@ class _Nodes:
             raise relayed(child, message)
 
     def utilisation(self) -> float | None:
-        """The mean share of the time between first and last commit that trainers spent in inner steps."""
+        """Return the share of time that trainers spent in inner steps between first and last commit, as a mean."""
         shares = [
             (later[1] - first[1]) / (later[0] - first[0])
             for first, later in (found for found in self.trained.values() if len(found) == 2)
@@ -143,10 +147,13 @@ class _Nodes:
 def run_real(
     manifest: Manifest, scenario: Scenario, folder: Path, on_progress: Callable[[int, int], None]
 ) -> dict[str, Any]:
-    """Run it to its end, in ``folder``, and score it; as :func:`.simulate.simulate` answers.
+    """Run the manifest to its end in ``folder``, and return a result like that of :func:`.simulate.simulate`.
 
-    Raises :class:`Interrupted`, :class:`ResourceError` when the nodes do not finish the run, and what one of them or
-    the bootstrap peer fails with.
+    If a node or the bootstrap peer fails, its error is raised here.
+
+    Raises:
+        Interrupted: The user interrupted the run.
+        ResourceError: The nodes did not finish the run.
     """
     rates = {name: float(manifest.inner[name]) * scenario.rate for name in ("lr", "adamw_lr")}
     every = max(manifest.outer_steps // POINTS, 1)
@@ -159,7 +166,7 @@ def run_real(
             nodes.start(scenario.peers, text_of(manifest))
             nodes.watch(manifest, on_progress)
         except BaseException:
-            # Whoever is killed leaves the sockets of its daemon behind.
+            # Use SIGTERM, because a killed node leaves its daemon's sockets behind.
             family.stop(list(family.children), interrupts, number=signal.SIGTERM, patience=LEAVE)
             raise
     _check(nodes, manifest.outer_steps)
@@ -169,7 +176,7 @@ def run_real(
 def _check(nodes: _Nodes, outer_steps: int) -> None:
     ledger = nodes.ledger
     if outer_steps not in nodes.kept:
-        raise ResourceError(f"the last checkpoint, of outer step {outer_steps}, could not be kept: is there room?")
+        raise ResourceError(f"cannot save the final checkpoint (outer step {outer_steps}); check the free disk space")
     if not ledger.digests_equal():
         raise RuntimeError(f"the nodes' state digests differ after rounds {ledger.unequal_rounds()}")
 

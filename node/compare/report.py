@@ -1,4 +1,4 @@
-"""The comparison as a table on the terminal, as markdown and as JSON."""
+"""Formats a comparison as a terminal table, as Markdown and as JSON."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ COLUMNS = (
 
 
 def build(lines: Sequence[Line], link: Link, given_step: float | None) -> dict[str, Any]:
-    """Everything that is known, as plain values."""
+    """Return the report as JSON-compatible values. The other functions of this module format that report."""
     steps = step_seconds(lines, given_step)
     rows = []
     for line in lines:
@@ -81,7 +81,7 @@ def _at_the_end(value: float, tried: Sequence[float]) -> bool:
 
 
 def cells(entry: Mapping[str, Any]) -> list[str]:
-    """One row of the table as text, in the order of :data:`COLUMNS`."""
+    """Return the text of one table row, in the order of :data:`COLUMNS`."""
     difference, half = entry["difference_percent"], entry["half_width_percent"]
     change = "" if difference is None else f"{difference:+.2f} %" + (f" ± {half:.2f}" if half is not None else "")
     wall = entry.get("wall_seconds")
@@ -110,24 +110,25 @@ def cells(entry: Mapping[str, Any]) -> list[str]:
 
 
 _NOTES = (
-    "Loss: nats per byte of the global parameters on the whole held-out text, after the rounds in flight were flushed; "
-    "the mean over seeds. Difference: to the row named, seed by seed, with the half-width of the 95 % interval of "
-    "its mean (Student's t; wider where --max-seeds may add some), from two seeds on, and the seeds it rests on where "
-    "the other row lacks some. Met: the whole interval lies below the margin (0 %: the row is better). Sent: "
-    "contributions and averages of all peers (data-parallel: float32 all-reduces). Wall time: simulated on {link}."
+    "Loss: nats per byte of the final global weights on the whole held-out text, averaged over seeds. "
+    "Difference: the mean change in loss from the reference row at equal seeds. From two seeds on, ± gives its 95 % "
+    "confidence interval (Student's t; wider if --max-seeds may add seeds). If the reference lacks some seeds, the "
+    "number of paired seeds follows. Verdict: met if the whole interval is below the margin (a margin of 0 % asks for "
+    "a lower loss). Sent: contributions and averages of all peers (for data-parallel, float32 all-reduces). "
+    "Wall time: simulated on {link}."
 )
 _REAL = (
-    " Run by real nodes: {rows}; there the loss is that of the last outer step, sent is all that nodes sent one "
-    "another, and wall time what it took here, on loopback, from the first commit on."
+    " Run by real nodes: {rows}; for these rows, the loss is taken at the last outer step, sent counts all traffic "
+    "between nodes, and wall time is measured on this machine's loopback from the first commit on."
 )
 _ENDS = (
-    " The best of a sweep was the least or the most that was tried, so a better one may lie beyond, for a study "
-    "(--study) to try: {rows}."
+    " A sweep's best value was the lowest or highest one tried, so a better value may lie outside its range. "
+    "Use --study to widen the range of: {rows}."
 )
 
 
 def notes(report: Mapping[str, Any]) -> str:
-    """What the columns mean."""
+    """Return the text below the table, which explains the columns."""
     real = [entry["name"] for entry in report["rows"] if entry["scenario"]["real"]]
     ends = [f"{entry['title']}: {', '.join(keys)}" for entry in report["rows"] if (keys := entry["at_the_end"])]
     return (
@@ -138,12 +139,12 @@ def notes(report: Mapping[str, Any]) -> str:
 
 
 NARROW = ("row", "seeds", "loss", "difference", "verdict", "wall time")
-"""The columns that fit where there are fewer than :data:`WIDE`."""
+"""The columns shown in a terminal that is narrower than :data:`WIDE` characters."""
 WIDE = 130
 
 
 def render(report: Mapping[str, Any], width: int) -> Table:
-    """For a terminal of so many columns."""
+    """Return the table for a terminal that is ``width`` characters wide."""
     table = Table(row_styles=["", "dim"])
     shown = [index for index, column in enumerate(COLUMNS) if width >= WIDE or column in NARROW]
     for index in shown:
@@ -165,10 +166,10 @@ def markdown(report: Mapping[str, Any]) -> str:
         if (tried := entry["tried"])
     ]
     text = "\n".join([*lines, "", notes(report), ""])
-    return text + ("\nSweeps, on a seed of their own:\n\n" + "\n".join(sweeps) + "\n" if sweeps else "")
+    return text + ("\nSweep losses (run with a separate seed):\n\n" + "\n".join(sweeps) + "\n" if sweeps else "")
 
 
 def write(report: Mapping[str, Any], folder: Path) -> None:
-    """``compare.json`` and ``compare.md`` in ``folder``, each whole or not at all."""
+    """Write ``compare.json`` and ``compare.md`` to ``folder``. Each file is replaced atomically."""
     replace_file(folder / "compare.json", json.dumps(report, indent=1, allow_nan=False).encode() + b"\n")
     replace_file(folder / "compare.md", markdown(report).encode())

@@ -1,4 +1,4 @@
-"""Finished runs, one a line of ``results.jsonl``: what makes a comparison resumable."""
+"""Stores finished runs in ``results.jsonl``, one per line, so that an interrupted comparison can resume."""
 
 from __future__ import annotations
 
@@ -56,7 +56,11 @@ REAL_SOURCES = (
 
 @cache
 def code_version(real: bool = False) -> str:
-    """A hash of the sources that results depend on, and of the libraries' versions."""
+    """Return a hash of the source files and library versions that a result depends on.
+
+    Args:
+        real: Whether the result comes from real nodes instead of simulated peers.
+    """
     import importlib.metadata
 
     root = Path(atoll.__file__).parent
@@ -72,7 +76,7 @@ def code_version(real: bool = False) -> str:
 
 @cache
 def commit() -> str:
-    """The git commit of these sources, with ``+`` when files were changed since; empty outside a checkout."""
+    """Return the git commit of this source tree, with ``+`` if files were modified. Empty outside a checkout."""
     root = Path(__file__).resolve().parent
 
     def git(*arguments: str) -> str:
@@ -80,7 +84,7 @@ def commit() -> str:
         return subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.strip()
 
     try:
-        git("ls-files", "--error-unmatch", Path(__file__).name)  # installed within somebody else's checkout, it is not
+        git("ls-files", "--error-unmatch", Path(__file__).name)  # Fails if installed in another repository.
         return git("rev-parse", "--short=12", "HEAD") + ("+" if git("status", "--porcelain", "-uno", ".") else "")
     except (OSError, subprocess.SubprocessError):
         return ""
@@ -88,7 +92,7 @@ def commit() -> str:
 
 @contextlib.contextmanager
 def writing(folder: Path) -> Iterator[None]:
-    """Who cannot write to the folder that ``--out`` names is told so."""
+    """Turn an :class:`OSError` from writing to ``folder`` into an error that mentions ``--out``."""
     try:
         yield
     except OSError as error:
@@ -97,14 +101,18 @@ def writing(folder: Path) -> Iterator[None]:
 
 
 class Results:
-    """The runs that ``folder`` knows; appended to one by one, so that an interruption costs the run in hand alone."""
+    """The finished runs in ``folder``. Each is appended on its own, so an interruption loses only unfinished runs.
+
+    Raises:
+        StateError: The file cannot be read, or a line other than the last is not a result.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / FILE
         self.found: dict[str, dict[str, Any]] = {}
-        """By key; the newest counts."""
+        """The records by key. If a key occurs twice, the later record wins."""
         self.cut: int | None = None
-        """Where in the file the last line begins, if it was cut off while it was written."""
+        """The file offset of the last line if that line is incomplete, otherwise None."""
         try:
             lines = self.path.read_bytes().splitlines(keepends=True) if self.path.exists() else []
         except OSError as error:
@@ -116,15 +124,19 @@ class Results:
             except (ValueError, KeyError, TypeError):
                 if number < len(lines):
                     raise StateError(
-                        f"line {number} of {self.path} is no result; remove it, or choose another folder with --out"
+                        f"line {number} of {self.path} is not a result; remove it, or choose another folder with --out"
                     ) from None
-                self.cut = sum(map(len, lines[:-1]))  # that run is done again
+                self.cut = sum(map(len, lines[:-1]))  # That run will be repeated.
 
     def get(self, key: str) -> dict[str, Any] | None:
         return self.found.get(key)
 
     def add(self, record: dict[str, Any]) -> None:
-        """Keep a finished run. Raises :class:`ResourceError` when it cannot be written."""
+        """Append a finished run and sync the file.
+
+        Raises:
+            ResourceError: The file cannot be written.
+        """
         try:
             with self.path.open("ab") as file:
                 if self.cut is not None:

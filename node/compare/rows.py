@@ -18,40 +18,42 @@ from .supported import check_supported
 
 @dataclass(frozen=True)
 class Row:
-    """One line of the table."""
+    """One row of the comparison table."""
 
     name: str
     manifest: Manifest
     scenario: Scenario
     against: str | None = None
-    """Name of the row it is compared with."""
+    """The name of the reference row."""
     margin: float | None = None
-    """Percent; 0: it is to be better; None: no verdict is asked for."""
+    """How much higher than the reference's the loss may be, in percent. With 0 the row must be better. With None it
+    gets no verdict."""
     seeds: int | None = None
     tokens: int | None = None
     sweep: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
     chosen: Mapping[str, float] = field(default_factory=dict)
-    """What the sweep has found."""
+    """The values that the sweep has selected."""
     measure: Measure | None = None
-    """Whose tokens or time it has; None: it has its own tokens, those of the study, or its manifest's rounds."""
+    """The row whose budget this row matches. With None, the row uses its own ``tokens``, else the study's, else its
+    manifest's rounds."""
     repeats: bool = False
-    """Whether it is the row it is compared with, once more: with what that one's sweep finds."""
+    """Whether this is an A/A row, which repeats its reference with the values that the reference's sweep selects."""
 
     @property
     def title(self) -> str:
-        """Its name, and what it has of a sweep."""
+        """The row's name, followed by the values that its sweep selected."""
         chosen = ", ".join(f"{key.partition('.')[2]} {value:g}" for key, value in self.chosen.items())
         return f"{self.name} ({chosen})" if chosen else self.name
 
     def variants(self) -> list[Row]:
-        """A row for each point of the sweep; none without one."""
+        """Return one row per point of the sweep. The list is empty if there is no sweep or it is already decided."""
         if not self.sweep or self.chosen:
             return []
         names = list(self.sweep)
         return [self.at(dict(zip(names, values, strict=True))) for values in itertools.product(*self.sweep.values())]
 
     def at(self, point: Mapping[str, float]) -> Row:
-        """The row with these values of what is swept."""
+        """Return this row with the swept settings fixed at ``point``."""
         changes: dict[str, dict[str, Any]] = {}
         for key, value in point.items():
             table, _, name = key.partition(".")
@@ -67,8 +69,7 @@ class Row:
 
 @dataclass(frozen=True)
 class Measure:
-    """The row that another one has as many tokens as, or ticks, or as much wall time on this link, as its
-    ``scenario.budget`` says."""
+    """The row whose tokens, ticks or wall time on ``link`` another row matches, as set by ``scenario.budget``."""
 
     row: Row
     link: Link
@@ -83,9 +84,12 @@ class Study:
 
 
 def changed(manifest: Manifest, changes: Mapping[str, Any]) -> Manifest:
-    """``manifest`` with some fields changed, unsigned; what had followed from others follows from the new ones.
+    """Return an unsigned copy of ``manifest`` with ``changes`` applied.
 
-    Raises :class:`ManifestError`.
+    Derived fields are computed again, unless they had been set to a value other than the derived one.
+
+    Raises:
+        ManifestError: The changed manifest is invalid, or ``atoll compare`` does not support it.
     """
     check_supported(changes)
     raw = manifest.model_dump(exclude={"owner", "signature"})
@@ -93,7 +97,7 @@ def changed(manifest: Manifest, changes: Mapping[str, Any]) -> Manifest:
     for section, key in DERIVED:
         del bare[section][key]
     usual = complete(bare)
-    usual["round"].setdefault("stale", RoundSection.model_fields["stale"].default)  # with several rounds in flight
+    usual["round"].setdefault("stale", RoundSection.model_fields["stale"].default)  # Unset with concurrent rounds.
     for section, key in DERIVED:
         if raw[section][key] != usual[section][key]:
             bare[section][key] = raw[section][key]

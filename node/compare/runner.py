@@ -1,4 +1,4 @@
-"""Runs jobs as processes, so many at a time, and shows how far they are."""
+"""Runs jobs in worker processes, several at a time, and shows their progress."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from .results import Results, code_version, writing
 
 TICK = 0.25
 LINE_EVERY = 10.0
-"""Seconds between two lines of progress where there is no terminal."""
+"""Seconds between two progress lines when the output is not a terminal."""
 
 
 @dataclass
@@ -36,13 +36,16 @@ class _Running:
     started: float
     share: float = 0.0
     seen: int = 0
-    """Bytes of its output that have been read."""
+    """How many bytes of the worker's output have been read."""
     result: dict[str, Any] | None = None
 
 
 def _take(queue: list[Job], running: Sequence[Job]) -> Job | None:
-    """Take out what is to be started next beside these; None: they have to end first. Real nodes share the cores
-    already, so such a run is alone; simulated ones of the same seed do not wait for it."""
+    """Remove and return the next job that may start beside the running ones, or None if they must finish first.
+
+    A job with real nodes runs alone, because its nodes use all cores. While it waits, simulated jobs with the same seed
+    may overtake it.
+    """
     if not queue or any(job.row.scenario.real for job in running):
         return None
     if not running or not queue[0].row.scenario.real:
@@ -55,7 +58,7 @@ def _take(queue: list[Job], running: Sequence[Job]) -> Job | None:
 
 @dataclass
 class Runner:
-    """Runs what is asked of it; what has finished is in ``results`` at once, whatever happens then."""
+    """Runs jobs, and adds each result to ``results`` as soon as it is available."""
 
     results: Results
     folder: Path
@@ -64,20 +67,26 @@ class Runner:
     interrupts: Interrupts
     family: Family
     deadline: float
-    """On the monotonic clock: no run is started after it."""
+    """No run starts after this time on the monotonic clock."""
     begun: float = field(default_factory=time.monotonic)
     tokens: float = 0.0
-    """Tokens of the runs that were finished here."""
+    """The tokens of the runs that this runner has finished."""
     count: int = 0
     changed: bool = False
-    """Whether a run was made by other sources than this command has begun with."""
+    """Whether a worker ran different source code than this command started with."""
 
     def run(self, jobs: Sequence[Job], later: Callable[[], float] = lambda: 0.0) -> bool:
-        """Run these; False when interrupted, or when the time is over before all have been started.
+        """Run the jobs. Return False if interrupted, or if the deadline passed before all of them had started.
 
-        later: tokens that will be asked for after these jobs, for the estimate of the time left.
-        Raises the error that a run ended with; the others are stopped then. Raises :class:`StateError` when sources
-        have changed meanwhile, after the runs under way: what is missing would be looked for under the old ones.
+        If a run fails, its error is raised here, and the other workers are stopped.
+
+        Args:
+            jobs: The jobs, in the order in which to start them.
+            later: Returns the tokens of the jobs that will follow these, for estimating the remaining time.
+
+        Raises:
+            StateError: The source code changed in the meantime, so new results would not be found under the old code
+                hash. The runs in progress finish first.
         """
         queue, running = list(jobs), list[_Running]()
         live = Live(console=self.console, auto_refresh=False, transient=True) if self.console.is_terminal else None
@@ -105,8 +114,8 @@ class Runner:
                     self.console.print(text, markup=False, highlight=False, soft_wrap=True)
         if self.changed:
             raise StateError(
-                "the sources of atoll have changed since this command began; its runs are kept, each under the version "
-                "that made it, and the same command goes on with the new one"
+                "atoll's source files have changed since this command started; finished runs are stored under the "
+                "version that made them; repeat the command to continue with the new version"
             )
         return not queue
 
@@ -121,7 +130,7 @@ class Runner:
         return _Running(job, self.family.start(name, folder, arguments, child_environment(1)), time.monotonic())
 
     def _follow(self, run: _Running) -> bool:
-        """Read what it has printed; True when it has ended."""
+        """Read a worker's new output. Return True if it has exited and its result is stored."""
         code = run.child.code
         with run.child.output.open("rb") as file:
             file.seek(run.seen)
@@ -139,7 +148,7 @@ class Runner:
         self.family.children.pop(run.child.name)
         run.child.tail.close()
         if run.result is None:
-            words = run.child.last_words() or f"it ended without a word ({exit_text(code)})"
+            words = run.child.last_words() or f"the worker exited without a message ({exit_text(code)})"
             message = f"the run {run.job.row.name!r} at seed {run.job.seed} failed: {words}"
             raise relayed(run.child, message)
         self._keep(run)

@@ -1,4 +1,4 @@
-"""What a manifest does not say of a swarm: how many peers, how fast, what gets lost, who dies, what is tried out."""
+"""The conditions of a run that a manifest does not describe: the peers, their speeds, faults and experiments."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from atoll.protocol.base.validation_errors import explain
 
 
 class Death(NamedTuple):
-    """A peer that is gone for a while and comes back with nothing but the global parameters."""
+    """A period during which a peer is offline. The peer returns with the global weights and no other state."""
 
     peer: int
-    """Number of the peer, from 0."""
+    """The peer's number, from 0."""
     begins: float
-    """Share (0 … 1) of the run at which it dies."""
+    """When the peer goes offline, as a share of the run from 0 to 1."""
     ends: float
-    """Share at which it is back; 1: never."""
+    """When the peer returns, as a share of the run. With 1 it never returns."""
 
 
 def _tuples(value: Any) -> Any:
@@ -31,95 +31,102 @@ Deaths = Annotated[tuple[Death, ...], BeforeValidator(_tuples)]
 
 
 _NOT_REAL = {
-    "method": "it is one process, and simulated",
+    "method": "data-parallel training is always simulated",
     "speeds": "the nodes of one machine are equally fast",
-    "idle": "real nodes train on until they are called",
-    "lost": "nothing gets lost on loopback",
-    "void": "rounds come to nothing when something fails",
-    "left_out": "the protocol keeps what is left out",
-    "deaths": "nobody ends the processes",
+    "idle": "real nodes keep training until a round starts",
+    "lost": "loopback loses no messages",
+    "void": "real rounds abort only on real failures",
+    "left_out": "the protocol always keeps a lost contribution",
+    "deaths": "the comparison does not stop nodes",
     "fragments": "set manifest.round.fragments",
     "rank": 'set manifest.codec.name to "lowrank" and manifest.codec.rank',
-    "data_seed": "the order of the text follows from manifest.model.seed",
+    "data_seed": "manifest.model.seed sets the data order",
 }
-"""What real nodes cannot be told, and why."""
+"""The settings that real nodes do not support, each with the reason or an alternative."""
 
 
 class Scenario(BaseModel):
-    """The circumstances of one run. In simulated ones time is counted in *ticks*: a peer of speed 1 takes one inner
-    step in each, one of speed v takes v."""
+    """The conditions of one run.
+
+    Simulated time is counted in *ticks*. In one tick, a peer of speed v takes v inner steps.
+    """
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=False, allow_inf_nan=False)
 
     method: Literal["diloco", "data-parallel"] = "diloco"
-    """``data-parallel``: one optimizer, gradients averaged in every step over batches of all peers."""
+    """``data-parallel`` uses one optimizer, and averages the gradients of all peers' batches in every step."""
     peers: int = Field(default=4, ge=1, le=64)
     budget: Literal["tokens", "time", "wall"] = "tokens"
-    """What the run has as much of as that of the row it is compared with: tokens of all peers together, ticks, or the
-    wall time on a link, transfers included."""
+    """What the row has in common with its reference: the total ``tokens``, the ``time`` in ticks, or the ``wall``
+    time on the link, including transfers."""
     speeds: Speeds = ()
-    """One a peer; empty: all 1."""
+    """One speed per peer. If empty, every peer has speed 1."""
     idle: bool = False
-    """Whether a peer that has its H steps stands still until the round (classic DiLoCo); else it trains on."""
+    """Whether a peer that has finished its inner steps waits for the round, as in classic DiLoCo, or keeps training."""
     lost: float = Field(default=0.0, ge=0, lt=1)
-    """Share of the contributions that do not arrive."""
+    """The share of contributions that do not arrive."""
     void: float = Field(default=0.0, ge=0, lt=1)
-    """Share of the rounds that end without a commit."""
+    """The share of rounds that are aborted."""
     left_out: Literal["keep", "drop", "residual"] = "keep"
-    """What becomes of a contribution that did not arrive: it stays in the local weights (the protocol's rule), is
-    forgotten, or goes into the residual."""
+    """What happens to a lost contribution. It stays in the local weights (``keep``, as in the protocol), is
+    discarded (``drop``), or moves into the error-feedback residual (``residual``)."""
     deaths: Deaths = ()
     fragments: int = Field(default=1, ge=1, le=64)
-    """Parts of the model that have rounds of their own, staggered over H steps (Streaming DiLoCo, arXiv 2501.18512). An
-    experiment beside the manifest's ``round.fragments``: here rounds may be in flight for longer than it is from one to
-    the next."""
+    """Splits the model into this many parts with their own, staggered rounds (Streaming DiLoCo, arXiv 2501.18512).
+    This experiment is separate from the manifest's ``round.fragments``. It lets a round last beyond the start of the
+    next one."""
     rank: int = Field(default=0, ge=0, le=1024)
-    """Rank of low-rank factors that matrices are sent as, packed by the manifest's codec; 0: whole."""
+    """Sends matrices as PowerSGD factors of this rank, encoded with the manifest's codec. With 0 they are sent in
+    full."""
     rate: float = Field(default=1.0, gt=0, le=100)
-    """Factor on the inner learning rates."""
+    """A factor on the inner learning rates."""
     data_seed: int = Field(default=0, ge=0, le=2**31)
-    """Added to the seed that orders the training text, and not to that of the initial parameters."""
+    """An offset for the seed that orders the training text. It does not change the initial weights."""
     step_time: float | None = Field(default=None, gt=0, le=10_000)
-    """Seconds of a tick, for rounds by time and for the wall time; None: not known before the run."""
+    """The seconds per tick, used for time-triggered rounds and wall time. None if it is not known in advance."""
     real: bool = False
-    """Whether real nodes run it, on this machine, instead of simulated peers."""
+    """Whether the run uses real nodes on this machine instead of simulated peers."""
     again: int = Field(default=0, ge=0, le=2**31)
-    """Number of a repetition of a real run, which does not repeat to the bit."""
+    """Numbers the repetitions of a run with real nodes, whose results vary from run to run."""
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
         problems = []
         if self.speeds and len(self.speeds) != self.peers:
-            problems.append(f"speeds names {len(self.speeds)} peers, and there are peers = {self.peers}")
+            problems.append(f"speeds names {len(self.speeds)} peers, but peers = {self.peers}")
         for death in self.deaths:
             if not 0 <= death.peer < self.peers:
                 problems.append(f"deaths: there is no peer {death.peer}; expected 0 to {self.peers - 1}")
             if not 0 <= death.begins < death.ends <= 1:
                 problems.append(f"deaths: expected shares 0 ≤ begins < ends ≤ 1, found {death.begins}, {death.ends}")
         if not problems and not any(self.life(peer) > 0 for peer in range(self.peers)):
-            problems.append("deaths: nobody ever lives; let one of the peers")
+            problems.append("deaths: every peer is offline for the whole run; shorten or remove an entry")
         if self.fragments > 1 and self.rank:
-            problems.append(f"fragments = {self.fragments} does not go with rank; leave one of them out")
+            problems.append(f"fragments = {self.fragments} cannot be combined with rank; remove one of them")
         if self.method == "data-parallel":
             plain = Scenario.model_construct(peers=self.peers)
             kept = {"method", "peers", "budget", "rate", "data_seed", "step_time"}
             extra = [k for k in type(self).model_fields if k not in kept and getattr(self, k) != getattr(plain, k)]
             if extra:
-                problems.append(f'method = "data-parallel" knows no {", ".join(extra)}; leave them out')
+                problems.append(f'method = "data-parallel" does not support {", ".join(extra)}; remove these settings')
         if self.real:
             usual = Scenario.model_construct(peers=self.peers)
             refused = [f"{key} ({why})" for key, why in _NOT_REAL.items() if getattr(self, key) != getattr(usual, key)]
             if refused:
-                problems.append(f"real nodes know no {', '.join(refused)}; leave it out, or real")
+                problems.append(f"real nodes do not support {', '.join(refused)}; remove these, or use simulated peers")
         elif self.again:
-            problems.append("again is for real nodes: a simulated run repeats to the bit; set data_seed instead")
+            problems.append("again needs real nodes, because simulated runs are deterministic; set data_seed instead")
         if problems:
             raise ValueError("; ".join(problems))
         return self
 
     @classmethod
     def of(cls, table: Mapping[str, Any], where: str) -> Scenario:
-        """Raises :class:`ConfigError` naming every problem, with ``where`` in front."""
+        """Validate a scenario table.
+
+        Raises:
+            ConfigError: The table is invalid. The message starts with ``where`` and lists every problem.
+        """
         try:
             return cls.model_validate(dict(table))
         except ValidationError as error:
@@ -129,7 +136,7 @@ class Scenario(BaseModel):
         return self.speeds[peer] if self.speeds else 1.0
 
     def life(self, peer: int) -> float:
-        """The share of the run for which ``peer`` lives."""
+        """Return the share of the run during which ``peer`` is alive."""
         dead = at = 0.0
         for death in sorted(each for each in self.deaths if each.peer == peer):
             dead += max(death.ends - max(death.begins, at), 0.0)
@@ -137,5 +144,5 @@ class Scenario(BaseModel):
         return 1.0 - dead
 
     def alive(self, peer: int, share: float) -> bool:
-        """Whether ``peer`` lives at this share of the run."""
+        """Whether ``peer`` is alive when this share of the run has passed."""
         return not any(d.peer == peer and d.begins <= share < d.ends for d in self.deaths)

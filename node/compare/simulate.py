@@ -361,9 +361,9 @@ def _round_trip(values: Floats, codec: Codec) -> tuple[Floats, int]:
 
 
 class DataParallel(Simulation):
-    """The baseline: one optimizer, whose gradient in every step is the mean over one batch of each peer.
+    """The data-parallel baseline: one optimizer, which in every step averages the gradient over one batch per peer.
 
-    Its traffic is that of a ring all-reduce of float32 gradients in every step.
+    Its traffic is that of one ring all-reduce of float32 gradients per step.
     """
 
     def begin(self) -> None:
@@ -377,7 +377,7 @@ class DataParallel(Simulation):
 
 
 def simulate(manifest: Manifest, scenario: Scenario, seed: int, on_progress: Progress) -> dict[str, Any]:
-    """Run it on one thread; see :meth:`Simulation.run`."""
+    """Make one run on a single torch thread, and return the result of :meth:`Simulation.run`."""
     torch.set_num_threads(1)
     if scenario.method == "data-parallel":
         return DataParallel(manifest, scenario, seed, on_progress).run()
@@ -386,10 +386,10 @@ def simulate(manifest: Manifest, scenario: Scenario, seed: int, on_progress: Pro
         simulation = Simulation(manifest, scenario, seed, on_progress, schedule)
         found = simulation.run()
         seconds += found["cpu_seconds"]
-        # Rounds that get shorter with their rank are counted when the run is over, and the schedule is to end with it.
+        # If rounds shorten with the rank, their number is known only now. The schedule should end with the run.
         made = found["commits"] // len(simulation.fragments)
         if abs(made - simulation.schedule) <= max(AGREED * made, 1):
             break
-        # With a longer schedule there may be fewer rounds: halfway, that comes to rest.
+        # A longer schedule may give fewer rounds, so later attempts move only halfway to avoid oscillating.
         schedule = (made + simulation.schedule) // 2 if attempt else made
     return found | {"cpu_seconds": seconds}

@@ -1,10 +1,12 @@
-"""What paired differences allow one to say: mean, 95 % interval, and a verdict against a margin.
+"""Paired differences between two rows: their mean, a 95 % confidence interval, and a verdict against a margin.
 
-Who looks after each seed whether the interval is narrow enough, or beside 0, stops where it happens to be so: as few as
-88 in 100 of Student's 95 % intervals hold the truth then, and up to 6 lie below it instead of 2.5. So where seeds are
-added one by one intervals are wider (:func:`adding`), by as much as simulations asked for: 100,000 each, of normal
-differences whose mean is the margin, from 3 seeds up to 5, 10, 20 and 50, with margins of 0.25 to 10 standard
-deviations. At least 95.4 in 100 hold the truth, and at most 2.3 lie below it; with a margin of 0 95.0 and 2.4.
+Adding seeds until the interval is narrow, or excludes 0, biases it. With that stopping rule as few as 88 % of Student's
+95 % intervals contain the true value, and up to 6 % lie below it instead of 2.5 %. Intervals are therefore wider when
+seeds are added one at a time (:func:`adding`).
+
+The wider quantiles come from simulations of normal differences whose mean equals the margin, with 100,000 trials per
+setting: from 3 seeds up to 5, 10, 20 and 50, with margins of 0.25 to 10 standard deviations. At least 95.4 % of the
+intervals contain the true value, and at most 2.3 % lie below it. With a margin of 0 the figures are 95.0 % and 2.4 %.
 """
 
 from __future__ import annotations
@@ -17,24 +19,24 @@ from typing import Literal
 
 Verdict = Literal["met", "not met", "undecided"]
 FIXED = 0.975
-"""The quantile of Student's t in an interval of as many seeds as were asked for."""
+"""The quantile of Student's t to use when the number of seeds is fixed in advance."""
 FEWEST = 3
-"""Seeds before which none are spared: two may be alike by chance."""
+"""The fewest seeds at which adding seeds may stop. Two results may be close by chance."""
 
 
 def adding(margin: float) -> float:
-    """The quantile where seeds are added until the interval is :meth:`Paired.sharp`."""
+    """Return the quantile to use when seeds are added until :meth:`Paired.sharp` holds."""
     return 0.99 if margin else 0.9975
 
 
 @dataclass(frozen=True)
 class Paired:
-    """Differences between two rows at the same seeds, each in percent of the reference's loss."""
+    """The differences between two rows at equal seeds, in percent of the reference's loss."""
 
     seeds: int
     mean: float
     half_width: float
-    """Of the interval that holds the true mean 19 times in 20 (Student's t); infinite with fewer than two seeds."""
+    """The half-width of the mean's 95 % confidence interval (Student's t). Infinite with fewer than two seeds."""
 
     @property
     def upper(self) -> float:
@@ -45,20 +47,22 @@ class Paired:
         return self.mean - self.half_width
 
     def verdict(self, margin: float) -> Verdict:
-        """``met``: the whole interval lies below ``margin`` (percent); ``not met``: all of it lies above."""
+        """Return ``met`` if the interval is below ``margin`` (percent), ``not met`` if above, else ``undecided``."""
         if self.upper < margin:
             return "met"
         return "not met" if self.lower > margin else "undecided"
 
     def sharp(self, margin: float) -> bool:
-        """Whether further seeds can be spared: the half-width is below half of ``margin``, whatever the verdict is
-        meanwhile. With a margin of 0 (better than the reference) there is no such width: there the interval has to
-        exclude 0."""
+        """Whether the interval is narrow enough to stop adding seeds.
+
+        The half-width must be less than half of ``margin``, whatever the verdict. With a margin of 0, which asks
+        whether the row beats its reference, the interval must exclude 0 instead.
+        """
         return self.seeds >= FEWEST and self.half_width < (abs(margin) / 2 if margin else abs(self.mean))
 
 
 def paired(losses: Mapping[int, float], reference: Mapping[int, float], quantile: float = FIXED) -> Paired | None:
-    """Compare by seed; None when no seed is in both, or a loss is not finite."""
+    """Compare two rows' losses seed by seed. Return None if they share no seed or a loss is not finite."""
     common = sorted(losses.keys() & reference.keys())
     differences = [100.0 * (losses[seed] - reference[seed]) / reference[seed] for seed in common]
     if not differences or not all(math.isfinite(difference) for difference in differences):
@@ -67,7 +71,7 @@ def paired(losses: Mapping[int, float], reference: Mapping[int, float], quantile
 
 
 def interval(values: Sequence[float], quantile: float = FIXED) -> Paired:
-    """Mean and interval of at least one value, taken as independent and normal."""
+    """Return the mean and confidence interval of one or more values, assumed to be independent and normal."""
     n = len(values)
     mean = math.fsum(values) / n
     if n < 2:
@@ -78,9 +82,10 @@ def interval(values: Sequence[float], quantile: float = FIXED) -> Paired:
 
 @cache
 def t_quantile(share: float, freedom: int) -> float:
-    """The value that Student's t with ``freedom`` ≥ 1 degrees of freedom exceeds with probability 1 − ``share``.
+    """Return the ``share`` quantile of Student's t with ``freedom`` degrees of freedom.
 
-    ``share`` from 0.5 up to below 1. By bisection on :func:`t_cdf`, exact to 1e-12 or so.
+    Raises:
+        ValueError: ``share`` is outside [0.5, 1), or ``freedom`` is less than 1.
     """
     if not (0.5 <= share < 1.0 and freedom >= 1):
         raise ValueError(f"expected a share in [0.5, 1) and at least one degree of freedom, found {share}, {freedom}")

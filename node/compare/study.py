@@ -1,16 +1,16 @@
-"""Rows of a comparison: which manifest, under which circumstances, compared with what; and the runs they take.
+"""Reads and validates study files, which list the rows of a comparison.
 
 A study file is TOML::
 
-    base = "run.toml"                 # the manifest that rows change; default: the first one of the command line
-    tokens = 1_000_000                # of all peers of a reference run; these four and the study's peers are defaults
-    seeds = 1                         # that the command line overrides
-    max_seeds = 5                     # seeds are added up to so many while a margin is undecided
+    base = "run.toml"                 # the manifest that the rows change; default: the one on the command line
+    tokens = 1_000_000                # the total for all peers of a reference row
+    seeds = 1                         # the command line overrides these four settings and scenario.peers
+    max_seeds = 5                     # add seeds up to this number while an interval is too wide for its margin
     margin = 1.0                      # percent
 
-    [manifest.round]                  # changes to the manifest in every row
+    [manifest.round]                  # manifest changes for every row
     inner_steps = 30
-    [scenario]                        # and the circumstances of every row (see Scenario)
+    [scenario]                        # scenario settings for every row (see Scenario)
     peers = 4
 
     [[row]]
@@ -20,7 +20,7 @@ A study file is TOML::
     seeds = 3
     manifest = { codec = { name = "int4" } }
     scenario = { lost = 0.5 }
-    [row.sweep]                       # tried on one seed of their own, the best is used
+    [row.sweep]                       # every combination runs with a separate seed, and the best is used
     "outer.lr" = [0.4, 0.7, 1.0]
     "scenario.rate" = [0.5, 1.0]
 """
@@ -64,11 +64,18 @@ def read_study(
     margin: float | None = None,
     peers: int | None = None,
 ) -> Study:
-    """The rows of a study file.
+    """Read a study file.
 
-    base: the manifest to change, where the file names none. defaults: of scenarios. margin, peers: instead of what the
-    file says of all rows. Raises :class:`ConfigError` (a :class:`ManifestError` for what is wrong in a manifest) with
-    the file in front.
+    Args:
+        path: The TOML file.
+        base: The manifest that the rows change, unless the file names one.
+        defaults: Default scenario settings.
+        margin: Overrides the file's top-level margin.
+        peers: Overrides the file's top-level number of peers.
+
+    Raises:
+        ConfigError: The file is invalid, and the message starts with its path. An error in a manifest is a
+            :class:`ManifestError`.
     """
     try:
         raw = tomllib.loads(path.read_text("utf-8"))
@@ -113,9 +120,9 @@ def _row(
     if margin is not None and (
         isinstance(margin, bool) or not isinstance(margin, int | float) or not 0 <= margin < 1000
     ):
-        raise ConfigError(f"{where}: margin: expected a percentage, 0 for better than the other row; found {margin!r}")
+        raise ConfigError(f"{where}: margin: expected a percentage (0 for better than the reference), found {margin!r}")
     if margin is not None and not against:
-        raise ConfigError(f"{where}: margin = {margin:g} has no row that it is measured from; say which with against")
+        raise ConfigError(f"{where}: margin = {margin:g} needs a reference row; name one with against")
     scenario = {**defaults, **_typed(study.get("scenario", {}), dict, "scenario")}
     scenario |= _typed(table.get("scenario", {}), dict, f"{where}: scenario")
     if scenario.get("method") == "data-parallel":
@@ -141,26 +148,30 @@ def _row(
         _whole(table.get("tokens"), f"{where}: tokens"),
         sweep,
     )
-    row.variants()  # a wrong key is refused now, not after hours
+    row.variants()  # Reject an invalid sweep key now instead of hours into the comparison.
     return row
 
 
 def check_rows(rows: Iterable[Row]) -> None:
-    """Raises :class:`ConfigError` for names that are there twice or missing, and for what no model or swarm can do."""
+    """Check that a set of rows can be run.
+
+    Raises:
+        ConfigError: A name is repeated, a reference is missing, or a row's settings do not fit its model or its peers.
+    """
     rows = list(rows)
     texts: dict[str, object] = {}
     for row in rows:
         check_supported({"model": row.manifest.model, "data": row.manifest.data}, f"row {row.name!r}: ")
         if row.name in texts:
-            raise ConfigError(f"there are two rows {row.name!r}; give each a name of its own")
+            raise ConfigError(f"there are two rows {row.name!r}; give each a unique name")
         texts[row.name] = row.manifest.data.get("files")
     for row in rows:
         if row.against is not None and row.against not in texts:
             raise ConfigError(f"row {row.name!r}: there is no row {row.against!r} to compare with")
         if row.against is not None and texts[row.against] != texts[row.name]:
             raise ConfigError(
-                f"row {row.name!r} has other training text than {row.against!r}, and each is scored on what its own "
-                "holds out: their losses say nothing about one another; give both the same [data]"
+                f"row {row.name!r} uses different training text from {row.against!r}, so their held-out losses are "
+                "not comparable; give both the same [data]"
             )
         if row.scenario.peers < row.manifest.round.quorum:
             raise ConfigError(
@@ -169,45 +180,45 @@ def check_rows(rows: Iterable[Row]) -> None:
             )
         rules = row.manifest.round
         if row.scenario.real:
-            continue  # nodes run whatever a manifest may say
+            continue  # Real nodes support every valid manifest.
         if rules.by == "time" and row.scenario.method != "data-parallel":
             if row.scenario.step_time is None:
                 raise ConfigError(
-                    f'row {row.name!r}: manifest.round.by = "time" needs to know how long an inner step takes, for '
-                    "time goes by in steps here; say it with --step-time SECONDS, or as scenario.step_time"
+                    f'row {row.name!r}: manifest.round.by = "time" needs the duration of an inner step, because '
+                    "simulated time is counted in steps; set --step-time SECONDS or scenario.step_time"
                 )
             if row.scenario.fragments > 1:
                 raise ConfigError(
-                    f'row {row.name!r}: manifest.round.by = "time" does not go with scenario.fragments, whose rounds '
-                    "overlap; set manifest.round.fragments instead"
+                    f'row {row.name!r}: manifest.round.by = "time" cannot be combined with scenario.fragments, whose '
+                    "rounds overlap; set manifest.round.fragments instead"
                 )
         if rules.by != "steps" and row.scenario.idle:
             raise ConfigError(
-                f"row {row.name!r}: idle peers stand still after their inner steps, and manifest.round.by = "
-                f'"{rules.by}" waits for no steps; leave one of them out'
+                f"row {row.name!r}: scenario.idle stops peers after their inner steps, but manifest.round.by = "
+                f'"{rules.by}" does not count steps; remove one of them'
             )
         chunks = -(-row.manifest.state.parameters // row.manifest.state.chunk)
         if row.scenario.fragments > chunks:
             raise ConfigError(
                 f"row {row.name!r}: fragments = {row.scenario.fragments} exceeds the model's {chunks} chunks; set it "
-                f"to at most {chunks}, or manifest.state.chunk lower"
+                f"to at most {chunks}, or lower manifest.state.chunk"
             )
         if row.scenario.left_out == "residual" and not feedback(row.manifest, row.scenario):
             raise ConfigError(
                 f'row {row.name!r}: left_out = "residual", but there is no residual with manifest.codec.name = '
                 f'"{row.manifest.codec.name}" and error_feedback = {row.manifest.codec.error_feedback:g}; choose a '
-                'codec that errs, with error feedback, or left_out = "drop"'
+                'lossy codec with error feedback, or left_out = "drop"'
             )
         if row.scenario.rank and row.manifest.codec.name == "lowrank":
             raise ConfigError(
-                f'row {row.name!r}: manifest.codec.name = "lowrank" sends factors by itself; leave scenario.rank out'
+                f'row {row.name!r}: manifest.codec.name = "lowrank" already sends factors; remove scenario.rank'
             )
         experiment = {"fragments": row.scenario.fragments > 1, "rank": row.scenario.rank > 0}
         whole = {"fragments": rules.fragments > 1, "average": rules.average == "radial"}
         if any(whole.values()) and any(experiment.values()):
             ours = " and ".join(f"manifest.round.{key}" for key, said in whole.items() if said)
             others = " and ".join(f"scenario.{key}" for key, tried in experiment.items() if tried)
-            raise ConfigError(f"row {row.name!r}: {ours} does not go with {others}; leave one of them out")
+            raise ConfigError(f"row {row.name!r}: {ours} cannot be combined with {others}; remove one")
         if row.scenario.rank:
             from atoll.node.models.config import ModelConfig
             from atoll.node.models.tensor_specs import tensor_specs
@@ -215,44 +226,46 @@ def check_rows(rows: Iterable[Row]) -> None:
             most = largest_rank(tensor_specs(ModelConfig.from_table(row.manifest.model)))
             if row.scenario.rank > most:
                 raise ConfigError(
-                    f"row {row.name!r}: rank = {row.scenario.rank} makes no matrix of the model half as large; set it "
+                    f"row {row.name!r}: rank = {row.scenario.rank} is too high to halve any of the matrices; set it "
                     f"to at most {most}"
                 )
 
 
 def with_measures(rows: Sequence[Row], link: Link, wanted: Collection[str]) -> tuple[Row, ...]:
-    """The rows, the wanted ones knowing which other one they have the tokens or the time of: the one that they are
-    compared with. A row that stands for itself is swept at the tokens it has as it stands. Raises :class:`ConfigError`
-    for times that nobody can know."""
+    """Return the rows, with each row named in ``wanted`` linked to the reference whose budget it matches.
+
+    A row that has a sweep and no reference gives every sweep point the tokens of its unswept settings.
+
+    Raises:
+        ConfigError: A budget is circular, is given twice, or needs a wall time that cannot be predicted.
+    """
     named = {row.name: row for row in rows}
 
     def measured(row: Row, asking: tuple[str, ...] = ()) -> Row:
         budget = row.scenario.budget
         where = f'row {row.name!r}: scenario.budget = "{budget}"'
         if budget == "wall" and row.against is None:
-            raise ConfigError(f"{where} is the time of the row it is compared with; say which with against")
+            raise ConfigError(f"{where} needs a reference row; name one with against")
         if budget == "tokens" and (row.tokens is not None or row.name in asking):
             return row
         if row.against is None:
             return replace(row, measure=Measure(replace(row, sweep={}), link)) if row.sweep else row
         if row.name in asking:
-            raise ConfigError(f"{where}: rows {', '.join(map(repr, asking))} have the time of one another")
+            raise ConfigError(f"{where}: rows {', '.join(map(repr, asking))} take their budgets from each other")
         if row.tokens is not None:
-            raise ConfigError(
-                f"{where} says how long it runs, and so does tokens = {row.tokens}; leave one of them out"
-            )
+            raise ConfigError(f"{where} sets the run's length, and so does tokens = {row.tokens}; remove one of them")
         other = named[row.against]
         for each in (row, other) if budget == "wall" else ():
             if why := unforeseen(each.manifest, each.scenario):
-                raise ConfigError(f"{where}: row {each.name!r} has no time that is known before it runs: {why}")
+                raise ConfigError(f"{where}: cannot predict the wall time of row {each.name!r}: {why}")
             if each.scenario.step_time is None:
                 raise ConfigError(
-                    f"{where} needs to know how long an inner step takes in row {each.name!r}; say it with --step-time "
-                    "SECONDS, or as scenario.step_time"
+                    f"{where} needs the duration of an inner step in row {each.name!r}; set --step-time SECONDS or "
+                    "scenario.step_time"
                 )
         slow = [key for key in other.sweep if key != "scenario.rate" and not key.startswith("outer.")]
         if slow and budget != "tokens":
-            raise ConfigError(f"{where}: how long row {other.name!r} takes depends on its sweep of {', '.join(slow)}")
+            raise ConfigError(f"{where}: the duration of row {other.name!r} depends on its sweep of {', '.join(slow)}")
         return replace(row, measure=Measure(measured(other, (*asking, row.name)), link))
 
     return tuple(measured(row) if row.name in wanted else row for row in rows)
@@ -264,7 +277,7 @@ def _known(table: Mapping[str, Any], keys: tuple[str, ...], where: str) -> None:
     for key in table:
         if key not in keys:
             near = difflib.get_close_matches(key, keys, 1)
-            hint = f"; did you mean {near[0]!r}?" if near else f"; known are {', '.join(keys)}"
+            hint = f"; did you mean {near[0]!r}?" if near else f"; valid keys are {', '.join(keys)}"
             raise ConfigError(f"{where}: unknown key {key!r}{hint}")
 
 

@@ -51,11 +51,11 @@ class Timetable(Scheduler[Counters]):
 
 
 def unforeseen(manifest: Manifest, scenario: Scenario) -> str:
-    """Why nobody can say beforehand how long such a run takes; empty: one can."""
+    """Return why the run's wall time cannot be predicted, or an empty string if it can."""
     if scenario.real:
-        return "how long real nodes take is known when they are over"
+        return "the duration of real nodes can only be measured"
     if scenario.method == "data-parallel":
-        return "data-parallel training is compared at equal tokens or steps"
+        return "data-parallel training can only be compared at equal tokens or steps"
     codec = manifest.codec.name
     if scenario.rank or manifest.codec.window or not (get_codec(codec).fixed and averages_codec(codec).fixed):
         what = (
@@ -63,21 +63,21 @@ def unforeseen(manifest: Manifest, scenario: Scenario) -> str:
             else "manifest.codec.window" if manifest.codec.window
             else f'manifest.codec.name = "{codec}"'
         )  # fmt: skip
-        return f"with {what} the length of a message is known when it is sent"
+        return f"with {what} the length of a message depends on its values"
     return ""
 
 
 def draws(scenario: Scenario, seed: int) -> int:
-    """The seed where one draws something, else 0: for the rounds of a run all seeds are alike then."""
+    """Return ``seed`` if the scenario has random faults, otherwise 0, so that equal schedules share a cache entry."""
     return seed if scenario.lost or scenario.void else 0
 
 
 def rounds_made(manifest: Manifest, scenario: Scenario, seed: int, planned: int) -> int:
-    """The rounds, of each fragment, that there are in a run as long as so many take if nothing happens.
+    """Return how many rounds each fragment completes in the time that ``planned`` fault-free rounds take.
 
-    Nodes end when their rounds are done, so that schedules of learning rates end there, too. Here the time is given,
-    and there are more rounds where contributions that were lost come at once again, or fewer where rounds come to
-    nothing, peers are dead, or what was trained during an overlap is lost.
+    A real run ends after its last round, and so does its learning-rate schedule. A simulated run has a fixed number of
+    ticks instead, so its rounds must be counted. There are more when lost contributions start another round at once.
+    There are fewer when rounds are aborted, peers are offline, or the steps taken during an overlap are discarded.
     """
     rules = manifest.round
     calm = not (
@@ -85,7 +85,7 @@ def rounds_made(manifest: Manifest, scenario: Scenario, seed: int, planned: int)
     )
     calm &= rules.by == "steps" and not (rules.overlap and rules.merge == "overwrite")
     if calm or scenario.real or scenario.method == "data-parallel":
-        return planned  # counting takes seconds where runs are long
+        return planned  # Counting would take seconds for a long run.
     return _rounds_made(manifest, scenario, draws(scenario, seed), planned)
 
 
@@ -98,13 +98,13 @@ def _rounds_made(manifest: Manifest, scenario: Scenario, seed: int, planned: int
 
 @lru_cache(maxsize=4096)
 def run_seconds(manifest: Manifest, scenario: Scenario, seed: int, link: Link, rounds: int) -> float:
-    """Wall time of a run of so many rounds."""
+    """Return the wall time in seconds of a run with ``rounds`` rounds."""
     return Timetable(manifest, scenario, seed, rounds).seconds(link)
 
 
 @lru_cache(maxsize=4096)
 def rounds_within(manifest: Manifest, scenario: Scenario, seed: int, link: Link, seconds: float) -> int:
-    """The most rounds that are over within this wall time; 0: not even one."""
+    """Return the most rounds that finish within ``seconds`` of wall time. The result may be 0."""
     each = groups(scenario, manifest.round)
     low, high, count = 0, math.inf, 16
     while high - low > 1:
@@ -113,6 +113,6 @@ def rounds_within(manifest: Manifest, scenario: Scenario, seed: int, link: Link,
             low = count
         else:
             high = count
-        # rounds take about as long as one another
+        # Interpolate, since all rounds take about the same time.
         count = int(min(max(count * seconds / took, low + 1), high - 1))
     return low * each

@@ -1,8 +1,9 @@
-"""``python -m atoll.node.compare.worker JOB``: one run in a process of its own.
+"""Makes one run in a separate process: ``python -m atoll.node.compare.worker JOB``.
 
-JOB is a JSON file as :meth:`.study.Job.describe` makes it. Prints lines of JSON: ``{"done": n, "of": m}`` now and then,
-at the end ``{"result": …}``; ``{"diverged": reason}`` when the numbers are beyond what can be sent or scored. Beside
-either stand ``code`` and ``commit`` of the sources as this process has found them.
+JOB is a JSON file with the output of :meth:`.jobs.Job.describe`. The worker prints one JSON object per line. Progress
+lines have the form ``{"done": n, "of": m}``. The last line is ``{"result": …}``, or ``{"diverged": reason}`` if the
+values became too large to encode or evaluate. That line also has the ``code`` hash and the git ``commit`` of the source
+code that the worker ran.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 EVERY = 0.5
-"""Seconds between two lines of progress."""
+"""Seconds between two progress lines."""
 
 
 def main(path: str) -> int:

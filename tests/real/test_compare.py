@@ -71,7 +71,7 @@ def test_ctrl_c_ends_it_and_its_children(tmp_path: Path) -> None:
         process.send_signal(signal.SIGINT)
         rest, _ = process.communicate(timeout=30)
         assert process.returncode == 130
-        assert "goes on" in rest
+        assert "repeat the command to continue" in rest
     finally:
         process.kill()
         process.wait()
@@ -84,7 +84,7 @@ def test_two_manifests_by_real_nodes(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "atoll", "compare", "a.toml", "--study", "study.toml", "--real"]
     said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
     assert said.returncode == 3
-    assert "real nodes know no deaths (nobody ends the processes)" in said.stderr
+    assert "real nodes do not support deaths (the comparison does not stop nodes)" in said.stderr
 
     whole = compare(tmp_path, "--real", "--peers", "2", "--json")
     assert whole.returncode == 0, whole.stderr
@@ -116,7 +116,7 @@ def test_ctrl_c_ends_real_nodes(tmp_path: Path) -> None:
         process.send_signal(signal.SIGINT)
         rest, _ = process.communicate(timeout=40)
         assert process.returncode == 130
-        assert "goes on" in rest
+        assert "repeat the command to continue" in rest
         until("the end of all processes", lambda: not any(map(leaks.alive, below)), 5)
     finally:
         process.kill()

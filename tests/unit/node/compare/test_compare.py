@@ -38,7 +38,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer
 
 Floats = NDArray[np.float32]
-# Lines of docs/learning/results.jsonl as earlier versions wrote them; that file itself grows with every study.
+# Stored results whose manifests lack fields that manifests have now.
 RECORDED = Path(__file__).with_name("recorded_runs.jsonl")
 SMALL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 32, "context": 32}
 
@@ -172,14 +172,14 @@ def test_links_that_are_none_are_refused(text: str) -> None:
         ({"speeds": [1, 2]}, "names 2 peers"),
         ({"deaths": [[7, 0.1, 0.2]]}, "no peer 7"),
         ({"deaths": [[0, 0.5, 0.2]]}, "begins < ends"),
-        ({"deaths": [[n, 0, 1] for n in range(4)]}, "nobody ever lives"),
-        ({"method": "data-parallel", "lost": 0.5}, "knows no lost"),
+        ({"deaths": [[n, 0, 1] for n in range(4)]}, "offline for the whole run"),
+        ({"method": "data-parallel", "lost": 0.5}, "does not support lost"),
         ({"lossy": 0.5}, "did you mean 'lost'"),
-        ({"rank": 2, "fragments": 3}, "does not go with rank"),
+        ({"rank": 2, "fragments": 3}, "cannot be combined with rank"),
         ({"lost": 1.0}, "less than 1"),
-        ({"real": True, "speeds": [1, 1, 1, 2]}, "real nodes know no speeds .the nodes of one machine"),
-        ({"real": True, "lost": 0.5, "fragments": 3}, "no lost .*, fragments .set manifest.round.fragments"),
-        ({"real": True, "method": "data-parallel"}, "no real"),
+        ({"real": True, "speeds": [1, 1, 1, 2]}, "real nodes do not support speeds .the nodes of one machine"),
+        ({"real": True, "lost": 0.5, "fragments": 3}, "support lost .*, fragments .set manifest.round.fragments"),
+        ({"real": True, "method": "data-parallel"}, "not support real"),
         ({"again": 1}, "set data_seed instead"),
         ({"step_time": 0}, "step_time: expected more than 0"),
     ],
@@ -223,16 +223,19 @@ def test_a_study_is_read(manifest: Manifest, tmp_path: Path) -> None:
         ('[[row]]\nname = "a"\nscenario = {peers = 1}\n', "quorum"),
         ('[[row]]\nname = "a"\nscenario = {fragments = 60}\n', "at most 3"),
         ('[[row]]\nname = "a"\nscenario = {rank = 60}\n', "at most 7"),
-        ('[manifest.round]\nfragments = 3\n[[row]]\nname = "a"\nscenario = {rank = 1}\n', "go with scenario.rank"),
+        (
+            '[manifest.round]\nfragments = 3\n[[row]]\nname = "a"\nscenario = {rank = 1}\n',
+            "combined with scenario.rank",
+        ),
         (
             '[manifest.round]\naverage = "radial"\n[[row]]\nname = "a"\nscenario = {rank = 2}\n',
-            "manifest.round.average does not go with scenario.rank",
+            "manifest.round.average cannot be combined with scenario.rank",
         ),
         (
             '[manifest.round]\nfragments = 3\n[[row]]\nname = "a"\nscenario = {fragments = 2}\n',
-            "go with scenario.fragments",
+            "combined with scenario.fragments",
         ),
-        ('[manifest.round]\nby = "time"\nevery = 60\ngrace = 0.0\n[[row]]\nname = "a"\n', "say it with --step-time"),
+        ('[manifest.round]\nby = "time"\nevery = 60\ngrace = 0.0\n[[row]]\nname = "a"\n', "set --step-time"),
         (
             '[manifest.round]\nby = "time"\nevery = 60\ngrace = 0.0\n[scenario]\nstep_time = 1\nfragments = 2\n'
             '[[row]]\nname = "a"\n',
@@ -240,7 +243,7 @@ def test_a_study_is_read(manifest: Manifest, tmp_path: Path) -> None:
         ),
         (
             '[manifest.round]\nby = "tokens"\nevery = 600\ngrace = 0.0\n[scenario]\nidle = true\n[[row]]\nname = "a"\n',
-            "waits for no steps",
+            "does not count steps",
         ),
         (
             '[manifest.codec]\nname = "float32"\n[[row]]\nname = "a"\nscenario = {lost = 0.5, left_out = "residual"}\n',
@@ -253,7 +256,7 @@ def test_a_study_is_read(manifest: Manifest, tmp_path: Path) -> None:
         ('[[row]]\nname = "a"\n[row.sweep]\nlr = [1]\n', "table.key"),
         ('[[row]]\nname = "a"\n[row.sweep]\n"outer.speed" = [1]\n', "speed"),
         ('[[row]]\nname = "a"\n[[row]]\nname = "b"\nmargin = -1\n', "0 for better than"),
-        ('[[row]]\nname = "a"\nmargin = 1\n', "say which with against"),
+        ('[[row]]\nname = "a"\nmargin = 1\n', "name one with against"),
         ("= 3", "not a TOML file"),
     ],
 )
@@ -456,19 +459,19 @@ def test_rows_have_the_wall_time_of_the_row_they_are_compared_with(manifest: Man
 @pytest.mark.parametrize(
     ("rows", "message"),
     [
-        ('[[row]]\nname = "a"\nscenario.budget = "wall"\n', "say which with against"),
+        ('[[row]]\nname = "a"\nscenario.budget = "wall"\n', "name one with against"),
         ('[[row]]\nname = "a"\n[[row]]\nname = "b"\ntokens = 99\nscenario.budget = "wall"\n', "so does tokens = 99"),
         (
             '[scenario]\nbudget = "wall"\n[[row]]\nname = "a"\nagainst = "b"\n[[row]]\nname = "b"\n',
-            "the time of one another",
+            "budgets from each other",
         ),
         (
             '[[row]]\nname = "a"\nscenario.real = true\n[[row]]\nname = "b"\nscenario.budget = "wall"\n',
-            "row 'a' has no time that is known before it runs: how long real nodes",
+            "cannot predict the wall time of row 'a': the duration of real nodes",
         ),
         (
             '[[row]]\nname = "a"\n[[row]]\nname = "b"\nmanifest.codec.name = "sparse"\nscenario.budget = "wall"\n',
-            "row 'b' .* the length of a message",
+            "row 'b': .* the length of a message",
         ),
         (
             '[[row]]\nname = "a"\n[row.sweep]\n"round.inner_steps" = [10, 20]\n'
@@ -483,7 +486,7 @@ def test_wall_times_that_nobody_knows_are_refused(tmp_path: Path, rows: str, mes
 
 
 def test_equal_wall_time_needs_the_time_of_a_step(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="say it with --step-time"):
+    with pytest.raises(ConfigError, match="set --step-time"):
         timed_study(tmp_path, '[[row]]\nname = "a"\n[[row]]\nname = "b"\nscenario.budget = "wall"\n', None)
 
 
@@ -492,7 +495,7 @@ def test_a_row_that_is_not_chosen_is_not_asked_for_its_time(tmp_path: Path) -> N
     rows += '[[row]]\nname = "c"\nmanifest.codec.name = "sparse"\n'
     found = timed_study(tmp_path, rows, only="b")
     assert [(row.name, row.measure is not None) for row in found] == [("a", False), ("b", True)]
-    with pytest.raises(ConfigError, match=r"row 'c' .* the length of a message"):
+    with pytest.raises(ConfigError, match=r"row 'c': with .* the length of a message"):
         timed_study(tmp_path, rows, only="b|c")
 
 
@@ -660,7 +663,7 @@ def test_a_best_point_at_the_end_of_its_sweep_is_told(manifest: Manifest, best: 
 
     lines, _ = survey(rows, Terms(None, 1, 0), find)
     note = reports.notes(reports.build(lines, Link.parse("20mbit,50ms"), None))
-    assert (f"to try: b (lr {best:g}): outer.lr." in note) is told
+    assert (f"range of: b (lr {best:g}): outer.lr." in note) is told
 
 
 def test_the_baseline_is_swept_and_has_no_circumstances(manifest: Manifest) -> None:
@@ -740,7 +743,7 @@ def test_rows_that_are_added_need_their_names(manifest: Manifest) -> None:
 
 def test_no_baseline_for_real_nodes_whose_rounds_go_by_time(manifest: Manifest) -> None:
     row = Row("a", changed(manifest, {"round": {"by": "time", "every": 60, "grace": 0.0}}), Scenario(real=True))
-    with pytest.raises(UsageError, match="known when it is over"):
+    with pytest.raises(UsageError, match="not known in advance"):
         baseline_row(row, (1.0,), 40_000)
 
 
@@ -798,7 +801,7 @@ def test_real_nodes_for_all_rows_that_do_not_say_otherwise(manifest: Manifest, t
     found = list(read(CompareOptions(manifests=(path,), study=study, real=True)).rows)
     assert [row.scenario.real for row in found] == [True, False]
     study.write_text('[[row]]\nname = "a"\n[[row]]\nname = "b"\nscenario.lost = 0.5\n')
-    with pytest.raises(ConfigError, match="row 'b': real nodes know no lost"):
+    with pytest.raises(ConfigError, match="row 'b': real nodes do not support lost"):
         read(CompareOptions(manifests=(path,), study=study, real=True))
 
 
@@ -828,7 +831,7 @@ def test_rows_of_different_text_are_not_compared(manifest: Manifest, tmp_path: P
     paths = tmp_path / "m.toml", tmp_path / "n.toml"
     for path, each in zip(paths, (manifest, other), strict=True):
         path.write_text(each.to_toml())
-    with pytest.raises(ConfigError, match="row 'n' has other training text than 'm'"):
+    with pytest.raises(ConfigError, match="row 'n' uses different training text from 'm'"):
         read(CompareOptions(manifests=paths, margin=1.0))
     assert len(read(CompareOptions(manifests=paths[:1])).rows) == 1
 
@@ -980,7 +983,7 @@ def test_what_there_is_can_be_looked_at_while_another_command_runs_the_rest(
     options = CompareOptions((tmp_path / "m.toml",), out=tmp_path / "out", seeds=1, aa=False)
     options.out.mkdir()
     with _alone(options.out):
-        with pytest.raises(StateError, match="another `atoll compare` works in"):
+        with pytest.raises(StateError, match="another `atoll compare` is using"):
             run_compare(options)
         assert run_compare(replace(options, run=False)) == 0
     assert "nothing has finished yet" in capsys.readouterr().out
