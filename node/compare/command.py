@@ -150,7 +150,7 @@ def _run_all(rows: list[Row], terms: Terms, results: Results, options: CompareOp
 
 
 def _finder(results: Results, options: CompareOptions) -> Any:
-    by_subject = {record["subject"]: record for record in results.found.values()} if options.any_code else {}
+    by_subject = {record.get("subject"): record for record in results.found.values()} if options.any_code else {}
 
     def find(job: Job) -> Mapping[str, Any] | None:
         found = results.get(job.key(code_version(job.row.scenario.real)))
