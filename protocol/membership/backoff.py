@@ -7,7 +7,7 @@ from collections.abc import Callable
 from atoll.protocol.wire.transport import PeerId
 
 
-class PutOff:
+class Backoff:
     """Who is done without at present.
 
     now: the clock. first: seconds of the first time; each further time is twice as long, up to ``most`` seconds.
@@ -52,3 +52,7 @@ class PutOff:
             return []
         now = self._now()
         return [peer for peer, (_, until) in self._until.items() if until > now]
+
+
+PutOff = Backoff
+"""Alias of :class:`Backoff`, kept for compatibility."""

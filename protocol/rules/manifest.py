@@ -7,63 +7,131 @@ opaque here: flat, scalars only, given their meaning by the node. docs/wire/reco
 
 from __future__ import annotations
 
-import math
 import os
 import shlex
-import tomllib
-from collections import Counter
 from collections.abc import Collection, Mapping
 from functools import cached_property
-from pathlib import Path
 from types import MappingProxyType
-from typing import Annotated, Any, ClassVar, Literal, NoReturn, Self
+from typing import Any, ClassVar, Self
 
 from blake3 import blake3
 from pydantic import (
-    BaseModel,
-    BeforeValidator,
-    ConfigDict,
     Field,
-    PlainValidator,
     ValidationError,
     field_validator,
     model_validator,
 )
 
 from atoll.protocol.base.canonical_json import canonical_json
-from atoll.protocol.base.errors import ManifestError, SignatureError, VersionError, why_unreadable
-from atoll.protocol.base.toml_writer import toml_array, toml_value, wrapped_comment
+from atoll.protocol.base.errors import ManifestError, SignatureError, VersionError
 from atoll.protocol.base.validation_errors import explain, shown
 from atoll.protocol.codecs import CODECS
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.diloco.lowrank import LowRankLayout, largest_rank
-from atoll.protocol.diloco.merging import Merging, Weights
-from atoll.protocol.diloco.radial import NORM_BYTES, Radial
-from atoll.protocol.diloco.round_schedule import By, Schedule
-from atoll.protocol.diloco.staleness import Rule, Stale
-from atoll.protocol.wire.identity import Signer, public_key_of, verify
-from atoll.protocol.wire.messages import MAX_CHUNKS, MAX_MEMBERS
+from atoll.protocol.diloco.merging import Merging
+from atoll.protocol.diloco.radial import Radial
+from atoll.protocol.diloco.round_schedule import Schedule
+from atoll.protocol.diloco.staleness import Stale
+from atoll.protocol.wire.identity import Signer, verify
 from atoll.protocol.wire.transport import PeerId
 
-__all__ = ["MAX_MANIFEST", "PROTOCOL", "Manifest", "Scalar", "Scalars", "explain"]
+from .manifest_checks import (
+    MAX_FRAGMENTS,
+    MAX_NORMS,
+    SIGNING,
+    check_fragments,
+    check_rank,
+    check_tensors,
+)
+from .manifest_file import (
+    AUTO,
+    BRIEF,
+    DRAFT_HEADING,
+    HEADING,
+    MAX_MANIFEST,
+    automatic,
+    read_manifest_file,
+    read_toml,
+    render_toml,
+)
+from .manifest_sections import (
+    MAX_KEYS,
+    MAX_LAYERS,
+    MAX_PEERS,
+    MAX_SAFE_INTEGER,
+    MAX_TENSORS,
+    MAX_TEXT,
+    AccessSection,
+    BudgetSection,
+    CodecSection,
+    Columns,
+    Count,
+    Layers,
+    Numbers,
+    OuterSection,
+    RoundSection,
+    Scalar,
+    Scalars,
+    Section,
+    StateSection,
+    Strings,
+    Table,
+    check_peer_id,
+    rounds_in_flight,
+)
+
+__all__ = [
+    "AUTO",
+    "BRIEF",
+    "DRAFT_HEADING",
+    "HEADING",
+    "LATER",
+    "MAX_FRAGMENTS",
+    "MAX_KEYS",
+    "MAX_LAYERS",
+    "MAX_MANIFEST",
+    "MAX_NORMS",
+    "MAX_PEERS",
+    "MAX_SAFE_INTEGER",
+    "MAX_TENSORS",
+    "MAX_TEXT",
+    "NEWEST_PROTOCOL",
+    "OPTIONAL",
+    "PROTOCOL",
+    "SIGNING",
+    "AccessSection",
+    "BudgetSection",
+    "CodecSection",
+    "Columns",
+    "Count",
+    "Layers",
+    "Manifest",
+    "Numbers",
+    "OuterSection",
+    "RoundSection",
+    "Scalar",
+    "Scalars",
+    "StateSection",
+    "Strings",
+    "Table",
+    "automatic",
+    "explain",
+    "manifest_bytes",
+    "read_manifest_file",
+    "read_toml",
+    "rounds_in_flight",
+    "suggested_chunk",
+    "with_version",
+]
 
 PROTOCOL = 1
 """The protocol version of a manifest that uses no newer feature, so that every release of atoll can join its run."""
 NEWEST_PROTOCOL = 2
 """The highest protocol version that this package speaks. A manifest declares it when it uses a feature that version 1
 lacks, which makes an older node exit with a version error."""
-MAX_MANIFEST = 256 * 1024
-"""Bytes of the longest manifest, as TOML and in canonical form."""
-MAX_SAFE_INTEGER = 2**53
-"""Beyond it not every integer is a float64, so the canonical form would not be one."""
-MAX_PEERS = 4096
-MAX_FRAGMENTS = 64
 LATER = (("round", "fragments"), ("round", "packing"), ("state", "layers"))
 """Fields that need not stand in a manifest, nor are in its canonical form, where the model is one fragment (but for
 the layers, where the average goes by tensors or matrices travel as factors)."""
-MAX_NORMS = 1 << 20
-"""Bytes of all norms in one averaged chunk."""
 OPTIONAL: Mapping[tuple[str, str], Any] = MappingProxyType(
     {
         ("round", "by"): "steps",
@@ -83,510 +151,10 @@ OPTIONAL: Mapping[tuple[str, str], Any] = MappingProxyType(
     }
 )
 """Fields that need not stand there, nor do in the canonical form, where they have these values."""
-HEADING = "# Manifest of an atoll run. Its hash is the run id; whoever changes a value makes another run."
-DRAFT_HEADING = """\
-# Draft of an atoll run's manifest: edit it, then sign it (atoll manifest sign). What is "auto" follows from the rest,
-# and signing puts it in (in brackets: what it is before you edit). Write a value to choose it yourself."""
-BRIEF = 20
-"""Letters of a value that a draft shows in brackets."""
-MAX_LAYERS = 4096
-MAX_TENSORS = 65536
-MAX_KEYS = 64
-MAX_TEXT = 4096
-AUTO = "auto"
-"""What stands in a draft for a field that follows from others: signing puts its value there."""
-SIGNING = "signing puts them in"
-"""What is said of shapes that are missing, and follow from the model."""
-
-Scalar = str | int | float | bool
-
-_DIGEST = r"^[0-9a-f]{64}$"
 _HEX = r"^([0-9a-f]{64,256})?$"
 
 
-class Scalars(dict[str, Scalar]):
-    """A flat table of scalars that cannot be changed. Floats with an integral value are integers: 1.0 is 1."""
-
-    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
-        raise TypeError("a manifest's table cannot be changed; make a new manifest with Manifest.replace")
-
-    __setitem__ = __delitem__ = __ior__ = _refuse
-    clear = pop = popitem = setdefault = update = _refuse
-
-    def __reduce__(self) -> tuple[type[Scalars], tuple[dict[str, Scalar]]]:
-        return Scalars, (dict(self),)
-
-
-def _scalars(table: Any) -> Scalars:
-    if not isinstance(table, Mapping):
-        raise ValueError(f"expected a table, found {shown(table)}")
-    problems = []
-    if len(table) > MAX_KEYS:
-        problems.append(f"expected at most {MAX_KEYS} keys, found {len(table)}")
-    values: dict[str, Scalar] = {}
-    for key, value in table.items():
-        if not isinstance(key, str) or not 0 < len(key) <= 64 or not key.replace("_", "a").replace("-", "a").isalnum():
-            problems.append(f"key {shown(key)}: expected 1 to 64 letters, digits, _ or -")
-        elif not key.isascii():
-            problems.append(f"key {shown(key)}: expected ASCII characters")
-        elif isinstance(value, bool):
-            values[key] = value
-        elif isinstance(value, str):
-            if len(value) > MAX_TEXT:
-                problems.append(f"{key}: expected at most {MAX_TEXT} characters, found {len(value)}")
-            elif any("\ud800" <= letter <= "\udfff" for letter in value):
-                problems.append(f"{key}: expected Unicode text, found half a surrogate pair")
-            values[key] = value
-        elif isinstance(value, int | float):
-            if not math.isfinite(value):
-                problems.append(f"{key}: expected a finite number, found {value}")
-            elif isinstance(value, int) and abs(value) > MAX_SAFE_INTEGER:
-                problems.append(f"{key}: expected an integer within ±2^53, found {value}")
-            elif isinstance(value, float) and value.is_integer() and abs(value) <= MAX_SAFE_INTEGER:
-                values[key] = int(value)
-            else:
-                values[key] = value
-        else:
-            problems.append(f"{key}: expected a string, a number or a boolean, found {shown(value)}")
-    if problems:
-        raise ValueError("; ".join(problems))
-    return Scalars(values)
-
-
-def _power_of_two(value: int) -> int:
-    if value & (value - 1):
-        below = 1 << (value.bit_length() - 1)
-        raise ValueError(f"expected a power of two, found {value} (near it: {below} and {2 * below})")
-    return value
-
-
-def _tuples(value: Any) -> Any:
-    """Lists, and lists in them, as tuples."""
-    return tuple(_tuples(item) for item in value) if isinstance(value, list) else value
-
-
-def _peer(text: str) -> str:
-    try:
-        public_key_of(text)
-    except ValueError as error:
-        raise ValueError(f"{shown(text)} is not a peer id: {error}") from None
-    return text
-
-
-Table = Annotated[Scalars, PlainValidator(_scalars)]
-Count = Annotated[int, Field(ge=1, le=MAX_SAFE_INTEGER)]
-Layers = Annotated[
-    tuple[Annotated[tuple[Count, ...], Field(min_length=1)], ...], BeforeValidator(lambda value: _tuples(value))
-]
-Numbers = Annotated[
-    tuple[Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)], ...], BeforeValidator(lambda value: _tuples(value))
-]
-Columns = Annotated[tuple[Count, ...], BeforeValidator(lambda value: _tuples(value))]
-Strings = Annotated[tuple[str, ...], BeforeValidator(lambda value: tuple(value) if isinstance(value, list) else value)]
-
-
-class _Section(BaseModel):
-    """A typed table: exact types, no unknown keys, no NaN, cannot be changed."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
-
-
-def rounds_in_flight(overlap: int, fragments: int, inner_steps: int) -> int:
-    """W, the rounds that may be in flight at once, each of another fragment: as many as begin within the overlap."""
-    return max(-(-overlap * fragments // inner_steps), 1)
-
-
-class RoundSection(_Section):
-    """[round]: how long a round is and who takes part."""
-
-    inner_steps: int = Field(ge=1, le=10**6, description="inner steps between two outer steps (H)")
-    fragments: int = Field(
-        default=1,
-        ge=1,
-        description="parts of the model (P) that are averaged in turn, each every H steps; 1: all of it at once",
-    )
-    packing: Literal["balanced", "strided"] = Field(
-        default="balanced",
-        description='what goes into a fragment: "balanced", whole tensors, so that all are of a size; "strided", every '
-        "P-th layer",
-    )
-    by: By = Field(
-        default="steps",
-        description='what makes a round due: "steps", a quorum has done inner_steps; "tokens", all peers together hold '
-        'so many that are not averaged; "time", so long after the last outer step',
-    )
-    every: float = Field(default=0, ge=0, le=MAX_SAFE_INTEGER, description="those tokens, or seconds")
-    least_steps: int = Field(
-        default=0, ge=0, le=10**6,
-        description="H falls with the estimated rank (codec.window), in proportion, down to this; 0: H is inner_steps",
-    )  # fmt: skip
-    quorum: int = Field(ge=1, le=MAX_MEMBERS, description="peers that must be ready before a group is called")
-    max_group: int = Field(
-        ge=1, le=MAX_MEMBERS, description="largest averaging group; with more nodes than this the model may diverge"
-    )
-    silence: float = Field(ge=0.1, le=120, description="seconds of silence that count as death (T)")
-    grace: float = Field(
-        ge=0, le=1, description="wait for late peers, as a share of the time that the inner steps take"
-    )
-    overlap: int = Field(
-        ge=0, le=10**6, description="inner steps that a peer may run ahead while its round is in flight (τ); 0: none"
-    )
-    merge: Literal["carry", "mix", "overwrite", "eager", "delay"] = Field(
-        description='what becomes of those steps: "carry" keeps them; "mix", "overwrite", "eager" and "delay" are '
-        "other published rules"
-    )
-    mix: float = Field(ge=0, lt=1, description='share of the local parameters that "mix" keeps (α)')
-    eager: float = Field(
-        default=0.5, gt=0, le=1,
-        description='share of the own progress that "eager" takes ahead, before the average is there (σ)',
-    )  # fmt: skip
-    average: Literal["mean", "radial"] = Field(
-        default="mean",
-        description='what becomes of contributions: their weighted "mean", or "radial", tensor by tensor the mean of '
-        "their norms times their mean direction (arXiv 2604.21428)",
-    )
-    weights: Weights = Field(
-        default="tokens",
-        description='what a contribution weighs in the average: its "tokens"; "tokens2/steps", tokens · tokens / inner '
-        'steps (arXiv 2604.21428); "equal"',
-    )
-    # Tokens are summed along the chain, in 63 bits.
-    weight_cap: Count = Field(le=2**40, description="most tokens that one contribution counts for")
-    stale: Rule = Field(
-        default="keep",
-        description='what a contribution counts for that has missed rounds: "keep", all of it; "shorten", its tokens, '
-        'but no more than the length of a round; "discount", its tokens over 1 + the rounds missed; "drop", nothing, '
-        "and its peer begins anew",
-    )
-    max_age: int = Field(default=0, ge=0, le=1024, description='rounds that it may have missed before "drop" drops it')
-    first_lease: Count = Field(description="sample units leased to a newcomer")
-    max_lease: Count = Field(description="most sample units in one lease")
-
-    @property
-    def in_flight(self) -> int:
-        """Rounds that may be in flight at once, each of another fragment (W): as many as begin within the overlap."""
-        return rounds_in_flight(self.overlap, self.fragments, self.inner_steps)
-
-    @property
-    def _fits(self) -> bool:
-        """Whether overlap and fragments have room in a round; else that is what is said of them, and nothing more."""
-        return max(self.overlap, self.fragments) <= self.inner_steps
-
-    @model_validator(mode="after")
-    def _consistent(self) -> Self:
-        problems = []
-        if self.quorum > self.max_group:
-            problems.append(
-                f"quorum = {self.quorum} exceeds max_group = {self.max_group}: no group could be called; the most is "
-                f"{self.max_group}"
-            )
-        if self.first_lease > self.max_lease:
-            problems.append(
-                f"first_lease = {self.first_lease} exceeds max_lease = {self.max_lease}; the most is {self.max_lease}"
-            )
-        if self.max_lease < self.inner_steps:
-            problems.append(
-                f"max_lease = {self.max_lease} is below inner_steps = {self.inner_steps}, and a step takes a unit "
-                "or more: no peer could ever finish its inner steps"
-            )
-        problems += self._overlap_problems()
-        problems += self._due_problems()
-        problems += self._least_problems()
-        if self.eager != 0.5 and self.merge != "eager":
-            problems.append(
-                f'eager = {self.eager:g} with merge = "{self.merge}" does nothing; set it to 0.5, or merge to "eager"'
-            )
-        if self.max_age and self.stale != "drop":
-            problems.append(
-                f'max_age = {self.max_age} with stale = "{self.stale}" does nothing; set it to 0, or stale to "drop"'
-            )
-        if self.stale == "shorten" and self._fits and self.in_flight > 1:
-            problems.append(
-                f'stale = "shorten" with overlap = {self.overlap} and fragments = {self.fragments}: rounds of several '
-                "fragments would be in flight at once, and what is late is shortened between two rounds; the longest "
-                f'overlap is {self.inner_steps // self.fragments} (inner_steps / fragments), or use stale = "drop"'
-            )
-        if self.stale == "discount" and self.weights == "equal":
-            problems.append(
-                'stale = "discount" with weights = "equal": there are no tokens to discount; use weights = "tokens", '
-                'or stale = "keep"'
-            )
-        if self.weight_cap < self.inner_steps:
-            problems.append(f"weight_cap = {self.weight_cap} is below inner_steps = {self.inner_steps}, a token a step")
-        if self.weights == "tokens2/steps" and self.weight_cap**2 > MAX_SAFE_INTEGER * self.inner_steps:
-            problems.append(
-                f'weight_cap = {self.weight_cap} with weights = "tokens2/steps" lets a contribution weigh more than '
-                f"2^53; the largest is {math.isqrt(MAX_SAFE_INTEGER * self.inner_steps)}"
-            )
-        if problems:
-            raise ValueError("; ".join(problems))
-        return self
-
-    def _due_problems(self) -> list[str]:
-        rule = f'by = "{self.by}"'
-        if self.by == "steps":
-            does_nothing = (
-                f'every = {self.every:g} with {rule} does nothing; leave it out, or set by to "tokens" or "time"'
-            )
-            return [does_nothing] if self.every else []
-        problems = []
-        if self.grace:
-            problems.append(
-                f"grace = {self.grace:g} with {rule}: grace is for those that are about to finish their inner steps, "
-                "and these rounds don't wait for any; set grace to 0"
-            )
-        if self._fits and self.in_flight > 1:
-            problems.append(
-                f"overlap = {self.overlap} with {rule}: rounds of several fragments would be in flight at once, and "
-                "what makes the next one due counts from the last commit; the longest is "
-                f"{self.inner_steps // self.fragments} (inner_steps / fragments)"
-            )
-        if self.by == "time":
-            if not 1 <= self.every <= 10**6:
-                nearest = 1 if self.every < 1 else 10**6
-                problems.append(
-                    f"every = {self.every:g} with {rule}: expected 1 to 1000000 seconds; the nearest is {nearest}"
-                )
-            return problems
-        least, most = self.quorum * self.fragments, self.weight_cap * self.max_group
-        if not least <= self.every <= most or self.every % 1:
-            nearest = min(max(round(self.every), least), most)
-            problems.append(
-                f"every = {self.every:g} with {rule}: expected a whole number of tokens, from one of each peer of a "
-                f"quorum to what a group of max_group can hand over by weight_cap; the nearest is {nearest}"
-            )
-        return problems
-
-    def _least_problems(self) -> list[str]:
-        least = self.least_steps
-        if least > self.inner_steps:
-            return [f"least_steps = {least} exceeds inner_steps = {self.inner_steps}; the most is {self.inner_steps}"]
-        if least and self.by != "steps":
-            return [f'least_steps = {least} with by = "{self.by}" does nothing; leave it out, or set by to "steps"']
-        needed = max(self.fragments, self.overlap * self.fragments)
-        if self._fits and 0 < least < needed:
-            return [
-                f"least_steps = {least} leaves fragments = {self.fragments} rounds with overlap = {self.overlap} no "
-                f"room; the least is {needed}"
-            ]
-        return []
-
-    def _overlap_problems(self) -> list[str]:
-        steps, overlap, fragments = self.inner_steps, self.overlap, self.fragments
-        if fragments > steps:
-            return [
-                f"fragments = {fragments} exceeds inner_steps = {steps}: each has a round in that many steps; the most "
-                f"is {steps}, and no more than the model has tensors"
-            ]
-        if overlap > steps:
-            return [
-                f"overlap = {overlap} exceeds inner_steps = {steps}: a round would begin before the last one is "
-                f"applied; the longest is {steps}"
-            ]
-        if overlap and steps <= self.max_lease < steps + overlap:
-            return [
-                f"max_lease = {self.max_lease} is below inner_steps + overlap = {steps + overlap}, and a step takes a "
-                "unit or more: no peer would have samples to run ahead with"
-            ]
-        if self.merge != "carry" and overlap == 0:
-            return [
-                f'merge = "{self.merge}" with overlap = 0 does nothing, for no step is made while a round is in '
-                'flight; set overlap to 1 or more, or merge to "carry"'
-            ]
-        if overlap and (self.merge == "overwrite" or (self.merge == "mix" and self.mix == 0)):
-            rule = 'merge = "overwrite"' if self.merge == "overwrite" else 'merge = "mix" with mix = 0'
-            return self._overwriting_problems(rule)
-        return []
-
-    def _overwriting_problems(self, rule: str) -> list[str]:
-        """Where the steps in flight are lost, a round has to hold more of them than that."""
-        if self.by != "steps":
-            return [
-                f'{rule} and by = "{self.by}" can lose as many steps as it averages, for a round may then be of any '
-                'number of them; use merge = "carry", or by = "steps"'
-            ]
-        name = "least_steps" if self.least_steps else "inner_steps"
-        fewest = self.least_steps or self.inner_steps
-        if self.overlap != fewest:  # above it, it is refused with any rule
-            return []
-        nearest = f"overlap = {fewest - 1}" if fewest > 1 else 'merge = "carry"'
-        return [f"{rule} and overlap = {name} = {fewest} can lose as many steps as it averages; use {nearest}"]
-
-
-class OuterSection(_Section):
-    """[outer]: the outer optimizer (DiLoCo, arXiv:2311.08105)."""
-
-    optimizer: Literal["nesterov", "delayed-nesterov", "sgd"] = Field(
-        description='"nesterov"; "delayed-nesterov" (arXiv 2401.09135) where a round holds the work of few of the '
-        'peers; "sgd" without momentum, as published for sparse contributions (arXiv 2508.15706: lr 1)'
-    )
-    lr: float = Field(gt=0, le=10, description="outer learning rate")
-    momentum: float = Field(ge=0, lt=1, description='outer momentum; 0 with "sgd"')
-    period: int = Field(
-        ge=1, le=1024, description='outer steps over which "delayed-nesterov" takes its momentum; 1 with the others'
-    )
-
-    @model_validator(mode="after")
-    def _consistent(self) -> Self:
-        problems = []
-        if self.optimizer == "sgd" and self.momentum:
-            problems.append(
-                f'momentum = {self.momentum} with optimizer = "sgd", which has none; set momentum to 0, or optimizer '
-                'to "nesterov"'
-            )
-        if self.optimizer != "delayed-nesterov" and self.period > 1:
-            problems.append(
-                f'period = {self.period} with optimizer = "{self.optimizer}", which takes its momentum in each step; '
-                'set period to 1, or optimizer to "delayed-nesterov"'
-            )
-        if problems:
-            raise ValueError("; ".join(problems))
-        return self
-
-
-class CodecSection(_Section):
-    """[codec]: how pseudo-gradients are packed."""
-
-    name: Literal["float32", "float16", "int8", "int4", "sparse", "lowrank"] = Field(
-        description='"float32", "float16", "int8", "int4" (blockwise), "sparse" (the largest 64 of 4096: a round of 2, '
-        '4 or 8 peers moves 91, 57 or 34 times less than with "float32", with "int4" 7.5) or "lowrank" (matrices as '
-        "factors)"
-    )
-    version: int = Field(
-        default=1, ge=1, le=2**16,
-        description="version of that codec's bytes, and of those of its averages: 2 for \"sparse\", 1 for the others",
-    )  # fmt: skip
-    rank: int = Field(default=0, ge=0, description='rank of the factors of "lowrank"; 0 with the others')
-    window: int = Field(
-        default=0, ge=0, le=10**6,
-        description="outer steps of a fragment after which the rank is estimated anew, at most rank; 0: never",
-    )  # fmt: skip
-    kept: float = Field(
-        default=0.0, ge=0, lt=1, description="share of the outer momentum's energy that the estimated rank must hold"
-    )
-    error_feedback: float = Field(
-        ge=0, le=1, description="share of the packing error that is carried to the next round; 0: none"
-    )
-
-    @model_validator(mode="after")
-    def _known_version(self) -> Self:
-        known = CODECS[self.name].version
-        if self.version != known:
-            newer = "update atoll to take part" if self.version > known else "an older atoll is needed to take part"
-            raise VersionError(
-                f'codec.version = {self.version} with codec.name = "{self.name}", of which this atoll reads and writes '
-                f"version {known} (in a manifest without codec.version it is 1); {newer}, and in a manifest of your "
-                f"own set codec.version to {known}"
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _consistent(self) -> Self:
-        problems = []
-        if self.name in ("sparse", "lowrank") and self.error_feedback == 0:
-            lost = "63 of 64 values" if self.name == "sparse" else "all but a few directions of each matrix"
-            usual = "0.95" if self.name == "sparse" else "1"
-            problems.append(
-                f'name = "{self.name}" with error_feedback = 0 would throw {lost} away; set error_feedback to {usual}, '
-                "or use another codec"
-            )
-        if self.name == "lowrank" and self.rank == 0:
-            problems.append('name = "lowrank" needs a rank; set rank to 1 or more')
-        if self.window and self.name != "lowrank":
-            problems.append(
-                f'window = {self.window} with name = "{self.name}", which has no rank to estimate; leave it out, or '
-                'set name to "lowrank"'
-            )
-        if self.window and not self.kept:
-            problems.append(f"window = {self.window} needs kept, a share between 0 and 1; set kept to 0.9")
-        if self.kept and not self.window:
-            problems.append(f"kept = {self.kept} without window does nothing; leave it out, or set window to 10")
-        if self.name != "lowrank" and self.rank:
-            problems.append(
-                f'rank = {self.rank} with name = "{self.name}" does nothing; leave it out, or set name to "lowrank"'
-            )
-        if problems:
-            raise ValueError("; ".join(problems))
-        return self
-
-
-class StateSection(_Section):
-    """[state]: the shape of the global state and where it starts."""
-
-    parameters: int = Field(ge=1, le=2**40, description="elements of the flattened model")
-    chunk: int = Field(ge=64, le=2**22, description="elements in a chunk, a power of two")
-    layers: Layers = Field(
-        default=(),
-        max_length=MAX_LAYERS,
-        description="elements of the tensors of each layer, in flat order, by which fragments are cut and tensors "
-        'merged; empty with one fragment and average = "mean"',
-    )
-    embeddings: Numbers = Field(
-        default=(),
-        max_length=MAX_LAYERS,
-        description='numbers of the tensors, from 0 in flat order, that have a weighted mean where average = "radial"',
-    )
-    columns: Columns = Field(
-        default=(), max_length=MAX_TENSORS, description='columns of each of these tensors, for "lowrank"; else empty'
-    )
-    theta0: str = Field(pattern=_DIGEST, description="digest of the initial state, hex")
-    checkpoint_every: int = Field(ge=1, le=10**6, description="outer steps from one checkpoint to the next (K)")
-
-    _check_chunk = field_validator("chunk")(_power_of_two)
-
-    @model_validator(mode="after")
-    def _consistent(self) -> Self:
-        chunks = -(-self.parameters // self.chunk)
-        if chunks > MAX_CHUNKS:
-            raise ValueError(
-                f"parameters = {self.parameters} makes {chunks} chunks of {self.chunk}, and {MAX_CHUNKS} are allowed; "
-                "use larger chunks"
-            )
-        size = sum(sum(layer) for layer in self.layers)
-        if self.layers and size != self.parameters:
-            raise ValueError(f"layers of {size} elements together, and parameters = {self.parameters}")
-        sizes = [size for layer in self.layers for size in layer]
-        if self.columns and len(self.columns) != len(sizes):
-            raise ValueError(f"columns of {len(self.columns)} tensors, and layers have {len(sizes)}")
-        for size, width in zip(sizes, self.columns, strict=False):
-            if size % width:
-                raise ValueError(f"columns: {width} columns do not divide a tensor of {size} elements")
-        return self
-
-
-class BudgetSection(_Section):
-    """[budget]: how much the run does."""
-
-    rounds: int = Field(
-        ge=1, le=10**7, description="outer steps of the whole run, of each fragment; schedules follow them"
-    )
-
-
-class AccessSection(_Section):
-    """[access]: who may take part."""
-
-    admit: Literal["open", "list"] = Field(description='"open": whoever comes; "list": only the peers listed')
-    peers: Strings = Field(max_length=MAX_PEERS, description="the peer ids admitted by a list")
-
-    @model_validator(mode="after")
-    def _consistent(self) -> Self:
-        problems = []
-        for peer in self.peers:
-            try:
-                _peer(peer)
-            except ValueError as error:
-                problems.append(str(error))
-        problems += [f"{peer} is listed {count} times" for peer, count in Counter(self.peers).items() if count > 1]
-        if self.admit == "list" and not self.peers:
-            problems.append('admit = "list" with no peers listed: nobody could take part')
-        if self.admit == "open" and self.peers:
-            problems.append('peers are listed, but admit = "open" ignores them; use admit = "list" or peers = []')
-        if problems:
-            raise ValueError("; ".join(problems[:5]))
-        return self
-
-
-class Manifest(_Section):
+class Manifest(Section):
     """A run's manifest. Immutable; every instance is valid by itself, signed or not."""
 
     protocol: int = Field(description="version of the protocol")
@@ -645,7 +213,7 @@ class Manifest(_Section):
     @field_validator("owner")
     @classmethod
     def _owner(cls, value: str) -> str:
-        return value and _peer(value)
+        return value and check_peer_id(value)
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
@@ -659,143 +227,15 @@ class Manifest(_Section):
                 'round.merge = "eager" previews the outer step of "nesterov" or "sgd", which outer.optimizer = '
                 '"delayed-nesterov" does not take; use round.merge = "carry"'
             )
-        self._check_rank()
-        self._check_fragments()
-        self._check_tensors()
+        check_rank(self)
+        check_fragments(self)
+        check_tensors(self)
         if self.signature and not self.owner:
             raise ValueError("there is a signature, but no owner; sign it again")
         size = len(canonical_json(self._signed_part()))
         if size > MAX_MANIFEST:
             raise ValueError(f"expected at most {MAX_MANIFEST} bytes, found {size}")
         return self
-
-    def _check_rank(self) -> None:
-        """Whether matrices can travel as factors, if they are to."""
-        codec, state = self.codec, self.state
-        if self.round.least_steps and not codec.window:
-            raise ValueError(
-                f"round.least_steps = {self.round.least_steps} without codec.window does nothing; leave it out, or let "
-                'the rank of codec.name = "lowrank" be estimated anew with codec.window = 10 and codec.kept = 0.9'
-            )
-        if codec.name != "lowrank":
-            if state.columns:
-                raise ValueError(f'state.columns with codec.name = "{codec.name}" does nothing; leave it out')
-            return
-        rules = self.round
-        if codec.window and rules.overlap > rules.inner_steps // rules.fragments:
-            raise ValueError(
-                f"codec.window = {codec.window} with overlap = {rules.overlap}: a rank is estimated between two "
-                "rounds, and several would be in flight at once; the longest overlap is "
-                f"{rules.inner_steps // rules.fragments}"
-            )
-        if self.outer.optimizer == "sgd":
-            raise ValueError(
-                'codec.name = "lowrank" finds the directions of its factors in the outer momentum, and outer.optimizer '
-                '= "sgd" has none; use outer.optimizer = "nesterov" (its momentum may be 0)'
-            )
-        if self.round.average == "radial":
-            raise ValueError(
-                'codec.name = "lowrank" sends parts of tensors, of which round.average = "radial" takes norms; use '
-                'round.average = "mean", or codec.name = "int4"'
-            )
-        if not state.layers or not state.columns:
-            raise ValueError(
-                'codec.name = "lowrank" needs state.layers and state.columns, the shapes of the model\'s tensors; '
-                f"{SIGNING}"
-            )
-
-    def _check_largest_rank(self) -> None:
-        layout, rank = self.layout, self.codec.rank
-        if not isinstance(layout, LowRankLayout):
-            return
-        shapes = [(piece.rows, piece.columns) for pieces in layout.pieces for piece in pieces]
-        most = largest_rank(shapes)
-        if most == 0:
-            raise ValueError(
-                'codec.name = "lowrank" makes no matrix of the model, in chunks of state.chunk = '
-                f'{self.state.chunk} elements, half as large; use larger chunks, or codec.name = "int4"'
-            )
-        if rank > most:
-            rows, columns = max(shapes, key=lambda shape: largest_rank([shape]))
-            raise ValueError(
-                f"codec.rank = {rank} makes no matrix of the model half as large: the largest in one chunk has {rows} "
-                f"rows and {columns} columns; the most is {most}"
-            )
-
-    def _check_fragments(self) -> None:
-        rules, state = self.round, self.state
-        if rules.fragments == 1 and self.codec.name == "lowrank":
-            if rules.packing != "balanced":
-                raise ValueError(
-                    f'round.packing = "{rules.packing}" with round.fragments = 1 does nothing; leave it out, or set '
-                    "round.fragments to 2 or more"
-                )
-            self._check_count()
-            return
-        if rules.fragments == 1:
-            idle = state.layers and rules.average == "mean"
-            if rules.packing != "balanced" or idle:
-                what = "state.layers" if idle else f'round.packing = "{rules.packing}"'
-                raise ValueError(
-                    f"{what} with round.fragments = 1 does nothing; leave it out, or set round.fragments to 2 or more"
-                )
-            return
-        if not state.layers:
-            raise ValueError(
-                f"round.fragments = {rules.fragments} needs state.layers, the sizes of the model's tensors; {SIGNING}"
-            )
-        tensors, layers = sum(map(len, state.layers)), len(state.layers)
-        most, what = (tensors, "tensors") if rules.packing == "balanced" else (layers, "layers")
-        if rules.fragments > MAX_FRAGMENTS <= most:
-            raise ValueError(f"round.fragments = {rules.fragments}: the most is {MAX_FRAGMENTS}")
-        if rules.fragments > most:
-            raise ValueError(
-                f"round.fragments = {rules.fragments} exceeds the {most} {what} of the model (state.layers); the most "
-                f"is {most}"
-            )
-        self._check_count()
-
-    def _check_count(self) -> None:
-        if self.layout.count > MAX_CHUNKS:
-            raise ValueError(
-                f"round.fragments = {self.round.fragments} makes {self.layout.count} chunks, and {MAX_CHUNKS} are "
-                "allowed; use larger chunks"
-            )
-        self._check_largest_rank()
-
-    def _check_tensors(self) -> None:
-        rules, state = self.round, self.state
-        if rules.average == "mean":
-            if state.embeddings:
-                raise ValueError(
-                    'state.embeddings with round.average = "mean" does nothing, for all tensors have a mean; leave it '
-                    'out, or set round.average to "radial"'
-                )
-            return
-        if not state.layers:
-            raise ValueError(
-                f'round.average = "radial" needs state.layers, the sizes of the model\'s tensors; {SIGNING}'
-            )
-        tensors = sum(map(len, state.layers))
-        last = -1
-        for number in state.embeddings:
-            if not last < number < tensors:
-                raise ValueError(
-                    f"state.embeddings: expected rising numbers of tensors from 0 to {tensors - 1}, found {number} "
-                    f"after {last}" if last >= 0 else
-                    f"state.embeddings: expected numbers of tensors from 0 to {tensors - 1}, found {number}"
-                )  # fmt: skip
-            last = number
-        if len(state.embeddings) == tensors:
-            raise ValueError(
-                'round.average = "radial" with all tensors in state.embeddings is the mean; set round.average to "mean"'
-            )
-        most = MAX_NORMS // (NORM_BYTES * self.merging.most_norms)
-        if rules.max_group > most:
-            raise ValueError(
-                f'round.max_group = {rules.max_group} with round.average = "radial" makes more than {MAX_NORMS} bytes '
-                f"of norms a chunk, of {self.merging.most_norms} tensors; the most is {most}, or use smaller chunks"
-            )
 
     @cached_property
     def layout(self) -> ChunkLayout:
@@ -1010,42 +450,12 @@ class Manifest(_Section):
         comments: by table and key, for the tables that are opaque here. auto: table and key of the fields that are to
         follow from the others: a draft, which only signing completes.
         """
-        values = self.written()
-        now = {}
-        for table, name in auto:
-            if name in values[table]:
-                value, values[table][name] = values[table][name], AUTO
-                now[table, name] = (
-                    f" (now {value})" if not isinstance(value, tuple) and len(f"{value}") <= BRIEF else ""
-                )
-        lines = [DRAFT_HEADING if auto else HEADING, ""]
-        tables = []
-        for key, field in type(self).model_fields.items():
-            if isinstance(values[key], dict):
-                tables += ["", f"# {field.description}", f"[{key}]"]
-                section = getattr(type(getattr(self, key)), "model_fields", {})
-                for inner, value in values[key].items():
-                    known = section[inner].description if inner in section else comments.get(key, {}).get(inner)
-                    tables.append(_line(inner, value, (known or "") + now.get((key, inner), "")))
-            else:
-                lines.append(_line(key, values[key], field.description or ""))
-        return "\n".join(lines + tables) + "\n"
-
-
-def automatic(raw: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Table and key of what is :data:`AUTO` in a draft."""
-    tables = ((name, table) for name, table in raw.items() if isinstance(table, Mapping))
-    return [(name, key) for name, table in tables for key, value in table.items() if value == AUTO and key != "path"]
+        return render_toml(self, self.written(), comments, auto)
 
 
 def _not_signed(path: str | os.PathLike[str]) -> str:
     command = f"atoll manifest sign {shlex.quote(os.fspath(path))} --key owner.key"
     return f"the manifest is not signed yet; sign it with: {command}"
-
-
-def _line(key: str, value: Any, comment: str) -> str:
-    text = toml_array(value) if isinstance(value, list | tuple) else toml_value(value)
-    return wrapped_comment(f"{key} = {text}", comment)
 
 
 def _in_file(path: str | os.PathLike[str], error: ManifestError) -> str:
@@ -1075,28 +485,3 @@ def suggested_chunk(parameters: int, fragments: object = 1, largest: int = 0) ->
     if isinstance(fragments, int) and fragments > 0:
         parameters //= fragments
     return min(max(1 << max(parameters // 128, 1).bit_length() - 1, 1 << 12), 1 << 20)
-
-
-def read_manifest_file(path: str | os.PathLike[str]) -> bytes:
-    """The bytes of a manifest file, bounded. Raises :class:`ManifestError` when it cannot be read."""
-    try:
-        with Path(path).open("rb") as file:
-            data = file.read(MAX_MANIFEST + 1)
-    except FileNotFoundError:
-        raise ManifestError(f"there is no manifest at {path}; write one with: atoll manifest new -o {path}") from None
-    except OSError as error:
-        raise ManifestError(f"{why_unreadable(path, error)}; expected a manifest, a TOML file") from None
-    return data
-
-
-def read_toml(text: str | bytes) -> dict[str, Any]:
-    """Parse the text of a manifest, bounded. Raises :class:`ManifestError`."""
-    try:
-        data = text.encode() if isinstance(text, str) else text
-        if len(data) > MAX_MANIFEST:
-            raise ManifestError(f"the manifest is too long: expected at most {MAX_MANIFEST} bytes")
-        return tomllib.loads(data.decode())
-    except UnicodeError:
-        raise ManifestError("the manifest is not a TOML file: it is not UTF-8 text") from None
-    except (tomllib.TOMLDecodeError, RecursionError, ValueError) as error:
-        raise ManifestError(f"the manifest is not a TOML file: {error}") from None

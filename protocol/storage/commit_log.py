@@ -35,6 +35,12 @@ MAX_COMMIT = 128 * 1024 * 1024
 """Bytes of the largest commit that is read: a million chunks with their contributors fit."""
 KEEP_DAMAGED = 4
 """Damaged files kept for a human; older ones are removed."""
+MOST = 64
+"""Commits that are kept."""
+ROOM = 2
+"""Bytes a parameter that they may take: a node whose disk is full must not run out of memory for it."""
+LEAST_ROOM = 64 << 20
+"""Bytes that they may take with any model."""
 _SIZES = struct.Struct(">8sII")
 _HASH = 32
 
@@ -247,6 +253,26 @@ class CommitLog:
             self._disk.remove(entry.name)
 
 
+class Unlogged(CommitLog):
+    """The newest of them, and the very last one whatever its size. parameters: of the model."""
+
+    def __init__(self, run_id: bytes, parameters: int, warn: Callable[[str], None]) -> None:
+        super().__init__(MemoryDisk(), run_id, warn)
+        self._room = max(ROOM * parameters, LEAST_ROOM)
+
+    def keep(self, commit: Commit, chunks: Sequence[Buffer]) -> None:
+        """Take a commit with its averaged chunks, in place of the lowest ones if need be."""
+        if self.get(hash_of(commit.body)) is not None:
+            return
+        size = sum(map(len, chunks))
+        for count, entry in enumerate(reversed(self.entries()), 2):
+            size += entry.offsets[-1]
+            if count > MOST or size > self._room:
+                self.prune(entry.head.height + 1)
+                break
+        self.append(commit, chunks)
+
+
 def set_aside(disk: Disk, name: str, reason: str, warn: Callable[[str], None]) -> None:
     """Move a damaged file to ``damaged/``, keep a few of those, report."""
     kept = f"damaged/{name.rpartition('/')[2]}"
@@ -306,31 +332,3 @@ def _find(hashes: bytes, wanted: bytes) -> int | None:
     while at >= 0 and at % _HASH:
         at = hashes.find(wanted, at + 1)
     return at // _HASH if at >= 0 else None
-
-
-MOST = 64
-"""Commits that are kept."""
-ROOM = 2
-"""Bytes a parameter that they may take: a node whose disk is full must not run out of memory for it."""
-LEAST_ROOM = 64 << 20
-"""Bytes that they may take with any model."""
-
-
-class Unlogged(CommitLog):
-    """The newest of them, and the very last one whatever its size. parameters: of the model."""
-
-    def __init__(self, run_id: bytes, parameters: int, warn: Callable[[str], None]) -> None:
-        super().__init__(MemoryDisk(), run_id, warn)
-        self._room = max(ROOM * parameters, LEAST_ROOM)
-
-    def keep(self, commit: Commit, chunks: Sequence[Buffer]) -> None:
-        """Take a commit with its averaged chunks, in place of the lowest ones if need be."""
-        if self.get(hash_of(commit.body)) is not None:
-            return
-        size = sum(map(len, chunks))
-        for count, entry in enumerate(reversed(self.entries()), 2):
-            size += entry.offsets[-1]
-            if count > MOST or size > self._room:
-                self.prune(entry.head.height + 1)
-                break
-        self.append(commit, chunks)

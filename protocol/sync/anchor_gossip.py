@@ -20,7 +20,7 @@ from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import PeerMisbehaved, StreamClosed, TransportError
 from atoll.protocol.base.refusal_log import Events
-from atoll.protocol.membership.backoff import PutOff
+from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.anchor_proofs import keep_quietly
 from atoll.protocol.storage.store import Store
@@ -143,7 +143,7 @@ async def exchange(transport: Transport, peer: PeerId, sealed: bytes, *, timeout
         await stream.close()
 
 
-class Guide:
+class AnchorTracker:
     """A peer's dealings with anchors: it keeps the newest on disk, says what it means, passes it on, and knows which
     claimed heads are worth a look.
 
@@ -178,7 +178,7 @@ class Guide:
         self._told: tuple[bytes, bool] | None = None
         self._claims: dict[PeerId, Anchor] = {}
         """The anchor that a peer says is behind its head."""
-        self._doubts = PutOff(transport.now, manifest.round.silence, 60 * manifest.round.silence)
+        self._doubts = Backoff(transport.now, manifest.round.silence, 60 * manifest.round.silence)
         """Who said so and could not show it: that is not believed for T, then for twice as long, at most for 60T."""
 
     # --- the anchor itself
@@ -279,3 +279,7 @@ class Guide:
         theirs = anchor is not None and (anchored == anchor.head.id or self.holds(head.id))
         mine = self.holds(own.id)
         return theirs if theirs != mine else better(head, own)
+
+
+Guide = AnchorTracker
+"""Alias of :class:`AnchorTracker`, kept for compatibility."""

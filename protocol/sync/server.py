@@ -9,138 +9,89 @@ round; while an answer has to wait it sends :class:`Wait`, so that being slow on
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Annotated, NamedTuple, Protocol, TypeVar
-
-import msgspec
+from typing import NamedTuple, Protocol
 
 from atoll.protocol.base.errors import (
-    AtollError,
-    Fault,
-    NetworkError,
     PeerMisbehaved,
-    PeerSlow,
     ResourceError,
     StateError,
     StreamClosed,
-    TransportError,
-    WrongRun,
 )
-from atoll.protocol.base.printable import printable
-from atoll.protocol.rules.manifest import MAX_MANIFEST, Manifest
 from atoll.protocol.storage.anchor_proofs import Lineage
 from atoll.protocol.storage.commit_log import LogEntry
-from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.anchor import SealedAnchor
-from atoll.protocol.wire.messages import Digest, Head, Natural, decode, encode
+from atoll.protocol.wire.messages import Head, decode, encode
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
-PROTOCOL = "sync/1"
-MANIFEST_PROTOCOL = "manifest/1"
-REQUEST_LIMIT = 1024
-"""Bytes of the largest request."""
-PAGE_COMMITS = 256
-"""Commits in one answer, at most."""
-PAGE_BYTES = 1 << 20
-"""An answer with commits ends with the one that passes this size."""
-ENVELOPE = 64
-"""Bytes that a response adds to the data it carries, at most."""
-MAX_HELD = 64
-"""Checkpoints that one peer may say it holds."""
-SLOWEST = 32e3
-"""Bytes per second below which a donor is given up."""
+from .client import SLOWEST, Declined, T, ask, expect, fetch_manifest, manifest_of, receive_response, send_request
+from .messages import (
+    ENVELOPE,
+    MANIFEST_PROTOCOL,
+    MAX_HELD,
+    PAGE_BYTES,
+    PAGE_COMMITS,
+    PROTOCOL,
+    REQUEST_LIMIT,
+    Bodies,
+    Chain,
+    Data,
+    GetBlob,
+    GetChain,
+    GetChunk,
+    GetHashes,
+    GetHeads,
+    GetLineage,
+    GetManifest,
+    Heads,
+    Missing,
+    Refused,
+    Request,
+    Response,
+    Wait,
+)
 
-T = TypeVar("T")
-
-
-class GetHeads(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="heads?"):
-    """What do you have? Answered by :class:`Heads`."""
-
-
-class GetChain(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="chain?"):
-    """The commits from height ``first`` (or as low as the log reaches) up to ``head``. Answered by :class:`Chain`."""
-
-    head: Digest
-    first: Natural
-
-
-class GetHashes(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="hashes?"):
-    """The hashes of all blobs of a checkpoint, 32 bytes each, as one :class:`Data`."""
-
-    checkpoint: Digest
-
-
-class GetBlob(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="blob?"):
-    """One blob of a checkpoint, as :class:`Data`."""
-
-    checkpoint: Digest
-    index: Natural
-
-
-class GetChunk(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="chunk?"):
-    """An averaged chunk by its hash, as :class:`Data`."""
-
-    hash: Digest
-
-
-class GetLineage(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="lineage?"):
-    """The bodies of a commit and of those before it, down to height ``above`` + 1. Answered by :class:`Bodies`."""
-
-    commit: Digest
-    above: Natural
-
-
-class GetManifest(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="manifest?"):
-    """The run's signed manifest as TOML, as :class:`Data`. Only under :data:`MANIFEST_PROTOCOL`."""
-
-
-Request = GetHeads | GetChain | GetHashes | GetBlob | GetChunk | GetLineage
-
-
-class Heads(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="heads"):
-    best: Head
-    """The best head whose state can be had from this donor."""
-    checkpoints: Annotated[list[Head], msgspec.Meta(max_length=MAX_HELD)]
-    """The commits whose checkpoints it holds."""
-    anchor: SealedAnchor
-    """The organiser's newest anchor that it knows; empty: none."""
-    anchored: bool
-    """Whether that anchor is behind :attr:`best`."""
-
-
-class Bodies(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="lineage"):
-    bodies: Annotated[list[bytes], msgspec.Meta(max_length=PAGE_COMMITS)]
-    """Encoded bodies, each the parent of the one before. When the last is not low enough, ask again from its parent."""
-
-
-class Chain(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="chain"):
-    commits: Annotated[list[bytes], msgspec.Meta(max_length=PAGE_COMMITS)]
-    """Encoded commits, by height, without a gap. When the last is not the head, ask again from the next height."""
-
-
-class Data(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="data"):
-    data: bytes
-
-
-class Missing(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="missing"):
-    """What was asked for is not here (any more)."""
-
-
-class Wait(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="wait"):
-    """A sign of life: the answer is still to come."""
-
-
-class Refused(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="refused"):
-    """No answer, and the stream ends: the donor is busy, or does not admit the client."""
-
-    reason: Annotated[str, msgspec.Meta(max_length=200)]
-    retry: bool
-    """Whether it makes sense to ask again a little later."""
-
-
-Response = Heads | Chain | Bodies | Data | Missing | Wait | Refused
+# Includes the messages and the client functions, which are part of this module's public interface.
+__all__ = [
+    "ENVELOPE",
+    "MANIFEST_PROTOCOL",
+    "MAX_HELD",
+    "PAGE_BYTES",
+    "PAGE_COMMITS",
+    "PROTOCOL",
+    "REQUEST_LIMIT",
+    "SLOWEST",
+    "Bodies",
+    "Chain",
+    "Data",
+    "Declined",
+    "Donor",
+    "GetBlob",
+    "GetChain",
+    "GetChunk",
+    "GetHashes",
+    "GetHeads",
+    "GetLineage",
+    "GetManifest",
+    "Heads",
+    "InUse",
+    "Limits",
+    "Missing",
+    "Refused",
+    "Request",
+    "Response",
+    "Source",
+    "T",
+    "Wait",
+    "ask",
+    "expect",
+    "fetch_manifest",
+    "manifest_handler",
+    "manifest_of",
+    "receive_response",
+    "send_request",
+    "serve_manifest",
+]
 
 
 class Source(Protocol):
@@ -507,80 +458,6 @@ def _data(data: bytes | None) -> Response:
     return Missing() if data is None else Data(data)
 
 
-class Declined(TransportError):
-    """A donor does not give this, or not now; nothing is wrong with it. ``retry``: it may a little later."""
-
-    fault = Fault.SLOW
-
-    def __init__(self, message: str, *, retry: bool = False) -> None:
-        super().__init__(message)
-        self.retry = retry
-
-
-async def receive_response(
-    transport: Transport, stream: Stream, limit: int, patience: float
-) -> Heads | Chain | Bodies | Data | Missing:
-    """The next answer. ``limit``: bytes of data in it. ``patience``: seconds without a byte after which a donor counts
-    as silent; one that trickles, or announces delays for ever, is given up too.
-
-    Raises :class:`Declined` when the donor refuses, :class:`TransportError` when it is silent or breaks the protocol.
-    """
-    began = transport.now()
-    longest = 4 * patience + limit / SLOWEST
-    while True:
-        # Reading must not be cancelled and begun again, so the clock is watched beside it.
-        reading = asyncio.ensure_future(stream.receive(max(limit + ENVELOPE, REQUEST_LIMIT)))
-        try:
-            while not reading.done():
-                now = transport.now()
-                left = min(max(stream.last_heard, began) + patience, began + longest) - now
-                if left <= 0:
-                    what = "is silent" if now - began < longest else f"took {longest:.0f} s for {limit} bytes"
-                    raise PeerSlow(f"{stream.peer} {what}")
-                await asyncio.wait([reading], timeout=left)
-        finally:
-            reading.cancel()
-            # Looked at even when it is done: it may have failed at the very moment at which this was cancelled.
-            await asyncio.gather(reading, return_exceptions=True)
-        response: Response = decode(reading.result(), Response, stream.peer)  # type: ignore[arg-type]
-        if isinstance(response, Refused):
-            raise Declined(f"{stream.peer} refuses: {printable(response.reason)}", retry=response.retry)
-        if not isinstance(response, Wait):
-            return response
-
-
-async def send_request(stream: Stream, request: Request | GetManifest, patience: float) -> None:
-    """Send a request; a donor that takes none for so long counts as silent."""
-    try:
-        async with asyncio.timeout(patience):
-            await stream.send(encode(request))
-    except TimeoutError:
-        raise PeerSlow(f"{stream.peer} takes no requests") from None
-
-
-async def ask(
-    transport: Transport, peer: PeerId, request: Request | GetManifest, kind: type[T], *, limit: int, patience: float,
-    protocol: str = PROTOCOL,
-) -> T:  # fmt: skip
-    """One request on a stream of its own. Raises :class:`TransportError`; :class:`PeerMisbehaved` when the answer is
-    of another kind."""
-    stream = await transport.open(peer, protocol, timeout=patience)
-    try:
-        await send_request(stream, request, patience)
-        return expect(await receive_response(transport, stream, limit, patience), kind, peer)
-    finally:
-        await stream.close()
-
-
-def expect(response: object, kind: type[T], peer: PeerId) -> T:
-    """The response, if it is of the expected kind; :class:`Declined` for :class:`Missing`."""
-    if isinstance(response, kind):
-        return response
-    if isinstance(response, Missing):
-        raise Declined(f"{peer} does not have it")
-    raise PeerMisbehaved(f"{type(response).__name__} in place of {kind.__name__}", peer)
-
-
 def manifest_handler(toml: bytes) -> Callable[[Stream], Awaitable[None]]:
     """A handler for :data:`MANIFEST_PROTOCOL` that serves a signed manifest, to anyone who knows the address."""
     frame = encode(Data(toml))
@@ -599,45 +476,3 @@ def manifest_handler(toml: bytes) -> Callable[[Stream], Awaitable[None]]:
 async def serve_manifest(transport: Transport, toml: bytes) -> None:
     """Serve the run's signed manifest."""
     await transport.serve(MANIFEST_PROTOCOL, manifest_handler(toml))
-
-
-async def fetch_manifest(transport: Transport, peer: PeerId, run_id: bytes, *, timeout: float = 10.0) -> bytes:
-    """The signed manifest of a run as TOML, from a peer that is known by address only; signature and run id checked.
-
-    Raises :class:`TransportError` when the peer does not answer, :class:`WrongRun` when it serves another run,
-    :class:`~atoll.protocol.base.errors.ManifestError` when what it serves is no valid signed manifest, and
-    :class:`~atoll.protocol.base.errors.VersionError` when the run speaks another version of the protocol.
-    """
-    data = await ask(
-        transport, peer, GetManifest(), Data, limit=MAX_MANIFEST, patience=timeout, protocol=MANIFEST_PROTOCOL
-    )
-    manifest = Manifest.from_toml(data.data)
-    if manifest.run_id != run_id:
-        raise WrongRun(
-            f"{peer} serves run {manifest.run_id.hex()[:12]} ({manifest.name}), the address names run "
-            f"{run_id.hex()[:12]}; ask for the current address of the run"
-        )
-    manifest.check_signature()
-    return data.data
-
-
-async def manifest_of(transport: Transport, run: RunAddress, timeout: float, others: Sequence[PeerId] = ()) -> Manifest:
-    """The signed manifest from a peer of the address, or from one of some others, each asked for so many seconds at
-    most. Its hash must be the run id, so any peer may give it."""
-    reasons: list[str] = []
-    wrong: WrongRun | None = None
-    for peer in run.peer_ids:
-        try:
-            return Manifest.from_toml(await fetch_manifest(transport, peer, run.run_id, timeout=min(timeout, 20.0)))
-        except WrongRun as error:
-            wrong = error  # the next one may be of this run all the same
-        except NetworkError as error:
-            reasons.append(str(error))
-    for peer in others:
-        # These are named by nobody but themselves: whatever is wrong with what one gives is wrong with it alone.
-        with contextlib.suppress(AtollError):
-            return Manifest.from_toml(await fetch_manifest(transport, peer, run.run_id, timeout=min(timeout, 20.0)))
-    if wrong is not None and not reasons:
-        raise wrong
-    reasons += [str(wrong)] if wrong is not None else []
-    raise NetworkError(f"no peer of the address gave the run's manifest: {'; '.join(reasons)}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from atoll.protocol.membership.backoff import PutOff
+from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.wire.transport import PeerId
 
 A, B = PeerId("a"), PeerId("b")
@@ -10,7 +10,7 @@ A, B = PeerId("a"), PeerId("b")
 
 def test_each_time_lasts_twice_as_long_up_to_the_most() -> None:
     now = [0.0]
-    away = PutOff(lambda: now[0], 8.0, 20.0)
+    away = Backoff(lambda: now[0], 8.0, 20.0)
     lasted = []
     for _ in range(4):
         began = now[0]
@@ -23,7 +23,7 @@ def test_each_time_lasts_twice_as_long_up_to_the_most() -> None:
 
 def test_it_lasts_no_longer_than_the_last_time_where_that_is_said() -> None:
     now = [0.0]
-    away = PutOff(lambda: now[0], 8.0, 20.0)
+    away = Backoff(lambda: now[0], 8.0, 20.0)
     for longer, until in ((False, 8.0), (True, 24.0), (False, 40.0)):
         away.add(A, longer=longer)
         now[0] = until - 1.0
@@ -34,7 +34,7 @@ def test_it_lasts_no_longer_than_the_last_time_where_that_is_said() -> None:
 
 def test_only_who_is_away_now_is_named_and_a_pardon_begins_anew() -> None:
     now = [0.0]
-    away = PutOff(lambda: now[0], 8.0, 64.0)
+    away = Backoff(lambda: now[0], 8.0, 64.0)
     away.add(A)
     now[0] = 5.0
     away.add(B)

@@ -13,7 +13,7 @@ from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.network import SimNetwork, SimTransport
 from atoll.protocol.storage.store import Store
-from atoll.protocol.sync.anchor_gossip import Guide
+from atoll.protocol.sync.anchor_gossip import AnchorTracker
 from atoll.protocol.sync.fetcher import Fetcher, Plan
 from atoll.protocol.sync.server import Bodies, Donor, GetLineage, Request, Response, Wait
 from atoll.protocol.wire.anchor import Anchor, seal_anchor
@@ -86,7 +86,7 @@ def join(twist: Twist = as_it_is, anchor: Anchor | None = None) -> tuple[Plan | 
 
     async def ask(transport: SimTransport) -> Plan | None:
         here = Store(MemoryDisk(), RUN.run_id, RUN.layout)
-        guide = Guide(
+        guide = AnchorTracker(
             transport, RUN.verifier, MANIFEST, here, events=lambda *_, **__: None, others=list, changed=lambda: None,
             found=lambda head: None, publish=lambda: None, refused=lambda *_: None,
         )  # fmt: skip
@@ -170,8 +170,8 @@ def test_a_lineage_in_many_pages_keeps_nobody_for_long(monkeypatch: pytest.Monke
     """Each page came just in time, and all of them together might take an hour."""
     for module in ("transfer", "fetch"):
         monkeypatch.setattr(f"atoll.protocol.{module}.PAGE_COMMITS", 1)
-    monkeypatch.setattr("atoll.protocol.sync.fetcher.SLOWEST", 1e9)
-    monkeypatch.setattr("atoll.protocol.sync.fetcher.WAY", 3)
+    monkeypatch.setattr("atoll.protocol.sync.planner.SLOWEST", 1e9)
+    monkeypatch.setattr("atoll.protocol.sync.planner.WAY", 3)
 
     class Dawdling(Twisting):
         async def _answer(self, client: Any, frame: bytes, request: Request) -> None:

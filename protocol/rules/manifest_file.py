@@ -1,0 +1,96 @@
+"""Reading and writing manifest files and drafts as TOML."""
+
+from __future__ import annotations
+
+import os
+import tomllib
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+from pydantic import (
+    BaseModel,
+)
+
+from atoll.protocol.base.errors import ManifestError, why_unreadable
+from atoll.protocol.base.toml_writer import toml_array, toml_value, wrapped_comment
+
+MAX_MANIFEST = 256 * 1024
+"""Bytes of the longest manifest, as TOML and in canonical form."""
+HEADING = "# Manifest of an atoll run. Its hash is the run id; whoever changes a value makes another run."
+DRAFT_HEADING = """\
+# Draft of an atoll run's manifest: edit it, then sign it (atoll manifest sign). What is "auto" follows from the rest,
+# and signing puts it in (in brackets: what it is before you edit). Write a value to choose it yourself."""
+BRIEF = 20
+"""Letters of a value that a draft shows in brackets."""
+AUTO = "auto"
+"""What stands in a draft for a field that follows from others: signing puts its value there."""
+
+
+def automatic(raw: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Table and key of what is :data:`AUTO` in a draft."""
+    tables = ((name, table) for name, table in raw.items() if isinstance(table, Mapping))
+    return [(name, key) for name, table in tables for key, value in table.items() if value == AUTO and key != "path"]
+
+
+def read_manifest_file(path: str | os.PathLike[str]) -> bytes:
+    """The bytes of a manifest file, bounded. Raises :class:`ManifestError` when it cannot be read."""
+    try:
+        with Path(path).open("rb") as file:
+            data = file.read(MAX_MANIFEST + 1)
+    except FileNotFoundError:
+        raise ManifestError(f"there is no manifest at {path}; write one with: atoll manifest new -o {path}") from None
+    except OSError as error:
+        raise ManifestError(f"{why_unreadable(path, error)}; expected a manifest, a TOML file") from None
+    return data
+
+
+def read_toml(text: str | bytes) -> dict[str, Any]:
+    """Parse the text of a manifest, bounded. Raises :class:`ManifestError`."""
+    try:
+        data = text.encode() if isinstance(text, str) else text
+        if len(data) > MAX_MANIFEST:
+            raise ManifestError(f"the manifest is too long: expected at most {MAX_MANIFEST} bytes")
+        return tomllib.loads(data.decode())
+    except UnicodeError:
+        raise ManifestError("the manifest is not a TOML file: it is not UTF-8 text") from None
+    except (tomllib.TOMLDecodeError, RecursionError, ValueError) as error:
+        raise ManifestError(f"the manifest is not a TOML file: {error}") from None
+
+
+def render_toml(
+    manifest: BaseModel,
+    values: dict[str, Any],
+    comments: Mapping[str, Mapping[str, str]],
+    auto: Collection[tuple[str, str]],
+) -> str:
+    """Format a manifest as TOML, with a comment on each field.
+
+    Args:
+        manifest: The manifest, whose field descriptions become the comments.
+        values: The values to write. The entries named in ``auto`` are overwritten in place.
+        comments: Comments for the opaque tables, by table and key.
+        auto: The (table, key) pairs to write as :data:`AUTO`. If there are any, the result is a draft.
+    """
+    now = {}
+    for table, name in auto:
+        if name in values[table]:
+            value, values[table][name] = values[table][name], AUTO
+            now[table, name] = f" (now {value})" if not isinstance(value, tuple) and len(f"{value}") <= BRIEF else ""
+    lines = [DRAFT_HEADING if auto else HEADING, ""]
+    tables = []
+    for key, field in type(manifest).model_fields.items():
+        if isinstance(values[key], dict):
+            tables += ["", f"# {field.description}", f"[{key}]"]
+            section = getattr(type(getattr(manifest, key)), "model_fields", {})
+            for inner, value in values[key].items():
+                known = section[inner].description if inner in section else comments.get(key, {}).get(inner)
+                tables.append(_line(inner, value, (known or "") + now.get((key, inner), "")))
+        else:
+            lines.append(_line(key, values[key], field.description or ""))
+    return "\n".join(lines + tables) + "\n"
+
+
+def _line(key: str, value: Any, comment: str) -> str:
+    text = toml_array(value) if isinstance(value, list | tuple) else toml_value(value)
+    return wrapped_comment(f"{key} = {text}", comment)
