@@ -1,4 +1,4 @@
-"""Doing without somebody for a while, each time for longer."""
+"""Per-peer exponential backoff."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ from atoll.protocol.wire.transport import PeerId
 
 
 class Backoff:
-    """Who is done without at present.
+    """Tracks the peers that we are backing off from. ``peer in backoff`` is true while the peer's pause lasts.
 
-    now: the clock. first: seconds of the first time; each further time is twice as long, up to ``most`` seconds.
+    Args:
+        now: The clock.
+        first: Length of a peer's first pause in seconds. Each further pause is twice as long.
+        most: Maximum length of a pause in seconds.
     """
 
     __slots__ = ("_first", "_most", "_now", "_until")
@@ -20,26 +23,32 @@ class Backoff:
         self._first = first
         self._most = most
         self._until: dict[PeerId, tuple[float, float]] = {}
-        """For how long, and until when."""
+        """The length and the end time of each peer's latest pause."""
 
     def add(self, peer: PeerId, *, least: float = 0.0, longer: bool = True) -> None:
-        """Do without a peer, once more, and for so many seconds at least. longer: than the last time."""
+        """Start a new pause for a peer.
+
+        Args:
+            peer: The peer to back off from.
+            least: Minimum length of the pause in seconds.
+            longer: Whether to double the previous pause instead of repeating it.
+        """
         last = self._until.get(peer)
         pause = self._first if last is None else min((1 + longer) * last[0], self._most)
         pause = max(pause, least)
         self._until[peer] = (pause, self._now() + pause)
 
     def lift(self, peer: PeerId) -> None:
-        """Do with a peer again; the next time is twice as long as the last all the same."""
+        """End a peer's pause now. Its next pause is still twice as long as this one."""
         if (held := self._until.get(peer)) is not None:
             self._until[peer] = (held[0], self._now())
 
     def discard(self, peer: PeerId) -> None:
-        """Nothing is held against a peer any more."""
+        """End a peer's pause and reset its backoff."""
         self._until.pop(peer, None)
 
     def clear(self) -> None:
-        """Nothing is held against anybody any more."""
+        """End all pauses and reset all backoffs."""
         self._until.clear()
 
     def __contains__(self, peer: PeerId) -> bool:
@@ -47,7 +56,7 @@ class Backoff:
         return held is not None and held[1] > self._now()
 
     def members(self) -> list[PeerId]:
-        """All who are done without at present."""
+        """Return the peers whose pause has not ended."""
         if not self._until:
             return []
         now = self._now()

@@ -1,13 +1,15 @@
-"""What a peer states of its link, from what it measures: pure accounting, no I/O.
+"""Estimates the bandwidth that a peer states to others. This module does the accounting and no I/O.
 
-A round tells little about links: everybody waits for the slowest, so all reach about the same. What a member reached is
-a lower bound of its link, and more only for those whom the round waited for, as far as the statements in its roster
-tell. So links are also measured alone now and then (:mod:`.bandwidth_probe`); this module says when that is worth it.
+A round says little about links, because all members wait for the slowest and reach about the same rate. That rate is
+only a lower bound, except for the members that were the bottleneck according to the roster's stated rates. Links are
+therefore also probed on their own (:mod:`.bandwidth_probe`), and this module decides when that is worthwhile.
 
-Two limits tie the statement to both sources. It is at most :data:`ABOVE_ROUNDS` times the best of the last rounds,
-since D follows from it and has room for four times the ideal transfer: where processors and not links bound the rounds,
-a probe must not make D too short for them. And rounds alone take it to no less than a quarter of what was probed: a
-member that stalls all the others would otherwise stretch D, by which it is judged, with each round anew.
+Two limits tie the stated rate to both sources:
+
+- It is at most :data:`ABOVE_ROUNDS` times the best rate of the recent rounds. The round deadline is derived from it and
+  allows four times the ideal transfer time, so a probe must not make the deadline too short for CPU-bound rounds.
+- Rounds alone cannot lower it below a quarter of the probed rate. Otherwise a member that stalls the others would
+  extend, with every round, the deadline by which it is judged.
 """
 
 from __future__ import annotations
@@ -19,54 +21,55 @@ from atoll.protocol.rules.deadline import ASSUMED, SLOWEST, slowest_link
 from atoll.protocol.wire.messages import Seal
 
 MEASURABLE = 1 << 20
-"""Bytes in each direction below which a transfer says nothing about a link."""
+"""Minimum bytes in each direction for a transfer to count as a measurement."""
 MEMORY = 3
-"""Rounds whose rates bound the statement."""
+"""Number of recent rounds whose rates limit the stated rate."""
 ABOVE_ROUNDS = 4.0
-"""How many times the best of them it may be."""
+"""Maximum stated rate, as a multiple of the best rate in those rounds."""
 BELOW_PROBE = 0.25
-"""The part of the last probe below which rounds alone do not take it."""
+"""Rounds alone cannot lower the stated rate below this fraction of the last probed rate."""
 FOLLOW = 0.5
-"""How far the statement moves, in one round, to the lower rate that the member reached as the slowest."""
+"""Fraction of the gap by which one round lowers the stated rate to the measured one, if we were the bottleneck."""
 BOUND = 0.8
-"""Who would take this share of the time of the slowest, as the roster states the links, may be what a round waits for.
-"""
+"""A member counts as a possible bottleneck if its ideal transfer time is at least this fraction of the longest."""
 SLACK = 1.5, 1.0
-"""A round that takes this many times the ideal time, and so many seconds more, shows that some statement is wrong."""
+"""(factor, seconds). A round that exceeds factor × ideal time + seconds shows that some stated rate is wrong."""
 WORTH = 2.0, 0.03
-"""A link is measured where its rounds take so many seconds at least, and this share of the inner steps between them."""
+"""(seconds, fraction). Probing is worthwhile only if rounds take this long, and this fraction of the training time."""
 RENEW = 1800.0
-"""Seconds between two probes when nothing looks wrong."""
+"""Seconds between probes while nothing looks wrong."""
 EARLY = 120.0
-"""… after a round that shows that some statement is wrong; twice as long after each further one in a row."""
+"""Seconds between probes once a round shows that a stated rate is wrong. It doubles each time that this repeats."""
 RETRY = 60.0
-"""… after one that found nobody to measure with; twice as long each time."""
+"""Seconds before retrying a probe that found no partner. It doubles with each failure."""
 
 
 @dataclass(frozen=True)
 class Account:
-    """What one member saw of a round."""
+    """One member's measurements of a round."""
 
     seal: Seal
     me: int
-    """Its number in the roster."""
+    """This member's index in the roster."""
     contribution: float
-    """Bytes of an encoded chunk, on average."""
+    """Mean size in bytes of an encoded contribution chunk."""
     average: float
-    """… of an averaged one."""
+    """Mean size in bytes of an averaged chunk."""
     seconds: float
-    """From the seal to the last average, or to where the round ended for this member without it."""
+    """Time from finalising the roster until the last average arrived, or until the round ended for this member."""
     sent: int
     received: int
     whole: bool
-    """Whether all averages came."""
+    """Whether all averages arrived."""
     load: float = 1.0
-    """How many times this round's own bytes those are, where other rounds have shared the link."""
+    """Ratio of the link's total traffic to this round's own bytes. It exceeds 1 if other rounds shared the link."""
 
 
 def ideal_seconds(account: Account) -> list[tuple[float, float]]:
-    """For each member how long what it has to send and to receive takes, by the links that the roster states. Who
-    states nothing counts as the slowest of the others."""
+    """Return each member's ideal (send, receive) time in seconds, from the rates that the roster states.
+
+    A member that states no rate counts as the slowest of the others.
+    """
     seal = account.seal
     total = sum(part.count for part in seal.parts)
     reduced = [0] * len(seal.members)
@@ -79,14 +82,14 @@ def ideal_seconds(account: Account) -> list[tuple[float, float]]:
         brings = member.weight > 0
         up = brings * (total - own) * account.contribution + own * (len(reduced) - 1) * account.average
         down = (total - own) * account.average + own * (weighed - brings) * account.contribution
-        # As in D, nobody counts as slower than SLOWEST: else one statement next to nothing would explain any delay.
+        # Apply the same lower bound as the round deadline, or one tiny stated rate would explain any delay.
         rates = [max(rate or unknown, SLOWEST) for rate in (member.upload, member.download)]
         times.append((up / rates[0], down / rates[1]))
     return times
 
 
 class _Direction:
-    """The statement for one direction of the link."""
+    """The stated rate for one direction of the link."""
 
     def __init__(self) -> None:
         self.stated = 0.0
@@ -103,7 +106,7 @@ class _Direction:
         self._bound()
 
     def probe(self, rate: float) -> None:
-        # A partner that is slow, or on purpose so, takes it down by half at most; the next one may be another.
+        # A slow or malicious partner can at most halve the rate, and the next probe may use another partner.
         self._probed = max([rate, self.stated / 2, *list(self._reached)[-1:]])
         self.stated = self._probed
         self._bound()
@@ -118,25 +121,25 @@ class _Direction:
 
 
 class Rates:
-    """The link of one peer, and when to measure it. Times are ``Transport.now()``, rates bytes per second."""
+    """One peer's bandwidth estimate and probe schedule. Times are ``Transport.now()``, rates bytes per second."""
 
     def __init__(self, now: float) -> None:
         self._up, self._down = _Direction(), _Direction()
         self._ended = now
-        """When the last round ended: since then inner steps have been made."""
+        """When the last round ended. The time since then was spent on inner steps."""
         self._worth = False
         self._due = now
         self._probed = float("-inf")
         self._surprised = False
-        """Whether the last round showed that some statement is wrong."""
+        """Whether the last round showed that some stated rate is wrong."""
         self._surprises = 0
-        """Probes in a row after which it still did."""
+        """Number of consecutive probes after which rounds still showed that."""
         self._failures = 0
         self._transfer: tuple[float, int, int] | None = None
 
     @property
     def upload(self) -> float:
-        """What this peer states; 0 while nothing is known."""
+        """The upload rate that this peer states, or 0 if it is unknown."""
         return self._up.stated
 
     @property
@@ -144,7 +147,7 @@ class Rates:
         return self._down.stated
 
     def round(self, account: Account, ended: float) -> None:
-        """A round is over, ``ended`` just now."""
+        """Update the estimate from a round that has just ended, at time ``ended``."""
         began = ended - account.seconds
         trained, self._ended = max(began - self._ended, 0.0), ended
         if min(account.sent, account.received) < MEASURABLE:
@@ -155,24 +158,27 @@ class Rates:
         factor, more = SLACK
         wrong = seconds > factor * longest + more
         if account.whole or wrong:
-            # Who has not got everything after all that time is slower than it states, if its link is what held it up.
-            # If another's was, the statement was of no use either: D was too short.
+            # If averages are still missing after this long, lower the rate. Either our link is slower than stated, or
+            # another link was the bottleneck and the round deadline was too short anyway.
             (up, down), least = times[account.me], BOUND * longest if account.whole else 0.0
             self._up.round(account.sent / seconds, up >= least)
             self._down.round(account.received / seconds, down >= least)
-        # With two members all parts are alike; a short round is not worth the seconds of a probe.
+        # With two members all partitionings are equally fast, and short rounds do not justify a probe's cost.
         least, share = WORTH
         self._worth = len(times) > 2 and seconds >= max(least, share * trained)
         if wrong:
-            # Nobody can tell from here whose statement is wrong. Everyone looks at its own.
+            # We cannot tell whose stated rate is wrong, so every member probes its own link.
             self._due = min(self._due, self._probed + min(EARLY * 2**self._surprises, RENEW))
             self._surprised = True
         elif account.whole:
             self._surprised, self._surprises = False, 0
 
     def transferred(self, done: int, total: int, now: float) -> None:
-        """A transfer of state has brought ``done`` of ``total`` bytes: the download is at least that fast. Donors may
-        be slower than this link, so what is below the rate that an unknown link is taken to have says nothing."""
+        """Record that a state download has received ``done`` of ``total`` bytes.
+
+        A finished download gives a lower bound on the download rate. The serving peers may be the bottleneck, so a rate
+        below the default for unmeasured links is ignored.
+        """
         known = self._transfer
         if known is None or known[2] != total or done < known[1]:
             self._transfer = (now, done, total)
@@ -184,7 +190,7 @@ class Rates:
                 self._down.at_least(rate)
 
     def probed(self, upload: float, download: float, now: float) -> None:
-        """The link alone was measured."""
+        """Record the result of a probe."""
         self._up.probe(upload)
         self._down.probe(download)
         if self._surprised and self._probed > float("-inf"):
@@ -192,10 +198,10 @@ class Rates:
         self._probed, self._due, self._failures, self._surprised = now, now + RENEW, 0, False
 
     def not_probed(self, now: float) -> None:
-        """Nobody was found to measure it with."""
+        """Record that no partner was available for a probe."""
         self._due = now + min(RETRY * 2**self._failures, RENEW)
         self._failures = min(self._failures + 1, 8)
 
     def due_in(self, now: float) -> float:
-        """Seconds until the link is to be measured; infinite while it changes nothing."""
+        """Return the seconds until the next probe is due, or infinity while probing is not worthwhile."""
         return max(self._due - now, 0.0) if self._worth else float("inf")

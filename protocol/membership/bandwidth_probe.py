@@ -1,9 +1,9 @@
-"""Measures this peer's link alone, with a few others at once, between rounds. docs/protocol.md is the format.
+"""Measures this peer's bandwidth between rounds. docs/protocol.md specifies the format.
 
-Several partners at once, since the link of one may be the smaller; what goes to all of them together is what the own
-link carries. Who sends keeps few bytes under way and waits for their acknowledgement, so that a slow link is not filled
-for long, and what was sent is not what some buffer has swallowed. Sending stops after :data:`SECONDS` or
-:data:`BYTES`, whichever is first. Both ends break off when a round may begin.
+A probe uses several partners at once and sums their rates, because a single partner's link may be slower than ours. The
+sender keeps few unacknowledged bytes in flight, so it does not congest a slow link for long and does not count bytes
+that only reached a buffer. It stops after :data:`SECONDS` or :data:`BYTES`, whichever comes first. Both ends abort when
+a round may start.
 """
 
 from __future__ import annotations
@@ -24,49 +24,49 @@ from .bandwidth import Rates
 PROTOCOL = "probe/1"
 ASK, READY, BUSY, DATA, ACK, END = range(6)
 SMALLEST, LARGEST = 1 << 10, 1 << 14
-"""Bytes of a data frame, its kind included."""
+"""Minimum and maximum size of a data frame in bytes, including its kind byte."""
 BYTES = 1 << 21
-"""… of all data frames in one direction of one stream, at most."""
+"""Maximum total bytes of data frames in one direction of one stream."""
 SECONDS = 1.0
-"""… and for how long they are sent."""
+"""Maximum seconds for which data frames are sent in one direction."""
 FIRST, WINDOW = 1 << 13, 1 << 20
-"""Bytes that are not acknowledged yet: so many at first, more while the way is not filled, so many at most."""
+"""Initial and maximum window of unacknowledged bytes. The window grows until the path is saturated."""
 FILLED = 1.5, 0.02
-"""An acknowledgement that takes so many times the shortest, and so many seconds, says that the way is filled."""
+"""(factor, seconds). The path is saturated if an acknowledgement takes over factor × the shortest delay + seconds."""
 ASKING = 2.0
-"""Seconds for which a peer waits for a stream to a partner and its answer."""
+"""Timeout in seconds for opening a stream to a partner, and for its answer."""
 PHASE = 3.0
-"""Seconds until all that was sent in one direction is acknowledged; else the partner is left out."""
+"""Seconds in which a partner must acknowledge all data of one direction, or be left out of the probe."""
 STALL = 4.0
-"""Seconds for which either end waits for a frame: longer than the other waits for its slowest partner."""
+"""Timeout in seconds for one frame. It is longer than the other end waits for its slowest partner."""
 LIMIT = 12.0
-"""Seconds that a probe takes at either end, whatever the other one does."""
+"""Maximum duration of a probe in seconds at either end, whatever the other end does."""
 LOOK = 0.1
-"""Seconds between two looks at whether a round may begin."""
+"""Seconds between checks of whether a round may start."""
 ROOM = 4.0
-"""Seconds free of rounds for which a peer begins a probe."""
+"""Seconds without a round that a peer must expect in order to start a probe."""
 ROOM_TO_ANSWER = 2.5
-"""… and answers one."""
+"""Seconds without a round that a peer must expect in order to answer a probe."""
 PARTNERS = 3
 TRIES = 4
-"""Times that a peer tries again, a little later, while somebody is busy; then it takes who is there."""
+"""Number of retries while a partner is busy. After that, the probe uses the partners that are available."""
 PAUSE = 2.0, 8.0
-"""Seconds between two of them, drawn from this range."""
+"""Range of the random delay between those retries, in seconds."""
 SPREAD = 30.0
-"""Seconds after which a probe begins once it is due, at most, drawn at random: rounds end for all at once."""
+"""Maximum random delay in seconds before a due probe starts, because rounds end for all peers at the same time."""
 EACH = 60.0
-"""Seconds between two probes of one peer that are answered."""
+"""Minimum seconds between two answered probes from the same peer."""
 ASKS = 8
-"""Times that a peer may ask in that time and send nothing, as one does that finds another partner busy."""
+"""How often a peer may ask in that time without sending data, which happens when another of its partners is busy."""
 AT_ONCE, REFILL = 4, 15.0
-"""Probes answered in a row, of whomever, and seconds for each further one."""
+"""Token bucket for answering probes from all peers: its capacity, and the seconds to refill one probe."""
 
 T = TypeVar("T")
 
 
 @dataclass
 class Meter:
-    """What has arrived over all streams together, on one clock."""
+    """Records the bytes that arrive over all streams of a probe, on one clock."""
 
     points: list[tuple[float, int]] = field(default_factory=list)
 
@@ -74,8 +74,11 @@ class Meter:
         self.points.append((now, size + (self.points[-1][1] if self.points else 0)))
 
     def rate(self) -> float:
-        """Bytes per second of the last two thirds, since connections find their rate in the first; 0 when too little
-        has come to tell. A line is fitted, since arrivals of several streams come in bunches."""
+        """Return the rate in bytes per second, or 0 if there are too few samples.
+
+        The first third of the bytes is skipped, because connections are still ramping up then. The rate is the slope of
+        a fitted line, because data from several streams arrives in bursts.
+        """
         total = self.points[-1][1] if self.points else 0
         points = [(at, size) for at, size in self.points if 3 * size >= total]
         if len(points) < 4:
@@ -89,15 +92,15 @@ class Meter:
 
 
 class Quota:
-    """How many probes are answered: each costs at most a second or two of the link and 2 MiB each way."""
+    """Rate-limits the probes that we answer. Each costs at most a second or two of the link and 2 MiB each way."""
 
     def __init__(self, now: float) -> None:
         self._asked: dict[PeerId, tuple[float, int]] = {}
-        """Since when, and how often; at most as many as the peers that are known."""
+        """For each peer, the start of its counting period and its requests since. Only known peers have an entry."""
         self._left, self._since = float(AT_ONCE), now
 
     def ask(self, peer: PeerId, now: float) -> bool:
-        """Whether a question of that peer's may be answered."""
+        """Count a probe request from ``peer``, and return whether it may be answered."""
         self._asked = {other: asked for other, asked in self._asked.items() if now - asked[0] < EACH}
         since, count = self._asked.get(peer, (now, 0))
         self._asked[peer] = (since, count + 1)
@@ -106,22 +109,27 @@ class Quota:
         return count < ASKS and self._left >= 1
 
     def take(self, peer: PeerId, now: float) -> None:
-        """The probe begins, or what came was none; counts once for each question that was answered."""
+        """Charge an accepted request once, when the probe starts or the peer sends something invalid."""
         if self._asked.get(peer, (now, 0))[1] <= ASKS:
             self._left -= 1
         self._asked[peer] = (now, ASKS + 1)
 
 
 class _Busy(Exception):
-    """A partner has no time now."""
+    """A partner is too busy for a probe."""
 
 
 class Prober:
-    """Measures this peer's link when ``rates`` says so, and answers others.
+    """Probes this peer's link when a probe is due, and answers other peers' probes.
 
-    room: seconds for which no round will want this peer's link, as far as it knows; 0 while one does.
-    partners: peers to measure with, the best first, or none. known: whether a peer is one of the run's that this one
-    has a record or a word of. refused, events: as everywhere.
+    Args:
+        transport: The network.
+        rates: The bandwidth estimate, which schedules the probes and receives their results.
+        room: Returns the expected seconds until a round needs the link, or 0 while one does.
+        partners: Returns the peers to probe with, best first. The list may be empty.
+        known: Returns whether we have a record or a message from a peer of this run.
+        refused: Called with a peer that misbehaved, the reason and the kind of fault.
+        events: The event log.
     """
 
     def __init__(
@@ -141,15 +149,15 @@ class Prober:
         self._wake = Wakeup()
 
     async def start(self) -> None:
-        """Begin to answer."""
+        """Start answering probes."""
         await self._transport.serve(PROTOCOL, self.answer)
 
     def poke(self) -> None:
-        """A round is over: a probe may have become due."""
+        """Wake the prober after a round, because a probe may have become due."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Measure whenever it is due and there is room; runs until cancelled."""
+        """Probe whenever a probe is due and no round is near. Runs until cancelled."""
         now, random = self._transport.now, self._transport.random
         tries, tried = 0, False
         while True:
@@ -161,12 +169,12 @@ class Prober:
                 continue
             room = self._room()
             if not tried:
-                # All members of a round come here at once.
+                # All members of a round get here at the same time, so add jitter.
                 tried = True
                 await asyncio.sleep(random.uniform(0.0, min(SPREAD, max(room - ROOM, 0.0) / 2)))
                 continue
             if room < ROOM or self._occupied:
-                tried = room > 0  # after a round all come here at once again
+                tried = room > 0  # add jitter again after a round
                 await asyncio.sleep(random.uniform(0.5, 1.5))
                 continue
             try:
@@ -177,7 +185,7 @@ class Prober:
                 await asyncio.sleep(random.uniform(*PAUSE))
 
     async def measure(self, *, lenient: bool) -> None:
-        """One probe. lenient: go on without who is busy; else nothing is measured then, and _Busy raised."""
+        """Run one probe. If a partner is busy, continue without it if ``lenient``, or else raise ``_Busy``."""
         partners = list(self._partners())[:PARTNERS]
         found: tuple[float, float, list[PeerId]] | None = None
         self._occupied = True
@@ -189,7 +197,7 @@ class Prober:
         finally:
             self._occupied = False
         if self._room() <= 0:
-            return  # a round came: it is as if never begun
+            return  # a round interrupted the probe, so it does not count as an attempt
         now = self._transport.now()
         if found is None or not found[0] or not found[1]:
             self.rates.not_probed(now)
@@ -220,7 +228,7 @@ class Prober:
     async def _all(
         self, streams: Sequence[Stream], work: Callable[[Stream], Coroutine[Any, Any, None]]
     ) -> list[Stream]:
-        """Do the same with all partners at once; those with whom it worked."""
+        """Run ``work`` on all streams concurrently, and return the streams on which it succeeded."""
         done = await asyncio.gather(*(work(stream) for stream in streams), return_exceptions=True)
         left = []
         for stream, error in zip(streams, done, strict=True):
@@ -251,10 +259,10 @@ class Prober:
         await _send(stream, END)
         await self._sink(stream, meter)
 
-    # --- the other side
+    # --- answering
 
     async def answer(self, stream: Stream) -> None:
-        """Serve one probe of another peer's: take what it sends, then send as much."""
+        """Answer another peer's probe: receive its data, then send data back."""
         peer = stream.peer
         if not self._known(peer):
             return
@@ -275,11 +283,11 @@ class Prober:
             self._occupied = False
 
     async def _decline(self, stream: Stream) -> None:
-        """Say so, and leave it to the other side to close, so that the word is not lost with the stream."""
+        """Answer ``BUSY``, and wait for the other side to close the stream so that the answer is not lost."""
         try:
             async with asyncio.timeout(STALL):
                 await stream.send(bytes([BUSY]))
-                for _ in range(2):  # its question, and the end
+                for _ in range(2):  # the request, then the end of the stream
                     await stream.receive(1)
         except (TransportError, TimeoutError):
             pass
@@ -287,7 +295,7 @@ class Prober:
     async def _answer(self, stream: Stream) -> None:
         kind, _ = await _receive(stream)
         if kind != ASK:
-            raise PeerMisbehaved(f"frame of kind {kind} in place of a question", stream.peer)
+            raise PeerMisbehaved(f"frame of kind {kind} instead of a probe request", stream.peer)
         await _send(stream, READY)
         kind, size = await _receive(stream)
         self._quota.take(stream.peer, self._transport.now())
@@ -298,7 +306,7 @@ class Prober:
     # --- both sides
 
     async def _while_free(self, work: Coroutine[Any, Any, T]) -> T | None:
-        """Do something until it is done or a round may begin, whichever is first; None in the second case."""
+        """Run ``work`` and return its result, or cancel it and return None as soon as a round may start."""
         task = asyncio.get_running_loop().create_task(work)
         try:
             while not task.done():
@@ -311,12 +319,12 @@ class Prober:
             await asyncio.gather(task, return_exceptions=True)
 
     async def _pump(self, stream: Stream, meter: Meter) -> None:
-        """Send data as fast as it is acknowledged, within the bounds. Raises PeerSlow when not all of it is in time."""
+        """Send data as fast as it is acknowledged. Raises :class:`PeerSlow` if that exceeds :data:`PHASE`."""
         try:
             async with asyncio.timeout(PHASE):
                 await self._pour(stream, meter)
         except TimeoutError:
-            raise PeerSlow(f"it did not acknowledge all in {PHASE:.0f} s") from None
+            raise PeerSlow(f"it did not acknowledge all data in {PHASE:.0f} s") from None
 
     async def _pour(self, stream: Stream, meter: Meter) -> None:
         now, random = self._transport.now, self._transport.random
@@ -324,19 +332,19 @@ class Prober:
         left, pending = BYTES, 0
         under_way: deque[tuple[float, int]] = deque()
         while True:
-            # Small frames tell the rate of a slow link in a second, large ones cost a fast one less.
+            # Small frames measure a slow link within a second, and large frames cost less CPU on a fast one.
             size = min(max(window // 8, SMALLEST), LARGEST)
             if pending + size <= window and left >= size and now() < ends:
                 under_way.append((now(), size))
                 pending += size
                 left -= size
-                await _send(stream, DATA, random.randbytes(size - 1))  # nothing on the way can compress that
+                await _send(stream, DATA, random.randbytes(size - 1))  # random data cannot be compressed in transit
                 continue
             if not under_way:
                 return
             kind, length = await _receive(stream)
             if kind != ACK or length != 1:
-                raise PeerMisbehaved(f"frame of kind {kind} in place of an acknowledgement", stream.peer)
+                raise PeerMisbehaved(f"frame of kind {kind} instead of an acknowledgement", stream.peer)
             at, size = under_way.popleft()
             pending -= size
             delay = now() - at
@@ -346,7 +354,7 @@ class Prober:
                 window = min(window + 2 * size, WINDOW)
 
     async def _sink(self, stream: Stream, meter: Meter, first: tuple[int, int] | None = None) -> None:
-        """Take and acknowledge data up to the end of it."""
+        """Receive and acknowledge data frames until ``END``."""
         left = BYTES
         while True:
             kind, size = first or await _receive(stream)
@@ -355,7 +363,7 @@ class Prober:
                 return
             left -= size
             if kind != DATA or size < SMALLEST or left < 0:
-                raise PeerMisbehaved(f"frame of kind {kind} and {size} bytes, {left} before the bound", stream.peer)
+                raise PeerMisbehaved(f"frame of kind {kind} and {size} bytes, {left} bytes of quota left", stream.peer)
             meter.add(self._transport.now(), size)
             await _send(stream, ACK)
 
@@ -365,11 +373,11 @@ async def _send(stream: Stream, kind: int, data: bytes = b"") -> None:
         async with asyncio.timeout(STALL):
             await stream.send(bytes([kind]), data)
     except TimeoutError:
-        raise PeerSlow(f"it took nothing for {STALL:.0f} s") from None
+        raise PeerSlow(f"it accepted no data for {STALL:.0f} s") from None
 
 
 async def _receive(stream: Stream, patience: float = STALL) -> tuple[int, int]:
-    """Kind and size of the next frame. Raises PeerSlow, StreamClosed, PeerMisbehaved."""
+    """Return the next frame's kind and size. Raises ``PeerSlow``, ``StreamClosed`` or ``PeerMisbehaved``."""
     try:
         async with asyncio.timeout(patience):
             frame = await stream.receive_view(LARGEST)

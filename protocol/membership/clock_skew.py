@@ -1,14 +1,14 @@
-"""What others' wall clocks say, where this machine's is wrong.
+"""Corrects a wrong wall clock from the clocks of other peers.
 
-Wall time serves the expiry of records in the DHT, and nothing else. But a peer whose clock is off by more than a
-minute finds no record that it believes, and nobody believes its own: it would be alone for ever. So a peer that has
-seen no valid record for a while asks those that it is connected to what time it is (``clock/1``, docs/wire/records.md),
-and goes by the median of their answers when that is far from its own. So does every peer once an hour, from its start
-on: one whose clock is ahead by less than a record lives finds nothing amiss, while nobody believes its own.
+Wall time is used only for the expiry of DHT records. However, a peer whose clock is off by more than a minute rejects
+all records and has its own rejected, so it would never find anyone. A peer that has seen no valid record for a while
+therefore asks its connected peers for the time (``clock/1``, docs/wire/records.md), and adopts their median if that is
+far from its own clock. Every peer also asks after starting and then once an hour, because a clock that is ahead by less
+than a record's lifetime accepts other records while its own are rejected.
 
-Others' clocks are no more to be trusted than they are, and need not be: what they decide is only whose records are
-fresh. But no answer is taken that cannot be a time, and none of one peer alone that would move a working clock by more
-than a day; and who believes others' records has seen that its clock is not off by more than these live.
+Other peers' clocks need little trust, since they only decide which records are fresh. Even so, implausible times are
+ignored, and a single peer cannot move a plausible clock by more than a day. A peer that finds valid records accepts no
+correction larger than a record's lifetime.
 """
 
 from __future__ import annotations
@@ -26,36 +26,38 @@ from atoll.protocol.wire.transport import PeerId, Stream, Transport
 PROTOCOL = "clock/1"
 FRAME_LIMIT = 64
 PATIENCE = 5.0
-"""Seconds within which an answer has to come; its error is half the time it took."""
+"""Timeout in seconds for an answer. The measurement error is half of the round-trip time."""
 TOLERANCE = 5.0
-"""Seconds by which clocks may differ without being put right: half of what records allow for."""
+"""Clock offset in seconds that is left uncorrected. It is half of the offset that records tolerate."""
 STEP = 1.0
-"""Seconds by which a correction must change to be changed."""
+"""Minimum change in seconds for which the correction is updated."""
 POSSIBLE = (1_735_689_600.0, 4_102_444_800.0)
-"""The wall times that are taken for one: of 2025, when there was no run yet, to 2100."""
+"""The range of plausible Unix times: from 2025, before any run existed, to 2100."""
 ALONE = 86_400.0
-"""Seconds by which one peer alone may say that a clock with a possible time is wrong: time zones make half a day."""
+"""Maximum seconds by which a single peer may correct a plausible clock. A wrong time zone accounts for half a day."""
 NOT_ALONE = 60.0
-"""Seconds by which anybody may say so to who finds valid records: the life of one."""
+"""Maximum correction in seconds while we find valid records. It equals a record's lifetime."""
 ASKED = 8
 PAUSE = (3.0, 60.0)
-"""Seconds between two looks at whether there is a reason to ask: doubling from the first to the second while there is
-one that asking does not end."""
+"""Minimum and maximum seconds between checks of whether to ask. The pause doubles while asking does not help."""
 EVERY = 3600.0
-"""Seconds after which a peer asks without a reason: clocks that nobody sets drift by seconds a day."""
+"""Seconds between routine queries, because an unsynchronised clock drifts by seconds a day."""
 
 
 class Tell(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="clock"):
-    """A wall clock's reading, seconds since 1970; asked with one's own, answered in the same form."""
+    """A wall clock reading in seconds since 1970. The request and the response each carry the sender's time."""
 
     wall: Ratio
 
 
 def correction(offsets: Sequence[float]) -> float:
-    """What to add to this machine's clock. offsets: how far others' clocks are ahead of it, in seconds, one or more.
+    """Return the seconds to add to this machine's clock.
 
-    Their median; of an even number what is nearest to no correction between the two in the middle, so that it takes
-    more than half of the answers to move a clock anywhere.
+    This is the median offset, or 0 if that is within :data:`TOLERANCE`. For an even count, it is the value closest to
+    zero between the two middle offsets, so moving a clock takes more than half of the answers.
+
+    Args:
+        offsets: Seconds by which each of one or more other clocks is ahead of ours.
     """
     ordered = sorted(offsets)
     middle = min(max(0.0, ordered[(len(ordered) - 1) // 2]), ordered[len(ordered) // 2])
@@ -67,10 +69,14 @@ def _possible(wall: float) -> bool:
 
 
 class ClockWatch:
-    """Watches one peer's wall clock, and tells others the time.
+    """Monitors and corrects this peer's wall clock, and tells other peers the time.
 
-    lonely: whether no valid record has been seen for a while. corrected: called after a correction, to read and publish
-    records anew. warn: told of it. admits: whom to ask at all.
+    Args:
+        transport: The network.
+        lonely: Returns whether no valid record has been seen for a while.
+        corrected: Called after a correction, so that records are read and published again.
+        warn: Called with a message about each correction.
+        admits: Returns whether a peer may be asked.
     """
 
     def __init__(
@@ -83,27 +89,27 @@ class ClockWatch:
         self._warn = warn
         self._admits = admits
         self.applied = 0.0
-        """Seconds that are added to this machine's clock."""
+        """The seconds that are currently added to this machine's clock."""
 
     async def start(self) -> None:
-        """Tell others the time from now on."""
+        """Start answering time requests."""
         await serve_clock(self._transport)
 
     async def run(self) -> None:
-        """Look after the clock; runs until cancelled."""
+        """Check the clock periodically. Runs until cancelled."""
         pause, due = PAUSE[0], self._transport.now()
         while True:
             await asyncio.sleep(pause)
             why = self._lonely() or self._transport.now() >= due
             if (why or self.applied) and await self.measure():
                 due = self._transport.now() + EVERY
-            # A clock that was put right is asked about now and then: somebody may set it.
+            # Keep checking a corrected clock, because someone may fix the system time.
             pause = PAUSE[1] if self.applied else min(2 * pause, PAUSE[1]) if why else PAUSE[0]
 
     async def measure(self) -> bool:
-        """Ask, and go by the answers; whether there were any."""
+        """Ask other peers for the time and update the correction. Returns whether any peer answered."""
         peers = [peer for peer in self._transport.contacts() if self._admits(peer)]
-        if len(peers) > ASKED:  # drawn: whoever could choose its place among them would be asked by everybody
+        if len(peers) > ASKED:  # sample at random, so that no peer can arrange to be asked by everyone
             peers = self._transport.random.sample(peers, ASKED)
         offsets = [o for o in await asyncio.gather(*(self._ask(peer) for peer in peers)) if o is not None]
         if not offsets:
@@ -117,21 +123,21 @@ class ClockWatch:
         if wanted:
             self._warn(
                 f"this machine's wall clock is {abs(wanted):.0f} s {'behind' if wanted > 0 else 'ahead of'} those of "
-                f"{len(offsets)} peers; going by theirs. Set it (NTP does that by itself)"
+                f"{len(offsets)} peers; using their time. Set the system clock, for example with NTP"
             )
         else:
-            self._warn("this machine's wall clock agrees with those of others again; going by it")
+            self._warn("this machine's wall clock agrees with other peers again; using it")
         self._corrected()
         return True
 
     def _most(self, answers: int) -> float:
-        """Seconds by which so many answers may say that this machine's clock is wrong, or the one gone by."""
+        """Return the largest correction, or change of correction, that this many answers can justify, in seconds."""
         if not self._lonely():
             return NOT_ALONE
         return ALONE if answers == 1 and _possible(self._transport.wall() - self.applied) else math.inf
 
     async def _ask(self, peer: PeerId) -> float | None:
-        """How far a peer's clock is ahead of this machine's; None when it does not say so in time, or tells no time."""
+        """Return the seconds by which a peer's clock is ahead of ours, or None without a timely, plausible answer."""
         transport = self._transport
         try:
             stream = await transport.open(peer, PROTOCOL, timeout=PATIENCE)
@@ -148,12 +154,12 @@ class ClockWatch:
             await stream.close()
         took = transport.now() - began
         if took > PATIENCE or not _possible(answer.wall):
-            return None  # it took so long because this process did not run: half of that would be the error
+            return None  # a late answer means that this process stalled, and half of the stall would be the error
         return answer.wall + took / 2 - (transport.wall() - self.applied)
 
 
 async def serve_clock(transport: Transport) -> None:
-    """Tell whoever asks the time."""
+    """Answer time requests from any peer."""
     await transport.serve(PROTOCOL, _handler(transport))
 
 
@@ -163,7 +169,7 @@ def _handler(transport: Transport) -> Callable[[Stream], Awaitable[None]]:
             async with asyncio.timeout(PATIENCE):
                 decode(await stream.receive(FRAME_LIMIT), Tell, stream.peer)
                 await stream.send(encode(Tell(transport.wall())))
-                await stream.receive(FRAME_LIMIT)  # the other side closes, or the answer could be lost
+                await stream.receive(FRAME_LIMIT)  # wait for the other side to close, or the answer could be lost
         except (StreamClosed, TimeoutError, PeerMisbehaved):
             pass
 

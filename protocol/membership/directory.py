@@ -1,4 +1,4 @@
-"""Who takes part: peer records in the DHT, and what was learned by hearing from peers directly."""
+"""The peer directory, built from peer records in the DHT and from messages received directly."""
 
 from __future__ import annotations
 
@@ -19,46 +19,51 @@ from atoll.protocol.wire.transport import PeerId, Transport
 log = logging.getLogger(__name__)
 
 PUBLISH_EVERY = 10.0
-"""Seconds between two publications of the own record; a change of state is published earlier."""
+"""Seconds between publications of our own record. A change of state is published sooner."""
 EXPIRES_IN = 60.0
 READ_EVERY = (1.0, 10.0)
-"""Seconds between two readings: doubling from the first to the second, again and again from the first while nobody
-is known."""
+"""Minimum and maximum seconds between DHT reads. The interval doubles, but stays minimal while no peer is known."""
 READ_SHARE = 0.5
-"""Seconds between two readings for each peer known, where that is more: what reading costs grows with them."""
+"""Seconds per known peer for the maximum read interval, if that is longer. Reads cost more with more peers."""
 BARREN = 2
-"""Whole readings in a row without a valid record of another after which this peer counts as alone …"""
+"""Number of consecutive complete reads without another peer's valid record after which we count as alone."""
 SETTLED = 2.5
-"""… but not within so many seconds of its start."""
+"""Seconds after startup during which we never count as alone."""
 SETTLE = 1.0
-"""Seconds for which a new state must last to be published: states flicker at the end of a round."""
+"""Seconds that a new state must last before it is published, because states flicker at the end of a round."""
 FAREWELL = 1.0
-"""Seconds that the last record of a peer that leaves is given to be stored."""
+"""Timeout in seconds for storing the final record of a peer that is leaving."""
 MAX_KNOWN = 4096
-"""Peers known at once; ids cost nothing, so memory needs a bound."""
+"""Maximum number of known peers. Peer ids are free to create, so memory needs a bound."""
 CANDIDATE_STATES = frozenset({"joining", "training", "averaging", "waiting"})
-"""States of peers that train; others (observing, serving, finished) lead no rounds."""
+"""The states of peers that train. Peers in other states (observing, serving, finished) never lead a round."""
 
 
 @dataclass
 class Known:
-    """What is known of one peer."""
+    """The directory entry of one peer."""
 
     record: Record | None
     since: float
-    """``Transport.now()`` when it was first seen."""
+    """The ``Transport.now()`` at which the peer was first seen."""
     seen: float
-    """… when a record or a message of it came last."""
+    """The ``Transport.now()`` of the peer's latest record or message."""
     raw: bytes = b""
-    """The record as it was read, so that the same bytes are not verified twice."""
+    """The record's raw bytes, kept so that the same record is not verified twice."""
 
 
 class Directory:
-    """The peers of the run as one peer knows them.
+    """One peer's view of the other peers in the run.
 
-    record: makes the own record's current content.
-    changed: called when a peer appears. told: called with each record that is new. forgotten:
-    called when a peer has been gone for long.
+    Args:
+        transport: The network.
+        signer: Signs our record and verifies those of others.
+        manifest: The run's manifest.
+        record: Builds our current record, given its expiry time.
+        refused: Called with a peer whose record is invalid, and the reason.
+        changed: Called when a new peer appears.
+        told: Called with each new record.
+        forgotten: Called when a peer is removed after a long absence.
     """
 
     def __init__(
@@ -81,17 +86,17 @@ class Directory:
         self._read_now = Wakeup()
         self._anew = False
         self._told_others = False
-        """Whether a record of this peer may be in the DHT."""
+        """Whether a record of ours may be in the DHT."""
         self._began = transport.now()
         self._barren = 0
-        """Readings in a row that brought no record of another that could be believed."""
+        """Number of consecutive reads that found no valid record of another peer."""
 
     def lonely(self) -> bool:
-        """Whether this peer reads again and again, and finds no record of another that it can believe."""
+        """Return whether repeated reads have found no valid record of another peer."""
         return self._barren > BARREN and self._transport.now() - self._began > SETTLED
 
     def runs(self) -> bool:
-        """Whether anybody whose record is alive says that the run has begun."""
+        """Return whether any unexpired record shows that the run has made a commit."""
         since = self._transport.now() - EXPIRES_IN
         return any(
             known.record is not None and known.record.head != GENESIS and known.seen > since
@@ -99,23 +104,23 @@ class Directory:
         )
 
     def anew(self) -> None:
-        """The wall clock is another: read all records, and publish the own one, at once."""
+        """Read all records again and republish ours at once. Call this after the wall clock has changed."""
         self.publish_anew()
         for known in self.known.values():
             known.raw = b""
         self._read_now.set()
 
     def publish_anew(self) -> None:
-        """Publish the own record at once: it says something that others should not wait for."""
+        """Republish our record without waiting for the next period, even if its state is unchanged."""
         self._anew = True
         self._publish_now.set()
 
     def publish_soon(self) -> None:
-        """Publish the own record soon: its state has changed."""
+        """Republish our record soon, because our state has changed."""
         self._publish_now.set()
 
     def heard(self, peer: PeerId) -> None:
-        """A peer of the run spoke to this one: it is known, whatever the DHT says."""
+        """Record a direct message from a peer of the run. The peer is then known even without a DHT record."""
         now = self._transport.now()
         known = self.known.get(peer)
         if known is None:
@@ -126,11 +131,11 @@ class Directory:
         else:
             known.seen = now
             if known.record is not None and known.record.state == "leaving":
-                # It is back, and its new record not read yet: nobody may be left out who speaks.
+                # The peer is back, but we have not read its new record yet. It must not be left out meanwhile.
                 known.record, self._candidates = None, None
 
     def forget_stale(self) -> None:
-        """Drop whoever has neither a live record nor spoken for a while."""
+        """Remove the peers that have sent neither a fresh record nor a message for two record lifetimes."""
         limit = self._transport.now() - 2 * EXPIRES_IN
         for peer in [peer for peer, known in self.known.items() if known.seen < limit]:
             del self.known[peer]
@@ -138,8 +143,10 @@ class Directory:
             self._forgotten(peer)
 
     def candidates(self) -> list[PeerId]:
-        """Others who may lead or join a round, oldest acquaintance first. The same list until that changes, which is
-        not for the caller to write."""
+        """Return the other peers that may lead or join a round, longest known first.
+
+        The same list object is returned until its contents change, and the caller must not modify it.
+        """
         if self._candidates is None:
             self._candidates = [
                 peer for peer, known in self.known.items()
@@ -149,19 +156,20 @@ class Directory:
 
     @property
     def spreads_in(self) -> float:
-        """Seconds after which all others have read what this peer publishes now."""
+        """The seconds until all other peers will have read a record that we publish now."""
         return SETTLE + max(READ_EVERY[1], READ_SHARE * len(self.known))
 
     def hidden(self, peer: PeerId) -> bool:
-        """Whether a peer says that others cannot open connections to it."""
+        """Return whether a peer's record says that it cannot be dialled."""
         known = self.known.get(peer)
         return known is not None and known.record is not None and not known.record.reachable
 
     def present(self, most: int, away: Collection[PeerId]) -> int:
-        """How many others train, as far as this peer can tell, at most ``most``: of whom it has a young record or a
-        message, whether or not they report to it.
+        """Count the other training peers that have a recent record or message, whether or not they report to us.
 
-        away: those whom it could not reach lately; they count only where nobody can dial them, anyway.
+        Args:
+            most: Stop counting at this number.
+            away: Peers that we recently failed to reach. They count only if they cannot be dialled anyway.
         """
         since = self._transport.now() - 2 * PUBLISH_EVERY - max(READ_EVERY[1], READ_SHARE * len(self.known))
         count = 0
@@ -173,7 +181,7 @@ class Directory:
         return count
 
     async def publish(self) -> None:
-        """Keep the own record in the DHT; runs until cancelled."""
+        """Keep our record published in the DHT. Runs until cancelled."""
         published, due = "", float("-inf")
         while True:
             self._publish_now.clear()
@@ -189,16 +197,16 @@ class Directory:
         key = dht_key(self._manifest.run_id, bucket_of(self._transport.peer_id, BUCKETS))
         try:
             sealed = seal_record(record, self._signer)
-        except ValueError as error:  # this machine's clock shows no time, for one, until others are asked
-            log.warning("the own record was not published: %s", error)
+        except ValueError as error:  # for example, the wall clock is implausible and has not been corrected yet
+            log.warning("this peer's record was not published: %s", error)
             return False
         self._told_others = True
         return await self._transport.dht.publish(key, sealed, EXPIRES_IN)
 
     async def part(self) -> None:
-        """Tell, once, that this peer is leaving: the record before would say until it expires that it takes part.
+        """Publish a final record, so that others do not count on us until the previous one expires.
 
-        After :meth:`publish` has ended. Gives up after ``FAREWELL`` seconds.
+        Call this after :meth:`publish` has ended. It gives up after :data:`FAREWELL` seconds.
         """
         if not self._told_others:
             return
@@ -207,7 +215,7 @@ class Directory:
                 await self._store(self._record(self._transport.wall() + EXPIRES_IN))
 
     async def read(self) -> None:
-        """Keep ``known`` up to date from the DHT; runs until cancelled."""
+        """Keep ``known`` up to date from the DHT. Runs until cancelled."""
         pause = READ_EVERY[0]
         while True:
             self._read_now.clear()
@@ -251,6 +259,6 @@ class Directory:
             if fresh:
                 known.seen = now
         else:
-            return  # an older one, which says where the peer was
+            return  # an older record, whose addresses are out of date
         self._transport.learn(peer, list(record.addresses))
         self._told(peer, record)

@@ -1,4 +1,4 @@
-"""Control messages over streams: one outgoing stream a peer, opened when there is something to say."""
+"""Sends and receives control messages, over one outgoing stream per peer that is opened on demand."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
 PROTOCOL = "control/1"
 MAX_HEARD = 8192
-"""Peers of whom it is remembered when they were heard: more than are known at once; ids cost nothing."""
+"""Maximum number of peers whose last-heard time is kept. It exceeds the directory's limit, and bounds memory."""
 _LARGE, _LARGEST = 512, 1 << 15
-"""Bytes of messages that are remembered: below, remembering costs more than it saves; above, memory."""
+"""Size range in bytes of messages whose decoding is cached. Smaller ones gain nothing, and larger ones cost memory."""
 QUEUE_LIMIT = 256
-"""Messages kept for a peer that takes none; beyond it the oldest go first, since news replaces news."""
+"""Maximum queued messages per peer. Beyond it the oldest are dropped, because newer messages supersede them."""
 
 BEGUN = 60.0
-"""Seconds in which a message that has begun must be whole: the largest over half a Mbit/s take twenty. Who stops inside
-one holds the memory of what it sent."""
+"""Seconds in which a partly received message must be complete, since it holds memory meanwhile. The largest message
+takes twenty seconds at half a Mbit/s."""
 
 SPOKEN = 2
-"""Control streams of one peer at once: it speaks on one, and who opens another has lost that. Idle ones of many names
-would take the places of those who have something to say."""
+"""Maximum concurrent control streams from one peer. A peer uses one stream, and opens another only after losing it.
+Without a limit, idle streams under many identities could crowd out active peers."""
 
 _NEVER = float("-inf")
 
@@ -45,14 +45,20 @@ def _read(data: bytes, peer: PeerId) -> Control:
 
 @lru_cache(maxsize=128)
 def _read_again(data: bytes) -> Control:
-    """What names a whole roster comes in the same bytes several times: a commit by each herald, and all that is sent to
-    everyone by the peers of a simulation."""
+    """Decode a message through a cache.
+
+    Messages that list a whole roster arrive several times with identical bytes: a commit comes from every peer that
+    announces it, and in a simulation all peers receive each broadcast in one process.
+    """
     return decode(data, Control)  # type: ignore[arg-type]
 
 
 def message_limit(chunks: int) -> int:
-    """Bytes of the largest control message of a run: an entry shows up to eight bodies, and a body names every chunk by
-    its hash and contributors, and every member."""
+    """Return the size in bytes of a run's largest control message.
+
+    A join message carries up to eight commit bodies. Each body lists all members, and the hash and contributors of
+    every chunk.
+    """
     body = chunks * (32 + MAX_MEMBERS // 8 + 8) + MAX_MEMBERS * 512 + 4096
     return 9 * body
 
@@ -64,15 +70,21 @@ class _Link:
     task: asyncio.Task[None] | None = None
     stream: Stream | None = None
     used: bool = False
-    """Whether anything was sent since the sender last looked."""
+    """Whether anything was sent since the sender task last checked."""
 
 
 class Messenger:
-    """Sends and receives control messages, and knows when a byte last came from whom.
+    """Sends and receives control messages, and tracks when each peer was last heard.
 
-    ``handler(peer, message)`` is called for each message, in order for each peer; it must not block.
-    ``silence`` is T of the design: seconds after which a peer that says nothing counts as dead. ``lost()`` is called
-    whenever a peer turned out to be out of reach (:meth:`failing`).
+    Args:
+        transport: The network.
+        handler: Called with the peer and the message, in order for each peer. It must not block.
+        silence: The failure timeout in seconds.
+        admits: Returns whether a peer may take part in the run.
+        refused: Called with a peer that was refused, the reason and the kind of fault.
+        limit: Maximum message size in bytes.
+        lost: Called whenever a peer turns out to be unreachable (see :meth:`failing`).
+        idle: Seconds after which an unused outgoing stream is closed.
     """
 
     def __init__(
@@ -99,19 +111,19 @@ class Messenger:
         self._links: dict[PeerId, _Link] = {}
         self._streams: dict[PeerId, dict[int, Stream]] = {}
         self._incoming: dict[PeerId, list[Stream]] = {}
-        """The streams on which each peer speaks, the newest last."""
+        """Each peer's incoming control streams, newest last."""
         self._last_heard: dict[PeerId, float] = {}
         self._failed: dict[PeerId, float] = {}
-        """When the last attempt to reach a peer failed, until one succeeds."""
+        """When the last attempt to reach each peer failed. A success removes the entry."""
         self.epoch = float("-inf")
-        """When silence was last forgiven (see :meth:`forgive`)."""
+        """When :meth:`forgive` last reset the failure detectors."""
 
     async def start(self) -> None:
-        """Begin to receive."""
+        """Start receiving messages."""
         await self._transport.serve(PROTOCOL, self._receive)
 
     async def close(self) -> None:
-        """End all links; what is queued is dropped, and so is what is posted from now on."""
+        """Close all outgoing streams. Queued messages, and any that are posted later, are dropped."""
         self._closed = True
         links, self._links = self._links, {}
         self._failed.clear()
@@ -122,10 +134,10 @@ class Messenger:
             if link.task is not None:
                 await asyncio.gather(link.task, return_exceptions=True)
 
-    # --- signs of life -------------------------------------------------------------------------------------------
+    # --- failure detection
 
     def watch(self, stream: Stream) -> None:
-        """Count bytes on another protocol's stream as signs of life, until :meth:`unwatch`."""
+        """Count bytes on another protocol's stream as signs of life, until :meth:`unwatch` is called."""
         self._streams.setdefault(stream.peer, {})[id(stream)] = stream
 
     def unwatch(self, stream: Stream) -> None:
@@ -136,7 +148,7 @@ class Messenger:
             self._streams.pop(stream.peer, None)
 
     def heard(self, peer: PeerId) -> float:
-        """``Transport.now()`` of the last byte from that peer; minus infinity when there was none."""
+        """Return the ``Transport.now()`` of the last byte from a peer, or minus infinity if there was none."""
         last = self._last_heard.get(peer, _NEVER)
         streams = self._streams.get(peer)
         if streams is not None:
@@ -147,27 +159,27 @@ class Messenger:
         return last
 
     def silent_for(self, peer: PeerId, since: float) -> float:
-        """Seconds that the peer has been silent, counted from ``since`` at the earliest.
+        """Return the seconds for which a peer has been silent, counted from ``since`` at the earliest.
 
-        The count also restarts when this process itself was held up (see :meth:`forgive`).
+        The count also restarts after a stall of this process (see :meth:`forgive`).
         """
         return self._transport.now() - max(self.heard(peer), since, self.epoch)
 
     def forgive(self) -> None:
-        """Reset every silence detector: this process was frozen or starved, so silence proves nothing."""
+        """Reset all failure detectors. Call this after a process stall, when silence says nothing about others."""
         self.epoch = self._transport.now()
 
     def failing(self, peer: PeerId) -> bool:
-        """Whether the last attempt to reach the peer failed, and it has not spoken since."""
+        """Return whether the last attempt to reach a peer failed and the peer has not been heard since."""
         at = self._failed.get(peer)
         return at is not None and self.heard(peer) < at
 
     def unreachable(self) -> list[PeerId]:
-        """Those for whom :meth:`failing` holds."""
+        """Return the peers for which :meth:`failing` is true."""
         return [peer for peer in self._failed if self.failing(peer)]
 
     def forget(self, peer: PeerId) -> None:
-        """Keep nothing of a peer that has been gone for long."""
+        """Drop all state about a peer that has been gone for a long time."""
         self._last_heard.pop(peer, None)
         self._failed.pop(peer, None)
         link = self._links.pop(peer, None)
@@ -181,14 +193,14 @@ class Messenger:
             if len(self._last_heard) > MAX_HEARD:
                 del self._last_heard[next(iter(self._last_heard))]
 
-    # --- sending -------------------------------------------------------------------------------------------------
+    # --- sending
 
     def post(self, peer: PeerId, message: Control) -> None:
-        """Queue a message for a peer; never blocks, never raises. Lost when the peer cannot be reached."""
+        """Queue a message for a peer. Never blocks or raises, and the message is lost if the peer is unreachable."""
         self._enqueue(peer, encode(message))
 
     def post_all(self, peers: Iterable[PeerId], message: Control) -> None:
-        """:meth:`post` to several peers, encoding once; oneself is left out."""
+        """:meth:`post` a message to several peers, encoding it once. This peer itself is skipped."""
         data = encode(message)
         for peer in peers:
             if peer != self._transport.peer_id:
@@ -196,7 +208,7 @@ class Messenger:
 
     def _enqueue(self, peer: PeerId, data: bytes) -> None:
         if self._closed:
-            return  # streams that others opened are served until the transport closes, and want answers
+            return  # incoming streams are served until the transport closes, so handlers may still post replies
         link = self._links.get(peer)
         if link is None:
             link = self._links[peer] = _Link()
@@ -211,7 +223,7 @@ class Messenger:
             link.task = asyncio.get_running_loop().create_task(self._send(peer, link), name=f"control to {peer}")
 
     async def _send(self, peer: PeerId, link: _Link) -> None:
-        """Drain one peer's queue; ends when there was nothing to send for a while."""
+        """Send one peer's queued messages. The task ends after the idle timeout."""
         again = False
         try:
             while True:
@@ -224,26 +236,27 @@ class Messenger:
                         async with asyncio.timeout(2 * self._silence):
                             await link.stream.send(data)
                     except NetworkDown:
-                        # Says nothing about the peer; and what others sent meanwhile could not arrive.
+                        # Our own network is down. That is not the peer's fault, and its messages could not reach us
+                        # either.
                         self.forgive()
                         await asyncio.sleep(self._silence / 5)
                         continue
                     except PeerUnreachable:
-                        # Who has spoken meanwhile, from behind NAT, has made a way that this attempt did not know of.
+                        # If the peer has reached us from behind NAT meanwhile, retry once over that new connection.
                         again = not again and self.heard(peer) > began
                         if again:
                             continue
                         self._failed[peer] = self._transport.now()
                         link.queue.clear()
                         self._lost()
-                        # Whoever posts next pays one attempt; a dead peer must not keep us dialling.
+                        # Each later post costs one attempt, so that we do not keep dialling a dead peer.
                         await asyncio.sleep(self._silence / 5)
                         continue
                     except (TransportError, TimeoutError):
                         stream, link.stream = link.stream, None
                         if stream is not None:
                             await stream.close()
-                        # A stream breaks when the peer restarted: the same message goes over a new one, once.
+                        # A stream breaks when the peer restarts, so resend the message once over a new stream.
                         if peer in self._failed:
                             link.queue.clear()
                         self._failed[peer] = self._transport.now()
@@ -261,7 +274,7 @@ class Messenger:
             if stream is not None:
                 await stream.close()
 
-    # --- receiving -----------------------------------------------------------------------------------------------
+    # --- receiving
 
     async def _receive(self, stream: Stream) -> None:
         peer = stream.peer
@@ -277,7 +290,7 @@ class Messenger:
         spoken = self._incoming.setdefault(peer, [])
         spoken.append(stream)
         if len(spoken) > SPOKEN:
-            spoken.pop(0).abort()  # closed in order it would keep its place for a while
+            spoken.pop(0).abort()  # a graceful close would hold its stream slot for a while
         try:
             await stream.each(take, self._limit, within=BEGUN)
         except (PeerMisbehaved, PeerSlow) as error:

@@ -1,10 +1,11 @@
-"""An averaged chunk as bytes: the unit that a commit names by hash, that donors serve and that everyone decodes.
+"""The byte format of an averaged chunk. Commits refer to these bytes by hash, and peers store and serve them as is.
 
-Layout, big-endian: version u8 (1), bitmap length u8, chunk index u32, sum of weights u64, bitmap, then the mean in
-the run's codec (or the one in which its averages travel: union for sparse contributions). A chunk that nobody
-contributed to has an empty bitmap value, weight 0 and no payload. Where tensors are merged by norms and directions
-(:mod:`atoll.protocol.diloco.radial`) the version is 2, and between bitmap and payload stand the norms: float32,
-little-endian, for each piece of a tensor those of the contributors in the order of their numbers.
+The header is big-endian: version (u8, 1), bitmap length (u8), chunk index (u32) and sum of weights (u64). It is
+followed by the contributor bitmap and by the mean, encoded with the run's codec for averages (the union codec if
+contributions are sparse). A chunk without contributors has no bit set, weight 0 and no payload.
+
+With radial merging (:mod:`atoll.protocol.diloco.radial`) the version is 2, and norms are stored between the bitmap and
+the payload as little-endian float32: for each tensor piece, one norm per contributor in roster order.
 """
 
 from __future__ import annotations
@@ -32,28 +33,33 @@ _HEADER = struct.Struct(">BBIQ")
 
 @dataclass(frozen=True)
 class Averaged:
-    """The header of an averaged chunk, and where its payload begins."""
+    """A parsed averaged chunk: its header fields and a view of its payload."""
 
     index: int
     contributors: bytes
     weight: int
     payload: memoryview
     norms: NDArray[np.float32]
-    """For each piece of a tensor those of its contributors; empty where there are none."""
+    """The norms, with shape (tensor pieces, contributors). Empty if the chunk has none."""
 
 
 def pack(
     index: int, contributors: bytes, weight: int, payload: bytes | bytearray | memoryview, norms: bytes | None = None
 ) -> bytes:
-    """The bytes of an averaged chunk. norms: those before the payload, where the run has them."""
+    """Serialise an averaged chunk. Pass ``norms`` only if the run uses radial merging."""
     version = VERSION if norms is None else WITH_NORMS
     return b"".join((_HEADER.pack(version, len(contributors), index, weight), contributors, norms or b"", payload))
 
 
 def unpack(data: bytes, pieces: int | None = None) -> Averaged:
-    """Split an averaged chunk. pieces: of tensors in it whose norms stand there; None in a run without.
+    """Parse an averaged chunk.
 
-    Raises :class:`PeerMisbehaved` when it is too short or of another version, or a norm is none.
+    Args:
+        data: The serialised chunk.
+        pieces: Number of tensor pieces that have norms in this chunk, or None if the run uses no norms.
+
+    Raises:
+        PeerMisbehaved: The chunk is too short, has the wrong version or contains an invalid norm.
     """
     if len(data) < _HEADER.size:
         raise PeerMisbehaved(f"an averaged chunk of {len(data)} bytes")
@@ -71,23 +77,26 @@ def unpack(data: bytes, pieces: int | None = None) -> Averaged:
 
 
 def size_limit(codec: Codec, elements: int, members: int, merging: Merging) -> int:
-    """Bytes of the largest averaged chunk of so many elements."""
+    """Return the maximum size in bytes of an averaged chunk with ``elements`` values."""
     norms = NORM_BYTES * members * merging.most_norms
     payload = averages_codec(codec.name).average_size(elements, members)
     return _HEADER.size + (members + 7) // 8 + norms + payload
 
 
 def hash_chunk(data: bytes) -> bytes:
-    """What a commit names an averaged chunk by."""
+    """Return the hash by which a commit refers to an averaged chunk."""
     return blake3(data).digest()
 
 
 def check_all(
     body: Body, chunks: Sequence[bytes], layout: ChunkLayout, codec: Codec, merging: Merging
 ) -> list[Averaged]:
-    """Validate all averaged chunks of a body; after it none can fail to decode.
+    """Validate all averaged chunks of a commit body, so that none of them can fail to decode later.
 
-    Raises :class:`PeerMisbehaved`: hashes alone say only that the chunks are those that somebody signed for.
+    Matching hashes are not enough: they only prove that somebody signed for these bytes.
+
+    Raises:
+        PeerMisbehaved: A chunk is invalid or does not match the body.
     """
     if len(chunks) != len(body.chunks):
         raise PeerMisbehaved(f"{len(chunks)} chunks for a body of {len(body.chunks)}")
@@ -102,9 +111,13 @@ def check_all(
 
 
 def outsized_in(body: Body, averages: Sequence[Averaged]) -> dict[int, float]:
-    """Members of a commit's roster, by number, that stated norms which count for less
-    (:func:`atoll.protocol.diloco.radial.outsized`), and how many times the largest of the others the most extreme one
-    is."""
+    """Find the roster members whose norms were so large that they counted for less in the average.
+
+    See :func:`atoll.protocol.diloco.radial.outsized`.
+
+    Returns:
+        For each such member's roster index, the highest ratio of its norm to the largest norm of the others.
+    """
     members = body.seal.members
     found: dict[int, float] = {}
     for averaged in averages:
@@ -119,13 +132,22 @@ def outsized_in(body: Body, averages: Sequence[Averaged]) -> dict[int, float]:
 def check(
     data: bytes, index: int, members: Sequence[Member], codec: Codec, elements: int, merging: Merging
 ) -> Averaged:
-    """Validate an averaged chunk of so many values (:meth:`atoll.protocol.diloco.layout.ChunkLayout.wire`): place,
-    contributors, weight, norms, and a payload that decodes to finite numbers. merging: of the chunk's fragment. Raises
-    :class:`PeerMisbehaved`.
+    """Validate an averaged chunk's index, contributors, weight and norms, and that it decodes to finite numbers.
+
+    Args:
+        data: The serialised chunk.
+        index: The expected chunk index.
+        members: The round's roster.
+        codec: The run's codec.
+        elements: Number of values in the chunk (see :meth:`atoll.protocol.diloco.layout.ChunkLayout.wire`).
+        merging: The merge rule of the chunk's fragment.
+
+    Raises:
+        PeerMisbehaved: The chunk is invalid.
     """
     chunk = unpack(data, merging.pieces(index))
     if chunk.index != index:
-        raise PeerMisbehaved(f"averaged chunk {chunk.index} in place of {index}")
+        raise PeerMisbehaved(f"averaged chunk {chunk.index} where chunk {index} was expected")
     inside = members_in(chunk.contributors, len(members))
     weight = merging.total(members, inside)
     if weight != chunk.weight or any(members[i].weight == 0 for i in inside):

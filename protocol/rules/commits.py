@@ -1,4 +1,4 @@
-"""Rules that make a body and a commit valid. Pure functions: every peer must come to the same answer."""
+"""Validity rules for rosters, commit bodies and commits. The functions are pure, so all peers agree on the result."""
 
 from __future__ import annotations
 
@@ -32,36 +32,36 @@ from .round_slots import place_of, reach
 
 
 class Position(msgspec.Struct, array_like=True, frozen=True):
-    """Where a chain stands after a commit: everything that the next body is checked against, but the tensors."""
+    """The state of a chain after a commit, without the tensors. The next commit body is validated against it."""
 
     head: Head
     cursor: int
     tokens: int
     rank: int = 0
-    """Of the round that led here; 0: the manifest's, or not known."""
+    """The low-rank codec's rank in the round that made this commit. 0 means the manifest's rank, or unknown."""
 
 
 START = Position(GENESIS, 0, 0)
-"""Before the first commit."""
+"""The position before the first commit."""
 
 
 def position_of(body: Body, commit_id: bytes) -> Position:
-    """The position that a commit makes."""
+    """Return the chain's position after the given commit."""
     return Position(head_of(body, commit_id), body.cursor, body.tokens, body.seal.rank)
 
 
 def rank_before(seal: Seal, manifest: Manifest) -> int:
-    """The rank of the round before, as far as it follows from this one's: 0 where it was estimated anew between."""
+    """Return the previous round's rank as implied by this roster, or 0 if the rank was re-estimated in between."""
     return 0 if manifest.estimates(seal.base.outer_step) else seal.rank
 
 
 def majority(members: int) -> int:
-    """Signatures that a commit needs: more than half of the roster."""
+    """Return the number of signatures that a commit needs: more than half of the roster."""
     return members // 2 + 1
 
 
 def bitmap(indices: Sequence[int], members: int) -> bytes:
-    """Contributors as bits, least significant first."""
+    """Encode roster indices as a bitmap, least significant bit first."""
     bits = bytearray((members + 7) // 8)
     for index in indices:
         bits[index >> 3] |= 1 << (index & 7)
@@ -69,7 +69,11 @@ def bitmap(indices: Sequence[int], members: int) -> bytes:
 
 
 def members_in(contributors: bytes, members: int) -> list[int]:
-    """The inverse of :func:`bitmap`. Raises :class:`PeerMisbehaved` for a wrong length or stray bits."""
+    """Decode a :func:`bitmap` into roster indices.
+
+    Raises:
+        PeerMisbehaved: The bitmap has the wrong length, or a bit beyond the roster is set.
+    """
     value = int.from_bytes(contributors, "little")
     if len(contributors) != (members + 7) // 8 or value >> members:
         raise PeerMisbehaved(f"a bitmap of {len(contributors)} bytes does not fit {members} members")
@@ -77,12 +81,12 @@ def members_in(contributors: bytes, members: int) -> list[int]:
 
 
 def number_of(peer: str, seal: Seal) -> int | None:
-    """A peer's number in a roster, whichever start of its process it was there with; None when it is not in it."""
+    """Return a peer's index in a roster, or None if it is not a member. Any incarnation of the peer matches."""
     return next((number for number, member in enumerate(seal.members) if member.peer == peer), None)
 
 
 def grant_leases(seal: Seal, cursor: int, max_lease: int) -> tuple[list[Lease], int]:
-    """The leases that a commit of this roster grants, in member order, and the cursor after them."""
+    """Return the data leases that this roster's commit grants, in member order, and the data cursor after them."""
     leases = []
     for index, member in enumerate(seal.members):
         count = min(member.want, max_lease)
@@ -93,20 +97,23 @@ def grant_leases(seal: Seal, cursor: int, max_lease: int) -> tuple[list[Lease], 
 
 
 def contributed(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[float]:
-    """For each member, the share (0 … 1) of the fragment's elements that its contribution is in."""
+    """Return, for each member, the fraction (0 to 1) of the fragment's elements that include its contribution."""
     whole = layout.fragment(seal.fragment).parameters
     return [count / whole for count in _elements(seal, chunks, layout)]
 
 
 def averaged_of(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[int]:
-    """Tokens of each member that a commit averages: its weight times the share of the whole model that it is in, so
-    that a token that goes through the rounds of all fragments counts once."""
+    """Return the number of tokens that a commit averages for each member.
+
+    This is the member's weight times the fraction of the whole model that includes its contribution. A token that takes
+    part in the rounds of all fragments therefore counts once.
+    """
     shares = [count / layout.parameters for count in _elements(seal, chunks, layout)]
     return [int(member.weight * share) for member, share in zip(seal.members, shares, strict=True)]
 
 
 def averaged_tokens(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> int:
-    """Tokens that a commit averages, of all members together."""
+    """Return the number of tokens that a commit averages, summed over all members."""
     return sum(averaged_of(seal, chunks, layout))
 
 
@@ -124,7 +131,7 @@ def make_body(
     seal: Seal, roster_id: bytes, parent: Position, state: bytes, chunks: list[ChunkEntry], manifest: Manifest,
     layout: ChunkLayout,
 ) -> Body:  # fmt: skip
-    """The one body that follows from a roster, its parent and its averaged chunks, whoever proposes it."""
+    """Build the commit body for a roster, its parent and its averaged chunks. Every proposer gets the same body."""
     leases, cursor = grant_leases(seal, parent.cursor, manifest.round.max_lease)
     tokens = averaged_tokens(seal, chunks, layout)
     height = parent.head.height + 1
@@ -141,13 +148,13 @@ def make_body(
         leases=leases,
         cursor=cursor,
         tokens=parent.tokens + tokens,
-        # A lone peer's steps are real, but they must never outweigh those of a swarm.
+        # Single-peer commits add no chain weight, so that one peer can never outweigh a swarm.
         weight=parent.head.weight + (tokens if len(seal.members) > 1 else 0),
     )
 
 
 def check_seal(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
-    """Raise :class:`PeerMisbehaved` unless the roster keeps the run's rules."""
+    """Raise :class:`PeerMisbehaved` if a finalised roster breaks the run's rules."""
     count = len(seal.members)
     if seal.run != manifest.run_id:
         raise PeerMisbehaved("a roster of another run", seal.coordinator)
@@ -159,7 +166,7 @@ def check_seal(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
     if not seal.base.round < seal.round <= seal.base.round + MAX_ROUND_GAP:
         raise PeerMisbehaved(f"round {seal.round} on a base of round {seal.base.round}", seal.coordinator)
     if len({member.peer for member in seal.members}) != count:
-        raise PeerMisbehaved("a member stands twice in a roster", seal.coordinator)
+        raise PeerMisbehaved("a member is listed twice in a roster", seal.coordinator)
     if count < manifest.round.quorum:
         raise PeerMisbehaved(f"a roster of {count}, the manifest's quorum is {manifest.round.quorum}", seal.coordinator)
     if count > manifest.round.max_group:
@@ -172,24 +179,24 @@ def check_seal(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
     if not any(member.peer == seal.coordinator for member in seal.members):
         raise PeerMisbehaved("a coordinator outside its roster", seal.coordinator)
     if seal.leases and any(member.weight for member in seal.members):
-        raise PeerMisbehaved("a weight in a roster for leases alone", seal.coordinator)
+        raise PeerMisbehaved("a nonzero weight in a roster for leases only", seal.coordinator)
     if bool(seal.rank) != bool(manifest.codec.window) or seal.rank > manifest.codec.rank:
-        raise PeerMisbehaved(f"a rank of {seal.rank} where the manifest allows none such", seal.coordinator)
+        raise PeerMisbehaved(f"a rank of {seal.rank} that the manifest does not allow", seal.coordinator)
     rules, wire = manifest.round, layout.wire(seal.fragment, seal.rank)
     deadline = deadline_seconds(seal.members, wire, manifest.codec.name, rules.silence, rules.in_flight)
     if not 0.99 * deadline <= seal.deadline <= 1.01 * deadline:
-        raise PeerMisbehaved(f"a deadline of {seal.deadline:.1f} s where {deadline:.1f} s follow", seal.coordinator)
+        raise PeerMisbehaved(f"a deadline of {seal.deadline:.1f} s instead of {deadline:.1f} s", seal.coordinator)
     at = 0
     for piece in seal.parts:
         if piece.first != at or piece.count == 0 or piece.reducer >= count:
-            raise PeerMisbehaved("parts that do not cover the fragment once", seal.coordinator)
+            raise PeerMisbehaved("partitions that do not cover the fragment once", seal.coordinator)
         at += piece.count
     if at != (part.count if any(member.weight for member in seal.members) else 0):
-        raise PeerMisbehaved(f"parts cover {at} of {part.count} chunks", seal.coordinator)
+        raise PeerMisbehaved(f"partitions cover {at} of {part.count} chunks", seal.coordinator)
 
 
 def check_body(body: Body, manifest: Manifest, layout: ChunkLayout) -> None:
-    """Raise :class:`PeerMisbehaved` unless the body is sound in itself (its parent is not looked at)."""
+    """Raise :class:`PeerMisbehaved` if a commit body is inconsistent in itself. Its parent is not checked."""
     seal = body.seal
     check_seal(seal, manifest, layout)
     base, single = seal.base, manifest.round.in_flight == 1
@@ -215,7 +222,7 @@ def check_body(body: Body, manifest: Manifest, layout: ChunkLayout) -> None:
 
 
 def _descends(parent: Head, seal: Seal, layout: ChunkLayout) -> bool:
-    """Whether a head may follow from a roster's base by the commits that were before this roster's turn."""
+    """Return whether ``parent`` can follow from the roster's base through the commits of earlier slots."""
     base = seal.base
     steps = place_of(seal, layout) - base.outer_step
     if parent.outer_step != base.outer_step + steps:
@@ -226,8 +233,13 @@ def _descends(parent: Head, seal: Seal, layout: ChunkLayout) -> bool:
 
 
 def parent_of(body: Body, manifest: Manifest, layout: ChunkLayout) -> Head:
-    """The head that a body stands on: its roster's base where one round is in flight at a time, else what follows
-    from the body itself. Raises :class:`PeerMisbehaved` where no head could be that."""
+    """Return the head that a commit body builds on.
+
+    With one round in flight at a time, this is the roster's base. Otherwise it is derived from the body.
+
+    Raises:
+        PeerMisbehaved: No valid head could be the parent.
+    """
     if manifest.round.in_flight == 1:
         return body.seal.base
     alone = len(body.seal.members) == 1
@@ -237,12 +249,12 @@ def parent_of(body: Body, manifest: Manifest, layout: ChunkLayout) -> Head:
         raise PeerMisbehaved(
             "a body whose height, outer step or weight does not follow from its base", body.seal.coordinator
         )
-    # Heads count commits here: the numbers of rounds need not go up along the chain.
+    # Use the height as the round number, because round numbers need not increase along the chain in this mode.
     return Head(body.parent, height, weight, height, outer_step)
 
 
 def check_child(body: Body, parent: Position, manifest: Manifest, layout: ChunkLayout) -> None:
-    """Raise :class:`PeerMisbehaved` unless the body follows from ``parent`` (state digest apart)."""
+    """Raise :class:`PeerMisbehaved` if the body does not follow from ``parent``. The state digest is not checked."""
     if parent_of(body, manifest, layout) != parent.head:
         raise PeerMisbehaved("a body whose base is not the parent", body.seal.coordinator)
     kept = not manifest.estimates(parent.head.outer_step)
@@ -259,7 +271,7 @@ def check_child(body: Body, parent: Position, manifest: Manifest, layout: ChunkL
 
 
 def check_vote(body: Body, commit_id: bytes, member: int, signature: bytes, signer: Signer) -> bool:
-    """Whether that member of the roster signed the commit."""
+    """Return whether ``signature`` is that roster member's vote for the commit."""
     members = body.seal.members
     return member < len(members) and signer.verify(PeerId(members[member].peer), vote_bytes(commit_id), signature)
 
@@ -267,14 +279,19 @@ def check_vote(body: Body, commit_id: bytes, member: int, signature: bytes, sign
 def new_votes(
     body: Body, commit_id: bytes, votes: Sequence[Vote], known: Container[int], signer: Signer
 ) -> dict[int, bytes]:
-    """The signatures, by member, of those whose vote is not ``known`` yet.
+    """Verify the votes of the members that are not in ``known``, and return their signatures by member index.
 
-    Raises :class:`PeerMisbehaved` unless the votes are of different members of the roster, and at the first of the new
-    ones that does not verify: nobody passes on what it has not checked, and each check takes a tenth of a millisecond.
+    Verification stops at the first bad signature. Honest peers only forward votes that they have verified, and each
+    check takes a tenth of a millisecond.
+
+    Raises:
+        PeerMisbehaved: The votes are not from distinct roster members, or a new vote does not verify.
     """
     members = {vote.member for vote in votes}
     if len(members) < len(votes) or any(member >= len(body.seal.members) for member in members):
-        raise PeerMisbehaved(f"{len(votes)} votes that are not of as many of the {len(body.seal.members)} members")
+        raise PeerMisbehaved(
+            f"{len(votes)} votes that are not from distinct members of a roster of {len(body.seal.members)}"
+        )
     found = {}
     for vote in votes:
         if vote.member not in known:
@@ -285,9 +302,13 @@ def new_votes(
 
 
 def verify_commit(commit: Commit, manifest: Manifest, layout: ChunkLayout, signer: Signer) -> bytes:
-    """Check a commit in itself: a sound body, and signatures of more than half of its roster.
+    """Check that a commit has a consistent body and is signed by more than half of its roster.
 
-    Returns the commit's id. Raises :class:`PeerMisbehaved`.
+    Returns:
+        The commit's id.
+
+    Raises:
+        PeerMisbehaved: The commit is invalid.
     """
     body = commit.body
     check_body(body, manifest, layout)

@@ -1,4 +1,4 @@
-"""How long a round may take: D of the design, from what a roster says of its members."""
+"""Computes the round deadline from the bandwidths that a roster's members state."""
 
 from __future__ import annotations
 
@@ -9,42 +9,52 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.wire.messages import Member
 
 ASSUMED = 1e6
-"""Bytes per second of a link that nobody has measured yet."""
+"""Bandwidth in bytes per second that is assumed for a link that has not been measured yet."""
 SLOWEST = 16e3
-"""Bytes per second below which a stated link counts as this fast: one member must not stretch a round for ever."""
+"""Lower bound on a stated bandwidth in bytes per second, so that one member cannot stretch a round without limit."""
 
 
 def slowest_link(members: Sequence[Member]) -> float:
-    """Bytes per second of the slowest stated up- or downlink in a roster."""
+    """Return the lowest upload or download rate that a roster states, in bytes per second."""
     rates = [rate for member in members for rate in (member.upload, member.download) if rate > 0]
     return max(min(rates, default=ASSUMED), SLOWEST)
 
 
 def encoded_size(layout: ChunkLayout, codec: str, members: Sequence[Member]) -> int:
-    """Bytes of the whole fragment, averaged and encoded, at most; ``layout``: its chunks as they travel."""
-    kind = averages_codec(codec)  # never smaller than what a contribution takes
+    """Return the maximum encoded size in bytes of an averaged fragment. ``layout`` is the fragment's wire layout."""
+    kind = averages_codec(codec)  # an average is never smaller than a contribution
     contributions = sum(member.weight > 0 for member in members)
     return sum(kind.average_size(layout.size(index), contributions) for index in range(layout.count))
 
 
 def transfer_seconds(size: int, members: int, rate: float) -> float:
-    """Ideal seconds of a butterfly over n members: 2(n−1)/n of ``size`` bytes through a link of ``rate``."""
+    """Return the ideal seconds for a butterfly all-reduce, in which each of n members moves 2(n−1)/n of ``size``."""
     return 2 * (members - 1) / max(members, 1) * size / rate
 
 
 def chunk_seconds(size: int, members: int, rate: float) -> float:
-    """Ideal seconds for a chunk of ``size`` bytes to come to a reducer and its average to go back, while every member
-    sends and receives one for each part, so that a link is shared by n−1 streams."""
+    """Return the ideal seconds for a chunk of ``size`` bytes to reach its reducer and for the average to return.
+
+    Each of the n members sends and receives one chunk per partition at the same time, so n−1 streams share a link.
+    """
     return 2 * (members - 1) * size / rate
 
 
 def deadline_seconds(
     members: Sequence[Member], layout: ChunkLayout, codec: str, silence: float, in_flight: int = 1
 ) -> float:
-    """D: T for a reducer that never answers, T for its replacement, 2T to sign, and twice the ideal transfer for each
-    of the two attempts at the reduction. Where nobody contributes there is nothing to transfer.
+    """Return the round deadline in seconds.
 
-    in_flight: rounds that may share the links.
+    The deadline allows one failure timeout for a reducer that never answers, one for its replacement and two for
+    voting. It adds twice the ideal transfer time for each of the two attempts at the all-reduce, unless no member
+    contributes.
+
+    Args:
+        members: The roster.
+        layout: The fragment's wire layout.
+        codec: The codec's name.
+        silence: The failure timeout in seconds.
+        in_flight: Number of rounds that may share the links.
     """
     size = encoded_size(layout, codec, members) if any(member.weight for member in members) else 0
     return 4 * silence + 4 * in_flight * transfer_seconds(size, len(members), slowest_link(members))

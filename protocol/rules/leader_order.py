@@ -1,4 +1,4 @@
-"""Who coordinates: the order of candidates, as a pure function of what a peer knows."""
+"""The order in which candidates coordinate a round, as a pure function of what a peer knows."""
 
 from __future__ import annotations
 
@@ -10,15 +10,23 @@ from atoll.protocol.wire.transport import PeerId
 
 
 def rank(run: bytes, base: bytes, peer: PeerId) -> bytes:
-    """The place of a peer among equals for one base: a hash, so that the office moves with every commit."""
+    """Return a peer's sort key for one base commit. It is a hash, so the coordinator changes from commit to commit."""
     return blake3(b"atoll candidate 1\0" + run + base + peer.encode()).digest()
 
 
 def put_back(ranked: list[PeerId], voids: Mapping[PeerId, int], unreachable: Iterable[PeerId]) -> list[PeerId]:
-    """Candidates in the order in which they lead a round on one base; the same list if nothing is held against anybody.
+    """Reorder the candidates for one base commit so that those who have failed lead later.
 
-    ranked: who can be dialled before the others, each by :func:`rank` of that base. Who led the fewest void rosters on
-    it goes first, the unreachable after all others. Nobody is ever excluded: with everyone else gone the last leads.
+    Candidates that led the fewest aborted rounds come first, and unreachable ones last. No candidate is removed, so the
+    last one leads if all others are gone.
+
+    Args:
+        ranked: The candidates, dialable ones first, each group sorted by :func:`rank`.
+        voids: Number of aborted rounds that each peer has led on this base.
+        unreachable: Peers that could not be reached.
+
+    Returns:
+        The new order, or ``ranked`` itself if no peer has failed.
     """
     away = set(unreachable)
     if not (away or voids):

@@ -1,11 +1,12 @@
-"""Who reduces how much of a round's fragment: by the links that its members state.
+"""Divides a round's fragment among the reducers according to the bandwidths that they state.
 
-Every member sends its contribution to what others reduce, and a reducer sends its averages to everyone: of a fragment
-of S bytes a member that reduces the share s of it carries S (1 + (n - 2) s) each way. With equal links equal shares are
-best. With unequal links it takes a smaller share for a slow link to be done at the same time as a fast one, down to
-none: a share in proportion to the link would leave the slow ones behind all the same.
+Every member sends its contribution to the reducers, and each reducer sends its averages to all members. With n members
+and a fragment of S bytes, a member that reduces the share s transfers S (1 + (n - 2) s) bytes in each direction. Equal
+shares are best for equal links. A slow link needs a less than proportional share, possibly none, to finish at the same
+time as a fast one.
 
-This is the coordinator's own choice; members accept any that cover the fragment, one at most for each.
+The coordinator chooses the partitions. Members accept any choice that covers the fragment and gives each member at most
+one partition.
 """
 
 from __future__ import annotations
@@ -17,22 +18,27 @@ from atoll.protocol.wire.messages import Part
 from .deadline import SLOWEST
 
 TOP = 2.0
-"""A member counts as this many times the median link at most: with a false statement nobody makes a round longer than
-by this factor (see :func:`shares`), for as long as its link is not below the median."""
+"""Cap on a member's bandwidth, as a multiple of the median.
+
+A member that overstates its bandwidth can slow a round by at most this factor (see :func:`shares`), provided that its
+real bandwidth is not below the median.
+"""
 
 
 def shares(rates: Sequence[float], members: int) -> list[float]:
-    """Shares of a fragment, summing to 1, that let the slowest of its reducers be done as soon as it can be.
+    """Return the shares of a fragment, summing to 1, that minimise the time of the slowest reducer.
 
-    rates: bytes per second of each reducer's link in its slower direction, all positive. members: of the roster, at
-    least as many; those who reduce nothing carry the fragment once each way whatever the shares are.
+    The all-reduce takes the maximum of (1 + (n - 2) sᵢ) / rᵢ. At the optimum, this is the same time t for all reducers
+    that have a share, so sᵢ = (t rᵢ - 1) / (n - 2). Reducers that are too slow for t get no share. A member that states
+    c times its true rate takes c × t, where t is at most the time with equal shares.
 
-    The time is the largest of (1 + (n - 2) sᵢ) / rᵢ. At the optimum it is the same for all that have a share, t, so
-    that sᵢ = (t rᵢ - 1) / (n - 2), and whoever is too slow for that has none. A member that states c times its true
-    rate so takes c × t, where t is at most the time of equal shares.
+    Args:
+        rates: Each reducer's bandwidth in its slower direction, in bytes per second. All must be positive.
+        members: The roster size, at least ``len(rates)``. Members that reduce nothing transfer the fragment once in
+            each direction, whatever the shares are.
     """
     if members <= 2:
-        total = sum(rates)  # everything crosses once each way, whoever averages it
+        total = sum(rates)  # everything crosses the link once each way, whichever member reduces it
         return [rate / total for rate in rates]
     fastest = sorted(range(len(rates)), key=lambda index: -rates[index])
     time = 0.0
@@ -48,14 +54,17 @@ def shares(rates: Sequence[float], members: int) -> list[float]:
 
 
 def split_parts(seal_members: Sequence[tuple[bool, float, float]], chunks: int) -> list[Part]:
-    """Cut ``chunks`` into parts over the reachable members, by the links that they state.
+    """Divide ``chunks`` chunks into partitions for the reachable members, according to their stated bandwidths.
 
-    seal_members: (reachable, upload, download) of each member, bytes per second, 0 when unknown. With nobody
-    reachable the first member reduces everything: its own connections carry the others' streams.
+    If no member is reachable, the first one reduces everything, and the others use the connections that it opens.
+
+    Args:
+        seal_members: (reachable, upload, download) for each member. Rates are in bytes per second, 0 if unknown.
+        chunks: Number of chunks in the fragment.
     """
     able = [i for i, (reachable, _, _) in enumerate(seal_members) if reachable] or [0]
-    # A reducer sends as much as it receives, so the slower direction counts.
-    # It is at least what D takes it for: a statement next to nothing must neither stand for the median nor overflow.
+    # A reducer sends as much as it receives, so its slower direction counts. Rates have the same lower bound as in the
+    # round deadline, so that a tiny stated rate can neither become the median nor cause an overflow.
     rates = [min(seal_members[i][1], seal_members[i][2], 1e15) for i in able]
     rates = [max(rate, SLOWEST) if rate > 0 else 0.0 for rate in rates]
     known = sorted(rate for rate in rates if rate > 0)

@@ -1,8 +1,11 @@
-"""The manifest: a run's constitution, one file that says all its peers must agree on.
+"""The manifest: the TOML file that holds everything a run's peers must agree on.
 
-It is a TOML file. Its canonical form (RFC 8785 JSON of everything but the signature) hashes to the run id, so two
-runs of one name cannot mix; the owner signs it with Ed25519. The tables ``[model]``, ``[data]`` and ``[inner]`` are
-opaque here: flat, scalars only, given their meaning by the node. docs/wire/records.md is the specification.
+The run id is the hash of the manifest's canonical form (RFC 8785 JSON of everything except the signature), so two runs
+with the same name cannot mix. The owner signs the run id with Ed25519. The tables ``[model]``, ``[data]`` and
+``[inner]`` are opaque to the protocol: they are flat tables of scalars that the node interprets.
+
+:mod:`.manifest_sections` defines the typed tables, :mod:`.manifest_checks` the rules across tables and
+:mod:`.manifest_file` the file format. docs/wire/records.md is the specification.
 """
 
 from __future__ import annotations
@@ -130,8 +133,10 @@ NEWEST_PROTOCOL = 2
 """The highest protocol version that this package speaks. A manifest declares it when it uses a feature that version 1
 lacks, which makes an older node exit with a version error."""
 LATER = (("round", "fragments"), ("round", "packing"), ("state", "layers"))
-"""Fields that need not stand in a manifest, nor are in its canonical form, where the model is one fragment (but for
-the layers, where the average goes by tensors or matrices travel as factors)."""
+"""Fields that are omitted from the file and the canonical form if the model is a single fragment.
+
+``state.layers`` is kept if radial merging or the low-rank codec needs it.
+"""
 OPTIONAL: Mapping[tuple[str, str], Any] = MappingProxyType(
     {
         ("round", "by"): "steps",
@@ -150,25 +155,25 @@ OPTIONAL: Mapping[tuple[str, str], Any] = MappingProxyType(
         ("state", "columns"): (),
     }
 )
-"""Fields that need not stand there, nor do in the canonical form, where they have these values."""
+"""Fields that are omitted from the file and the canonical form if they have these default values."""
 _HEX = r"^([0-9a-f]{64,256})?$"
 
 
 class Manifest(Section):
-    """A run's manifest. Immutable; every instance is valid by itself, signed or not."""
+    """A run's manifest. Instances are immutable and always valid, but not necessarily signed."""
 
     protocol: int = Field(description="version of the protocol")
-    name: str = Field(min_length=1, max_length=64, description="name of the run, for people")
-    owner: str = Field(default="", max_length=128, description="peer id of who signed; empty until signed")
+    name: str = Field(min_length=1, max_length=64, description="display name of the run")
+    owner: str = Field(default="", max_length=128, description="peer id of the signer; empty until signed")
     signature: str = Field(default="", pattern=_HEX, description="the owner's signature, hex; empty until signed")
     model: Table = Field(description="the model; read by the node")
     data: Table = Field(description="the training data; read by the node")
     inner: Table = Field(description="the inner optimizer; read by the node")
     round: RoundSection = Field(description="how long a round is and who takes part")
     outer: OuterSection = Field(description="the outer optimizer")
-    codec: CodecSection = Field(description="how pseudo-gradients are packed")
-    state: StateSection = Field(description="the global state and where it starts")
-    budget: BudgetSection = Field(description="how much the run does")
+    codec: CodecSection = Field(description="how pseudo-gradients are compressed")
+    state: StateSection = Field(description="the shape and initial value of the global state")
+    budget: BudgetSection = Field(description="the length of the run")
     access: AccessSection = Field(description="who may take part")
 
     SUGGESTED: ClassVar[Mapping[str, Mapping[str, Any]]] = {
@@ -190,7 +195,7 @@ class Manifest(Section):
         "budget": {"rounds": 60},
         "access": {"admit": "open", "peers": []},
     }
-    """What :meth:`make` fills in. Never used for a manifest that is read: there every field must stand."""
+    """The defaults that :meth:`make` fills in. They never apply when a manifest is read, which must be complete."""
 
     @field_validator("protocol")
     @classmethod
@@ -207,7 +212,9 @@ class Manifest(Section):
     @classmethod
     def _printable(cls, value: str) -> str:
         if not value.isprintable() or value.strip() != value or "/" in value or "\\" in value:
-            raise ValueError(f"expected printable characters without slashes or outer blanks, found {shown(value)}")
+            raise ValueError(
+                f"expected printable characters without slashes or surrounding spaces, found {shown(value)}"
+            )
         return value
 
     @field_validator("owner")
@@ -220,7 +227,7 @@ class Manifest(Section):
         if self.access.admit == "list" and self.round.quorum > len(self.access.peers):
             raise ValueError(
                 f"round.quorum = {self.round.quorum} exceeds the {len(self.access.peers)} peers of access.peers: "
-                "no group could be called"
+                "no round could start"
             )
         if self.round.merge == "eager" and self.outer.optimizer == "delayed-nesterov":
             raise ValueError(
@@ -239,7 +246,7 @@ class Manifest(Section):
 
     @cached_property
     def layout(self) -> ChunkLayout:
-        """How the model is cut into fragments and chunks."""
+        """The division of the model into fragments and chunks."""
         state, rules = self.state, self.round
         return make_layout(
             state.parameters, state.chunk, state.layers, rules.fragments, rules.packing, state.columns, self.codec.rank
@@ -247,31 +254,33 @@ class Manifest(Section):
 
     @cached_property
     def merging(self) -> Merging:
-        """How contributions become an average."""
+        """The rule that merges contributions into an average."""
         rules, state = self.round, self.state
         radial = Radial(self.layout, state.layers, state.embeddings) if rules.average == "radial" else None
         return Merging(rules.weights, rules.weight_cap, rules.inner_steps, radial)
 
     @property
     def stale(self) -> Stale:
-        """What becomes of contributions that have missed rounds."""
+        """The rule for stale contributions, which have missed rounds."""
         return Stale(self.round.stale, self.round.max_age, self.round.inner_steps)
 
     @cached_property
     def schedule(self) -> Schedule:
-        """When rounds are due."""
+        """The rule that decides when a round is due."""
         rules, fragments = self.round, self.round.fragments
         regular = self.budget.rounds * fragments
         return Schedule(rules.by, rules.every, rules.quorum, fragments, rules.weight_cap, regular)
 
     def estimates(self, outer_step: int) -> bool:
-        """Whether the rank is estimated anew after so many outer steps: every ``codec.window`` of each fragment."""
+        """Return whether the rank is re-estimated after this outer step: every ``codec.window`` steps per fragment."""
         window = self.codec.window * self.round.fragments
         return window > 0 and outer_step % window == 0
 
     def inner_steps(self, rank: int) -> int:
-        """H in a round with factors of that rank: what a round sends and how often it does stay in proportion, as in
-        DiLoCoX (arXiv 2506.21263). 0: the manifest's own."""
+        """Return the inner steps per round at the given low-rank ``rank`` (0 means the manifest's rank).
+
+        The inner steps fall in proportion to the data that a round sends, as in DiLoCoX (arXiv 2506.21263).
+        """
         rules = self.round
         if not rank or not rules.least_steps:
             return rules.inner_steps
@@ -279,16 +288,19 @@ class Manifest(Section):
 
     @property
     def regular_steps(self) -> int:
-        """Outer steps until the run winds up: ``budget.rounds`` of each fragment."""
+        """The number of outer steps before the closing rounds: ``budget.rounds`` for each fragment."""
         return self.budget.rounds * self.round.fragments
 
     @property
     def outer_steps(self) -> int:
-        """Outer steps of the whole run: ``budget.rounds`` of each fragment. What is trained between the last round of
-        a fragment and the end is averaged in one more, so that each but the last in order has that."""
+        """The number of outer steps in the whole run.
+
+        After :attr:`regular_steps`, every fragment except the last has one closing round, which averages what was
+        trained since its last regular round.
+        """
         return self.regular_steps + self.round.fragments - 1
 
-    # ------------------------------------------------------------------ making one
+    # --- construction
 
     @classmethod
     def make(
@@ -302,11 +314,19 @@ class Manifest(Section):
         inner: Mapping[str, Scalar] | None = None,
         **sections: Mapping[str, Any],
     ) -> Manifest:
-        """An unsigned manifest, with :attr:`SUGGESTED` values for what ``sections`` (round, outer, …) leave out.
+        """Build an unsigned manifest, using :attr:`SUGGESTED` for the values that are not given.
 
-        parameters: elements of the flattened model. theta0: the initial state's digest, hex.
-        What depends on the model's batch is guessed with one sequence of 64 tokens a step: callers who know better
-        pass round = {weight_cap, first_lease, max_lease}.
+        Values that depend on the batch size assume one sequence of 64 tokens per step. To override them, pass
+        ``weight_cap``, ``first_lease`` and ``max_lease`` in ``round``.
+
+        Args:
+            name: The run's name.
+            parameters: Number of elements in the flattened model.
+            theta0: Digest of the initial state, in hex.
+            model: The ``[model]`` table.
+            data: The ``[data]`` table.
+            inner: The ``[inner]`` table.
+            **sections: Values for the typed tables, such as ``round`` and ``outer``.
         """
         raw: dict[str, Any] = {"protocol": PROTOCOL, "name": name}
         raw |= {"model": model or {}, "data": data or {}, "inner": inner or {}}
@@ -326,10 +346,11 @@ class Manifest(Section):
 
     @classmethod
     def from_dict(cls, raw: Mapping[str, Any]) -> Manifest:
-        """Validate plain values.
+        """Validate plain values and build a manifest from them.
 
-        Raises :class:`VersionError` for another protocol version and :class:`ManifestError`, naming every problem in
-        one line, for anything else.
+        Raises:
+            VersionError: The protocol or codec version is not supported.
+            ManifestError: The values are invalid. The message lists every problem in one line.
         """
         try:
             return cls.model_validate(dict(raw))
@@ -337,9 +358,9 @@ class Manifest(Section):
             raise ManifestError(explain(error, cls)) from None
 
     def replace(self, **changes: Any) -> Manifest:
-        """This manifest with some fields changed, unsigned: ``manifest.replace(name="x", budget={"rounds": 12})``.
+        """Return an unsigned copy with some fields changed: ``manifest.replace(name="x", budget={"rounds": 12})``.
 
-        Tables are merged; other fields are replaced.
+        Tables are merged, and other fields are replaced.
         """
         raw = self.model_dump(exclude={"owner", "signature"})
         for key, value in changes.items():
@@ -350,15 +371,17 @@ class Manifest(Section):
         return self.from_dict(raw)
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """pydantic's copy, but validated."""
+        """Return a copy like pydantic's ``model_copy``, but validate it."""
         return self.model_validate(self.model_dump() | dict(update or {}))
 
-    # ------------------------------------------------------------------ identity
+    # --- run id and signature
 
     def written(self) -> dict[str, Any]:
-        """All fields as they stand in a file: those of :data:`LATER` with several fragments only, those of
-        :data:`OPTIONAL` where they say something, so that whoever does not know them can read all other manifests, and
-        these keep their run ids."""
+        """Return the fields as they are written to a file.
+
+        Unused fields of :data:`LATER` and :data:`OPTIONAL` are omitted. A manifest that does not use them therefore
+        keeps its run id and stays readable by versions that do not know them.
+        """
         values = self.model_dump()
         if self.round.fragments == 1:
             for section, key in LATER:
@@ -375,22 +398,28 @@ class Manifest(Section):
         return signed
 
     def canonical(self) -> bytes:
-        """The canonical form: RFC 8785 JSON of everything but the signature (and :data:`LATER`, :data:`OPTIONAL`)."""
+        """Return the canonical form: RFC 8785 JSON of :meth:`written` without the signature."""
         return canonical_json(self._signed_part())
 
     @cached_property
     def run_id(self) -> bytes:
-        """BLAKE3 of the canonical form, 32 bytes. Signing changes it, for the owner is part of it."""
+        """The 32-byte BLAKE3 hash of the canonical form. Signing changes it, because it covers the owner."""
         return blake3(self.canonical()).digest()
 
     def sign(self, signer: Signer) -> Manifest:
-        """This manifest with ``signer`` as its owner, and signed."""
+        """Return a copy that is owned and signed by ``signer``."""
         owned = self.from_dict(self._signed_part() | {"owner": signer.peer_id})
         return self.from_dict(owned._signed_part() | {"signature": signer.sign(manifest_bytes(owned.run_id)).hex()})
 
     def check_signature(self, path: str | os.PathLike[str] = "FILE") -> None:
-        """Raise :class:`SignatureError` unless the owner's signature is there and verifies. path: whence it was read,
-        for the message."""
+        """Verify the owner's signature.
+
+        Args:
+            path: The file that the manifest was read from, for the error message.
+
+        Raises:
+            SignatureError: The signature is missing or invalid.
+        """
         if not self.owner or not self.signature:
             raise SignatureError(_not_signed(path))
         if not verify(PeerId(self.owner), manifest_bytes(self.run_id), bytes.fromhex(self.signature)):
@@ -400,34 +429,39 @@ class Manifest(Section):
             )
 
     def check_data(self) -> None:
-        """Raise :class:`ManifestError` unless it pins the training data: else peers train on whatever they find."""
+        """Raise :class:`ManifestError` if the training data is not pinned by hash, since peers could then differ."""
         if not self.data.get("files"):
             raise ManifestError(
-                "data.files: missing; expected the hash of the files, for all peers must train on the same"
+                "data.files: missing; expected the hash of the files, so that all peers train on the same data"
             )
 
     def __hash__(self) -> int:
         return hash((self.run_id, self.signature))
 
     def admits(self, peer: str) -> bool:
-        """Whether the access rule lets ``peer`` take part."""
+        """Return whether the access rule lets ``peer`` take part."""
         return self.access.admit == "open" or peer in self._admitted
 
     @cached_property
     def _admitted(self) -> frozenset[str]:
         return frozenset(self.access.peers)
 
-    # ------------------------------------------------------------------ as text
+    # --- TOML
 
     @classmethod
     def from_toml(cls, text: str | bytes) -> Manifest:
-        """Read a manifest. Does not check the signature. Errors as :meth:`from_dict`."""
+        """Parse a manifest without checking its signature. Raises the same errors as :meth:`from_dict`."""
         return cls.from_dict(read_toml(text))
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> Manifest:
-        """Read a manifest file. Errors as :meth:`from_dict`, with the path in front; a :class:`SignatureError` for a
-        draft in which something is still :data:`AUTO`."""
+        """Read a manifest file. Error messages include the path.
+
+        Raises:
+            SignatureError: The file is a draft that still has :data:`AUTO` values.
+            VersionError: The protocol or codec version is not supported.
+            ManifestError: The file cannot be read or is invalid.
+        """
         try:
             raw = read_toml(read_manifest_file(path))
             if automatic(raw):
@@ -445,10 +479,12 @@ class Manifest(Section):
         comments: Mapping[str, Mapping[str, str]] = MappingProxyType({}),
         auto: Collection[tuple[str, str]] = (),
     ) -> str:
-        """The manifest as TOML, each field with a comment that teaches it; :meth:`from_toml` reads it back.
+        """Return the manifest as TOML with a comment on each field. :meth:`from_toml` reads it back.
 
-        comments: by table and key, for the tables that are opaque here. auto: table and key of the fields that are to
-        follow from the others: a draft, which only signing completes.
+        Args:
+            comments: Comments for the opaque tables, by table and key.
+            auto: The (table, key) pairs to write as :data:`AUTO`. If there are any, the result is a draft that has to
+                be completed by signing.
         """
         return render_toml(self, self.written(), comments, auto)
 
@@ -463,23 +499,29 @@ def _in_file(path: str | os.PathLike[str], error: ManifestError) -> str:
 
 
 def with_version(codec: Mapping[str, Any]) -> dict[str, Any]:
-    """The codec's table with the version that this package writes, where it names none."""
+    """Return the ``[codec]`` table with this package's codec version filled in, unless it already has one."""
     name = codec.get("name")
     known = CODECS.get(name) if isinstance(name, str) else None
     return {"version": known.version, **codec} if known is not None else dict(codec)
 
 
 def manifest_bytes(run_id: bytes) -> bytes:
-    """What the owner signs under a manifest."""
+    """Return the bytes that the owner signs for a manifest."""
     return b"atoll manifest 1\0" + run_id
 
 
 def suggested_chunk(parameters: int, fragments: object = 1, largest: int = 0) -> int:
-    """Elements in a chunk: a power of two near a 128th of what a round averages, one of so many ``fragments`` of the
-    model (all of it where an unchecked manifest says nonsense there), between 2^12 and 2^20; and where matrices travel
-    as factors, the largest of them having so many elements, one that holds it whole, up to 2^20. The first average of
-    a part can go out when its first chunk is in, so few chunks make a link wait; each costs a little time of a
-    processor, so many do, too."""
+    """Suggest a chunk size in elements: a power of two near 1/128 of a fragment, between 2^12 and 2^20.
+
+    A reducer can send its first average only after the first chunk has arrived, so large chunks leave the link idle.
+    Each chunk also costs some CPU time, so very small chunks are slow too.
+
+    Args:
+        parameters: Number of elements in the model.
+        fragments: Number of fragments. It may come from an unvalidated manifest, and an invalid value counts as 1.
+        largest: With the low-rank codec, the number of elements in the largest matrix. The chunk is enlarged to hold
+            that matrix, up to 2^20.
+    """
     if largest:
         return max(min(1 << (largest - 1).bit_length(), 1 << 20), suggested_chunk(parameters, fragments))
     if isinstance(fragments, int) and fragments > 0:

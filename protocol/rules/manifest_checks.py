@@ -19,9 +19,9 @@ from .manifest_sections import (
 
 MAX_FRAGMENTS = 64
 MAX_NORMS = 1 << 20
-"""Bytes of all norms in one averaged chunk."""
+"""Maximum bytes of norms in one averaged chunk."""
 SIGNING = "signing puts them in"
-"""What is said of shapes that are missing, and follow from the model."""
+"""The hint that ends an error message about missing tensor shapes."""
 
 
 class _Tables(Protocol):
@@ -42,12 +42,12 @@ class _Tables(Protocol):
 
 
 def check_rank(manifest: _Tables) -> None:
-    """Whether matrices can travel as factors, if they are to."""
+    """Check that the low-rank codec's settings are consistent with the other tables."""
     codec, state = manifest.codec, manifest.state
     if manifest.round.least_steps and not codec.window:
         raise ValueError(
             f"round.least_steps = {manifest.round.least_steps} without codec.window does nothing; leave it out, or let "
-            'the rank of codec.name = "lowrank" be estimated anew with codec.window = 10 and codec.kept = 0.9'
+            'the rank of codec.name = "lowrank" be re-estimated with codec.window = 10 and codec.kept = 0.9'
         )
     if codec.name != "lowrank":
         if state.columns:
@@ -57,17 +57,17 @@ def check_rank(manifest: _Tables) -> None:
     if codec.window and rules.overlap > rules.inner_steps // rules.fragments:
         raise ValueError(
             f"codec.window = {codec.window} with overlap = {rules.overlap}: a rank is estimated between two "
-            "rounds, and several would be in flight at once; the longest overlap is "
+            "rounds, but several would be in flight at once; the maximum overlap is "
             f"{rules.inner_steps // rules.fragments}"
         )
     if manifest.outer.optimizer == "sgd":
         raise ValueError(
-            'codec.name = "lowrank" finds the directions of its factors in the outer momentum, and outer.optimizer '
+            'codec.name = "lowrank" derives its factors from the outer momentum, but outer.optimizer '
             '= "sgd" has none; use outer.optimizer = "nesterov" (its momentum may be 0)'
         )
     if manifest.round.average == "radial":
         raise ValueError(
-            'codec.name = "lowrank" sends parts of tensors, of which round.average = "radial" takes norms; use '
+            'codec.name = "lowrank" sends factors, but round.average = "radial" needs the norms of tensors; use '
             'round.average = "mean", or codec.name = "int4"'
         )
     if not state.layers or not state.columns:
@@ -85,14 +85,14 @@ def _check_largest_rank(manifest: _Tables) -> None:
     most = largest_rank(shapes)
     if most == 0:
         raise ValueError(
-            'codec.name = "lowrank" makes no matrix of the model, in chunks of state.chunk = '
-            f'{manifest.state.chunk} elements, half as large; use larger chunks, or codec.name = "int4"'
+            'codec.name = "lowrank" cannot halve the size of any matrix with state.chunk = '
+            f'{manifest.state.chunk}; use larger chunks, or codec.name = "int4"'
         )
     if rank > most:
         rows, columns = max(shapes, key=lambda shape: largest_rank([shape]))
         raise ValueError(
-            f"codec.rank = {rank} makes no matrix of the model half as large: the largest in one chunk has {rows} "
-            f"rows and {columns} columns; the most is {most}"
+            f"codec.rank = {rank} is too high to halve the size of any matrix: the largest in one chunk has {rows} "
+            f"rows and {columns} columns; the maximum is {most}"
         )
 
 
@@ -121,10 +121,10 @@ def check_fragments(manifest: _Tables) -> None:
     tensors, layers = sum(map(len, state.layers)), len(state.layers)
     most, what = (tensors, "tensors") if rules.packing == "balanced" else (layers, "layers")
     if rules.fragments > MAX_FRAGMENTS <= most:
-        raise ValueError(f"round.fragments = {rules.fragments}: the most is {MAX_FRAGMENTS}")
+        raise ValueError(f"round.fragments = {rules.fragments}: the maximum is {MAX_FRAGMENTS}")
     if rules.fragments > most:
         raise ValueError(
-            f"round.fragments = {rules.fragments} exceeds the {most} {what} of the model (state.layers); the most "
+            f"round.fragments = {rules.fragments} exceeds the {most} {what} of the model (state.layers); the maximum "
             f"is {most}"
         )
     _check_count(manifest)
@@ -144,7 +144,7 @@ def check_tensors(manifest: _Tables) -> None:
     if rules.average == "mean":
         if state.embeddings:
             raise ValueError(
-                'state.embeddings with round.average = "mean" does nothing, for all tensors have a mean; leave it '
+                'state.embeddings with round.average = "mean" does nothing, as all tensors use the mean; leave it '
                 'out, or set round.average to "radial"'
             )
         return
@@ -155,9 +155,9 @@ def check_tensors(manifest: _Tables) -> None:
     for number in state.embeddings:
         if not last < number < tensors:
             raise ValueError(
-                f"state.embeddings: expected rising numbers of tensors from 0 to {tensors - 1}, found {number} "
+                f"state.embeddings: expected increasing tensor indices from 0 to {tensors - 1}, found {number} "
                 f"after {last}" if last >= 0 else
-                f"state.embeddings: expected numbers of tensors from 0 to {tensors - 1}, found {number}"
+                f"state.embeddings: expected tensor indices from 0 to {tensors - 1}, found {number}"
             )  # fmt: skip
         last = number
     if len(state.embeddings) == tensors:
@@ -168,5 +168,5 @@ def check_tensors(manifest: _Tables) -> None:
     if rules.max_group > most:
         raise ValueError(
             f'round.max_group = {rules.max_group} with round.average = "radial" makes more than {MAX_NORMS} bytes '
-            f"of norms a chunk, of {manifest.merging.most_norms} tensors; the most is {most}, or use smaller chunks"
+            f"of norms per chunk ({manifest.merging.most_norms} tensors); the maximum is {most}, or use smaller chunks"
         )

@@ -8,33 +8,43 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from pydantic import (
-    BaseModel,
-)
+from pydantic import BaseModel
 
 from atoll.protocol.base.errors import ManifestError, why_unreadable
 from atoll.protocol.base.toml_writer import toml_array, toml_value, wrapped_comment
 
 MAX_MANIFEST = 256 * 1024
-"""Bytes of the longest manifest, as TOML and in canonical form."""
-HEADING = "# Manifest of an atoll run. Its hash is the run id; whoever changes a value makes another run."
+"""Maximum size of a manifest in bytes, both as TOML and in canonical form."""
+HEADING = "# Manifest of an atoll run. Its hash is the run id, so changing any value creates a different run."
 DRAFT_HEADING = """\
+# Draft of an atoll run's manifest: edit it, then run `atoll manifest sign`. Signing computes the "auto" values;
+# the comments show what they would be without edits. Replace an "auto" with a value to set it yourself."""
+_V1_DRAFT_HEADING = """\
 # Draft of an atoll run's manifest: edit it, then sign it (atoll manifest sign). What is "auto" follows from the rest,
 # and signing puts it in (in brackets: what it is before you edit). Write a value to choose it yourself."""
+"""The heading of drafts that the first release wrote."""
 BRIEF = 20
-"""Letters of a value that a draft shows in brackets."""
+"""Maximum length of a computed value that a draft shows in a comment."""
 AUTO = "auto"
-"""What stands in a draft for a field that follows from others: signing puts its value there."""
+"""The placeholder in a draft for a value that signing computes from the other fields."""
 
 
 def automatic(raw: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Table and key of what is :data:`AUTO` in a draft."""
+    """Return the (table, key) pairs whose value is :data:`AUTO` in a draft."""
     tables = ((name, table) for name, table in raw.items() if isinstance(table, Mapping))
     return [(name, key) for name, table in tables for key, value in table.items() if value == AUTO and key != "path"]
 
 
+def replace_draft_heading(text: str) -> str:
+    """Replace a draft's heading, as any release wrote it, with the heading of a signed manifest."""
+    for heading in (DRAFT_HEADING, _V1_DRAFT_HEADING):
+        for end in ("\n", "\r\n"):
+            text = text.replace(heading.replace("\n", end), HEADING, 1)
+    return text
+
+
 def read_manifest_file(path: str | os.PathLike[str]) -> bytes:
-    """The bytes of a manifest file, bounded. Raises :class:`ManifestError` when it cannot be read."""
+    """Read a manifest file, up to just over the size limit. Raises :class:`ManifestError` if it is unreadable."""
     try:
         with Path(path).open("rb") as file:
             data = file.read(MAX_MANIFEST + 1)
@@ -46,7 +56,7 @@ def read_manifest_file(path: str | os.PathLike[str]) -> bytes:
 
 
 def read_toml(text: str | bytes) -> dict[str, Any]:
-    """Parse the text of a manifest, bounded. Raises :class:`ManifestError`."""
+    """Parse a manifest's TOML. Raises :class:`ManifestError` if it is malformed or too long."""
     try:
         data = text.encode() if isinstance(text, str) else text
         if len(data) > MAX_MANIFEST:

@@ -27,7 +27,7 @@ from atoll.protocol.wire.identity import public_key_of
 from atoll.protocol.wire.messages import MAX_CHUNKS, MAX_MEMBERS
 
 MAX_SAFE_INTEGER = 2**53
-"""Beyond it not every integer is a float64, so the canonical form would not be one."""
+"""The largest allowed integer. Above it, the float64 numbers of the canonical form cannot represent every integer."""
 MAX_PEERS = 4096
 MAX_LAYERS = 4096
 MAX_TENSORS = 65536
@@ -38,7 +38,7 @@ _DIGEST = r"^[0-9a-f]{64}$"
 
 
 class Scalars(dict[str, Scalar]):
-    """A flat table of scalars that cannot be changed. Floats with an integral value are integers: 1.0 is 1."""
+    """An immutable flat table of scalars. Floats with an integral value are stored as integers, so 1.0 equals 1."""
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
         raise TypeError("a manifest's table cannot be changed; make a new manifest with Manifest.replace")
@@ -89,12 +89,12 @@ def _scalars(table: Any) -> Scalars:
 def _power_of_two(value: int) -> int:
     if value & (value - 1):
         below = 1 << (value.bit_length() - 1)
-        raise ValueError(f"expected a power of two, found {value} (near it: {below} and {2 * below})")
+        raise ValueError(f"expected a power of two, found {value} (nearest: {below} and {2 * below})")
     return value
 
 
 def _tuples(value: Any) -> Any:
-    """Lists, and lists in them, as tuples."""
+    """Convert nested lists to nested tuples."""
     return tuple(_tuples(item) for item in value) if isinstance(value, list) else value
 
 
@@ -119,90 +119,99 @@ Strings = Annotated[tuple[str, ...], BeforeValidator(lambda value: tuple(value) 
 
 
 class Section(BaseModel):
-    """A typed table: exact types, no unknown keys, no NaN, cannot be changed."""
+    """Base class of the typed tables. They are immutable and reject inexact types, unknown keys and NaN."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
 
 
 def rounds_in_flight(overlap: int, fragments: int, inner_steps: int) -> int:
-    """W, the rounds that may be in flight at once, each of another fragment: as many as begin within the overlap."""
+    """Return how many rounds may be in flight at once, each for another fragment: those that start in the overlap."""
     return max(-(-overlap * fragments // inner_steps), 1)
 
 
 class RoundSection(Section):
-    """[round]: how long a round is and who takes part."""
+    """The ``[round]`` table: how long a round is and who takes part."""
 
-    inner_steps: int = Field(ge=1, le=10**6, description="inner steps between two outer steps (H)")
+    inner_steps: int = Field(ge=1, le=10**6, description="inner steps between two outer steps (H in the DiLoCo paper)")
     fragments: int = Field(
         default=1,
         ge=1,
-        description="parts of the model (P) that are averaged in turn, each every H steps; 1: all of it at once",
+        description="number of model fragments, averaged in turn, each once per inner_steps; 1 is the whole model",
     )
     packing: Literal["balanced", "strided"] = Field(
         default="balanced",
-        description='what goes into a fragment: "balanced", whole tensors, so that all are of a size; "strided", every '
-        "P-th layer",
+        description='how to form fragments: "balanced" groups tensors into equal sizes; "strided" assigns layers '
+        "round-robin",
     )
     by: By = Field(
         default="steps",
-        description='what makes a round due: "steps", a quorum has done inner_steps; "tokens", all peers together hold '
-        'so many that are not averaged; "time", so long after the last outer step',
+        description='what starts a round: "steps" (a quorum has done inner_steps), "tokens" (all peers together have '
+        '`every` unaveraged tokens) or "time" (`every` seconds after the last outer step)',
     )
-    every: float = Field(default=0, ge=0, le=MAX_SAFE_INTEGER, description="those tokens, or seconds")
+    every: float = Field(
+        default=0,
+        ge=0,
+        le=MAX_SAFE_INTEGER,
+        description='tokens (by = "tokens") or seconds (by = "time") between rounds',
+    )
     least_steps: int = Field(
         default=0, ge=0, le=10**6,
-        description="H falls with the estimated rank (codec.window), in proportion, down to this; 0: H is inner_steps",
+        description="minimum inner steps as they shrink with the estimated rank (codec.window); 0 keeps them fixed",
     )  # fmt: skip
-    quorum: int = Field(ge=1, le=MAX_MEMBERS, description="peers that must be ready before a group is called")
+    quorum: int = Field(ge=1, le=MAX_MEMBERS, description="number of peers that must be ready before a round starts")
     max_group: int = Field(
-        ge=1, le=MAX_MEMBERS, description="largest averaging group; with more nodes than this the model may diverge"
+        ge=1, le=MAX_MEMBERS, description="maximum peers in a round; with more nodes than this the model may diverge"
     )
-    silence: float = Field(ge=0.1, le=120, description="seconds of silence that count as death (T)")
+    silence: float = Field(
+        ge=0.1, le=120, description="failure timeout: seconds of silence after which a peer counts as failed"
+    )
     grace: float = Field(
-        ge=0, le=1, description="wait for late peers, as a share of the time that the inner steps take"
+        ge=0, le=1, description="how long to wait for late peers, as a fraction of the inner steps' duration"
     )
     overlap: int = Field(
-        ge=0, le=10**6, description="inner steps that a peer may run ahead while its round is in flight (τ); 0: none"
+        ge=0, le=10**6, description="inner steps that a peer may train while its round is in flight; 0 disables it"
     )
     merge: Literal["carry", "mix", "overwrite", "eager", "delay"] = Field(
-        description='what becomes of those steps: "carry" keeps them; "mix", "overwrite", "eager" and "delay" are '
+        description='how to merge overlapped steps: "carry" keeps them; "mix", "overwrite", "eager" and "delay" are '
         "other published rules"
     )
-    mix: float = Field(ge=0, lt=1, description='share of the local parameters that "mix" keeps (α)')
+    mix: float = Field(ge=0, lt=1, description='fraction of the local weights that merge = "mix" keeps')
     eager: float = Field(
         default=0.5, gt=0, le=1,
-        description='share of the own progress that "eager" takes ahead, before the average is there (σ)',
+        description='fraction of a peer\'s own update that merge = "eager" applies before the average arrives',
     )  # fmt: skip
     average: Literal["mean", "radial"] = Field(
         default="mean",
-        description='what becomes of contributions: their weighted "mean", or "radial", tensor by tensor the mean of '
-        "their norms times their mean direction (arXiv 2604.21428)",
+        description='how to average contributions: weighted "mean", or "radial", which is the mean norm times the mean '
+        "direction for each tensor (arXiv 2604.21428)",
     )
     weights: Weights = Field(
         default="tokens",
-        description='what a contribution weighs in the average: its "tokens"; "tokens2/steps", tokens · tokens / inner '
-        'steps (arXiv 2604.21428); "equal"',
+        description='weight of a contribution in the average: "tokens", "tokens2/steps" (tokens squared / inner steps, '
+        'arXiv 2604.21428) or "equal"',
     )
-    # Tokens are summed along the chain, in 63 bits.
-    weight_cap: Count = Field(le=2**40, description="most tokens that one contribution counts for")
+    # The sum of tokens along the chain must fit in 63 bits.
+    weight_cap: Count = Field(le=2**40, description="maximum tokens that one contribution counts for")
     stale: Rule = Field(
         default="keep",
-        description='what a contribution counts for that has missed rounds: "keep", all of it; "shorten", its tokens, '
-        'but no more than the length of a round; "discount", its tokens over 1 + the rounds missed; "drop", nothing, '
-        "and its peer begins anew",
+        description='how to treat a contribution that missed rounds: "keep" it, "shorten" it to the length of one '
+        'round with its tokens kept, "discount" its tokens by 1 + the rounds missed, or "drop" it and let its peer '
+        "start afresh",
     )
-    max_age: int = Field(default=0, ge=0, le=1024, description='rounds that it may have missed before "drop" drops it')
-    first_lease: Count = Field(description="sample units leased to a newcomer")
-    max_lease: Count = Field(description="most sample units in one lease")
+    max_age: int = Field(
+        default=0, ge=0, le=1024, description='rounds that a contribution may miss with stale = "drop"'
+    )
+    first_lease: Count = Field(description="sample units in a new peer's first data lease")
+    max_lease: Count = Field(description="maximum sample units in one data lease")
 
     @property
     def in_flight(self) -> int:
-        """Rounds that may be in flight at once, each of another fragment (W): as many as begin within the overlap."""
+        """The number of rounds that may be in flight at once (see :func:`rounds_in_flight`)."""
         return rounds_in_flight(self.overlap, self.fragments, self.inner_steps)
 
     @property
     def _fits(self) -> bool:
-        """Whether overlap and fragments have room in a round; else that is what is said of them, and nothing more."""
+        """Whether ``overlap`` and ``fragments`` fit in ``inner_steps``. If not, errors that follow are left out."""
         return max(self.overlap, self.fragments) <= self.inner_steps
 
     @model_validator(mode="after")
@@ -210,17 +219,19 @@ class RoundSection(Section):
         problems = []
         if self.quorum > self.max_group:
             problems.append(
-                f"quorum = {self.quorum} exceeds max_group = {self.max_group}: no group could be called; the most is "
+                f"quorum = {self.quorum} exceeds max_group = {self.max_group}: no round could start; the maximum is "
                 f"{self.max_group}"
             )
         if self.first_lease > self.max_lease:
             problems.append(
-                f"first_lease = {self.first_lease} exceeds max_lease = {self.max_lease}; the most is {self.max_lease}"
+                f"first_lease = {self.first_lease} exceeds max_lease = {self.max_lease}; the maximum is "
+                f"{self.max_lease}"
             )
         if self.max_lease < self.inner_steps:
             problems.append(
-                f"max_lease = {self.max_lease} is below inner_steps = {self.inner_steps}, and a step takes a unit "
-                "or more: no peer could ever finish its inner steps"
+                f"max_lease = {self.max_lease} is below inner_steps = {self.inner_steps}, and each step uses at least "
+                "one unit, "
+                "so no peer could ever finish its inner steps"
             )
         problems += self._overlap_problems()
         problems += self._due_problems()
@@ -236,8 +247,9 @@ class RoundSection(Section):
         if self.stale == "shorten" and self._fits and self.in_flight > 1:
             problems.append(
                 f'stale = "shorten" with overlap = {self.overlap} and fragments = {self.fragments}: rounds of several '
-                "fragments would be in flight at once, and what is late is shortened between two rounds; the longest "
-                f'overlap is {self.inner_steps // self.fragments} (inner_steps / fragments), or use stale = "drop"'
+                "fragments would be in flight at once, but a stale contribution can only be shortened between "
+                f"rounds; the maximum overlap is {self.inner_steps // self.fragments} (inner_steps / fragments), or "
+                'use stale = "drop"'
             )
         if self.stale == "discount" and self.weights == "equal":
             problems.append(
@@ -245,11 +257,13 @@ class RoundSection(Section):
                 'or stale = "keep"'
             )
         if self.weight_cap < self.inner_steps:
-            problems.append(f"weight_cap = {self.weight_cap} is below inner_steps = {self.inner_steps}, a token a step")
+            problems.append(
+                f"weight_cap = {self.weight_cap} is below inner_steps = {self.inner_steps}; a step has 1 token or more"
+            )
         if self.weights == "tokens2/steps" and self.weight_cap**2 > MAX_SAFE_INTEGER * self.inner_steps:
             problems.append(
                 f'weight_cap = {self.weight_cap} with weights = "tokens2/steps" lets a contribution weigh more than '
-                f"2^53; the largest is {math.isqrt(MAX_SAFE_INTEGER * self.inner_steps)}"
+                f"2^53; the maximum is {math.isqrt(MAX_SAFE_INTEGER * self.inner_steps)}"
             )
         if problems:
             raise ValueError("; ".join(problems))
@@ -265,13 +279,13 @@ class RoundSection(Section):
         problems = []
         if self.grace:
             problems.append(
-                f"grace = {self.grace:g} with {rule}: grace is for those that are about to finish their inner steps, "
-                "and these rounds don't wait for any; set grace to 0"
+                f"grace = {self.grace:g} with {rule}: grace waits for peers to finish their inner steps, "
+                "which these rounds never do; set grace to 0"
             )
         if self._fits and self.in_flight > 1:
             problems.append(
-                f"overlap = {self.overlap} with {rule}: rounds of several fragments would be in flight at once, and "
-                "what makes the next one due counts from the last commit; the longest is "
+                f"overlap = {self.overlap} with {rule}: rounds of several fragments would be in flight at once, but "
+                "the next round is timed from the last commit; the maximum is "
                 f"{self.inner_steps // self.fragments} (inner_steps / fragments)"
             )
         if self.by == "time":
@@ -285,22 +299,24 @@ class RoundSection(Section):
         if not least <= self.every <= most or self.every % 1:
             nearest = min(max(round(self.every), least), most)
             problems.append(
-                f"every = {self.every:g} with {rule}: expected a whole number of tokens, from one of each peer of a "
-                f"quorum to what a group of max_group can hand over by weight_cap; the nearest is {nearest}"
+                f"every = {self.every:g} with {rule}: expected a whole number of tokens, between quorum * "
+                f"fragments and max_group * weight_cap; the nearest is {nearest}"
             )
         return problems
 
     def _least_problems(self) -> list[str]:
         least = self.least_steps
         if least > self.inner_steps:
-            return [f"least_steps = {least} exceeds inner_steps = {self.inner_steps}; the most is {self.inner_steps}"]
+            return [
+                f"least_steps = {least} exceeds inner_steps = {self.inner_steps}; the maximum is {self.inner_steps}"
+            ]
         if least and self.by != "steps":
             return [f'least_steps = {least} with by = "{self.by}" does nothing; leave it out, or set by to "steps"']
         needed = max(self.fragments, self.overlap * self.fragments)
         if self._fits and 0 < least < needed:
             return [
-                f"least_steps = {least} leaves fragments = {self.fragments} rounds with overlap = {self.overlap} no "
-                f"room; the least is {needed}"
+                f"least_steps = {least} is too small for fragments = {self.fragments} "
+                f"with overlap = {self.overlap}; the minimum is {needed}"
             ]
         return []
 
@@ -308,22 +324,22 @@ class RoundSection(Section):
         steps, overlap, fragments = self.inner_steps, self.overlap, self.fragments
         if fragments > steps:
             return [
-                f"fragments = {fragments} exceeds inner_steps = {steps}: each has a round in that many steps; the most "
-                f"is {steps}, and no more than the model has tensors"
+                f"fragments = {fragments} exceeds inner_steps = {steps}: each fragment needs a round in that many "
+                f"steps; the maximum is {steps}, and no more than the model has tensors"
             ]
         if overlap > steps:
             return [
                 f"overlap = {overlap} exceeds inner_steps = {steps}: a round would begin before the last one is "
-                f"applied; the longest is {steps}"
+                f"applied; the maximum is {steps}"
             ]
         if overlap and steps <= self.max_lease < steps + overlap:
             return [
-                f"max_lease = {self.max_lease} is below inner_steps + overlap = {steps + overlap}, and a step takes a "
-                "unit or more: no peer would have samples to run ahead with"
+                f"max_lease = {self.max_lease} is below inner_steps + overlap = {steps + overlap}, and each step uses "
+                "at least one unit, so no peer would have samples for the overlap"
             ]
         if self.merge != "carry" and overlap == 0:
             return [
-                f'merge = "{self.merge}" with overlap = 0 does nothing, for no step is made while a round is in '
+                f'merge = "{self.merge}" with overlap = 0 does nothing, because no step is made while a round is in '
                 'flight; set overlap to 1 or more, or merge to "carry"'
             ]
         if overlap and (self.merge == "overwrite" or (self.merge == "mix" and self.mix == 0)):
@@ -332,32 +348,30 @@ class RoundSection(Section):
         return []
 
     def _overwriting_problems(self, rule: str) -> list[str]:
-        """Where the steps in flight are lost, a round has to hold more of them than that."""
+        """For merge rules that discard the overlapped steps, check that a round averages more than it discards."""
         if self.by != "steps":
             return [
-                f'{rule} and by = "{self.by}" can lose as many steps as it averages, for a round may then be of any '
-                'number of them; use merge = "carry", or by = "steps"'
+                f'{rule} and by = "{self.by}" can lose as many steps as it averages, because a round may '
+                'then have any number of steps; use merge = "carry", or by = "steps"'
             ]
         name = "least_steps" if self.least_steps else "inner_steps"
         fewest = self.least_steps or self.inner_steps
-        if self.overlap != fewest:  # above it, it is refused with any rule
+        if self.overlap != fewest:  # a longer overlap is rejected under every merge rule
             return []
         nearest = f"overlap = {fewest - 1}" if fewest > 1 else 'merge = "carry"'
         return [f"{rule} and overlap = {name} = {fewest} can lose as many steps as it averages; use {nearest}"]
 
 
 class OuterSection(Section):
-    """[outer]: the outer optimizer (DiLoCo, arXiv:2311.08105)."""
+    """The ``[outer]`` table: the outer optimizer (DiLoCo, arXiv:2311.08105)."""
 
     optimizer: Literal["nesterov", "delayed-nesterov", "sgd"] = Field(
-        description='"nesterov"; "delayed-nesterov" (arXiv 2401.09135) where a round holds the work of few of the '
-        'peers; "sgd" without momentum, as published for sparse contributions (arXiv 2508.15706: lr 1)'
+        description='"nesterov"; "delayed-nesterov" (arXiv 2401.09135) if each round includes only a few of the '
+        'peers; or "sgd" without momentum, as published for sparse contributions (arXiv 2508.15706, with lr 1)'
     )
     lr: float = Field(gt=0, le=10, description="outer learning rate")
     momentum: float = Field(ge=0, lt=1, description='outer momentum; 0 with "sgd"')
-    period: int = Field(
-        ge=1, le=1024, description='outer steps over which "delayed-nesterov" takes its momentum; 1 with the others'
-    )
+    period: int = Field(ge=1, le=1024, description='outer steps per momentum update of "delayed-nesterov"; 1 otherwise')
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
@@ -369,7 +383,7 @@ class OuterSection(Section):
             )
         if self.optimizer != "delayed-nesterov" and self.period > 1:
             problems.append(
-                f'period = {self.period} with optimizer = "{self.optimizer}", which takes its momentum in each step; '
+                f'period = {self.period} with optimizer = "{self.optimizer}", which updates momentum in every step; '
                 'set period to 1, or optimizer to "delayed-nesterov"'
             )
         if problems:
@@ -378,27 +392,27 @@ class OuterSection(Section):
 
 
 class CodecSection(Section):
-    """[codec]: how pseudo-gradients are packed."""
+    """The ``[codec]`` table: how pseudo-gradients are compressed."""
 
     name: Literal["float32", "float16", "int8", "int4", "sparse", "lowrank"] = Field(
-        description='"float32", "float16", "int8", "int4" (blockwise), "sparse" (the largest 64 of 4096: a round of 2, '
-        '4 or 8 peers moves 91, 57 or 34 times less than with "float32", with "int4" 7.5) or "lowrank" (matrices as '
+        description='"float32", "float16", "int8", "int4" (blockwise; 7.5 times less traffic than "float32"), "sparse" '
+        '(the largest 64 of 4096 values; 91, 57 or 34 times less with 2, 4 or 8 peers) or "lowrank" (matrices as '
         "factors)"
     )
     version: int = Field(
         default=1, ge=1, le=2**16,
-        description="version of that codec's bytes, and of those of its averages: 2 for \"sparse\", 1 for the others",
+        description="version of the codec's wire format, including averages: 2 for \"sparse\", 1 for the others",
     )  # fmt: skip
-    rank: int = Field(default=0, ge=0, description='rank of the factors of "lowrank"; 0 with the others')
+    rank: int = Field(default=0, ge=0, description='rank of the "lowrank" factors; 0 with other codecs')
     window: int = Field(
         default=0, ge=0, le=10**6,
-        description="outer steps of a fragment after which the rank is estimated anew, at most rank; 0: never",
+        description="outer steps per fragment between rank estimates, which are capped at rank; 0 disables them",
     )  # fmt: skip
     kept: float = Field(
-        default=0.0, ge=0, lt=1, description="share of the outer momentum's energy that the estimated rank must hold"
+        default=0.0, ge=0, lt=1, description="fraction of the outer momentum's energy that the estimated rank must keep"
     )
     error_feedback: float = Field(
-        ge=0, le=1, description="share of the packing error that is carried to the next round; 0: none"
+        ge=0, le=1, description="fraction of the compression error carried to the next round; 0 disables it"
     )
 
     @model_validator(mode="after")
@@ -420,7 +434,7 @@ class CodecSection(Section):
             lost = "63 of 64 values" if self.name == "sparse" else "all but a few directions of each matrix"
             usual = "0.95" if self.name == "sparse" else "1"
             problems.append(
-                f'name = "{self.name}" with error_feedback = 0 would throw {lost} away; set error_feedback to {usual}, '
+                f'name = "{self.name}" with error_feedback = 0 would discard {lost}; set error_feedback to {usual}, '
                 "or use another codec"
             )
         if self.name == "lowrank" and self.rank == 0:
@@ -431,7 +445,7 @@ class CodecSection(Section):
                 'set name to "lowrank"'
             )
         if self.window and not self.kept:
-            problems.append(f"window = {self.window} needs kept, a share between 0 and 1; set kept to 0.9")
+            problems.append(f"window = {self.window} needs kept, a fraction between 0 and 1; set kept to 0.9")
         if self.kept and not self.window:
             problems.append(f"kept = {self.kept} without window does nothing; leave it out, or set window to 10")
         if self.name != "lowrank" and self.rank:
@@ -444,26 +458,26 @@ class CodecSection(Section):
 
 
 class StateSection(Section):
-    """[state]: the shape of the global state and where it starts."""
+    """The ``[state]`` table: the shape of the global state and the digest of its initial value."""
 
-    parameters: int = Field(ge=1, le=2**40, description="elements of the flattened model")
+    parameters: int = Field(ge=1, le=2**40, description="number of elements in the flattened model")
     chunk: int = Field(ge=64, le=2**22, description="elements in a chunk, a power of two")
     layers: Layers = Field(
         default=(),
         max_length=MAX_LAYERS,
-        description="elements of the tensors of each layer, in flat order, by which fragments are cut and tensors "
-        'merged; empty with one fragment and average = "mean"',
+        description="tensor sizes of each layer in flattened order, used to form fragments and to merge by "
+        'tensor; empty with one fragment and average = "mean"',
     )
     embeddings: Numbers = Field(
         default=(),
         max_length=MAX_LAYERS,
-        description='numbers of the tensors, from 0 in flat order, that have a weighted mean where average = "radial"',
+        description='indices (from 0, in flattened order) of tensors that use the mean even with average = "radial"',
     )
     columns: Columns = Field(
-        default=(), max_length=MAX_TENSORS, description='columns of each of these tensors, for "lowrank"; else empty'
+        default=(), max_length=MAX_TENSORS, description='columns of each tensor; empty unless the codec is "lowrank"'
     )
-    theta0: str = Field(pattern=_DIGEST, description="digest of the initial state, hex")
-    checkpoint_every: int = Field(ge=1, le=10**6, description="outer steps from one checkpoint to the next (K)")
+    theta0: str = Field(pattern=_DIGEST, description="digest of the initial state, in hex")
+    checkpoint_every: int = Field(ge=1, le=10**6, description="outer steps between checkpoints")
 
     _check_chunk = field_validator("chunk")(_power_of_two)
 
@@ -477,10 +491,10 @@ class StateSection(Section):
             )
         size = sum(sum(layer) for layer in self.layers)
         if self.layers and size != self.parameters:
-            raise ValueError(f"layers of {size} elements together, and parameters = {self.parameters}")
+            raise ValueError(f"layers add up to {size} elements, but parameters = {self.parameters}")
         sizes = [size for layer in self.layers for size in layer]
         if self.columns and len(self.columns) != len(sizes):
-            raise ValueError(f"columns of {len(self.columns)} tensors, and layers have {len(sizes)}")
+            raise ValueError(f"columns lists {len(self.columns)} tensors, but layers has {len(sizes)}")
         for size, width in zip(sizes, self.columns, strict=False):
             if size % width:
                 raise ValueError(f"columns: {width} columns do not divide a tensor of {size} elements")
@@ -488,18 +502,18 @@ class StateSection(Section):
 
 
 class BudgetSection(Section):
-    """[budget]: how much the run does."""
+    """The ``[budget]`` table: the length of the run."""
 
     rounds: int = Field(
-        ge=1, le=10**7, description="outer steps of the whole run, of each fragment; schedules follow them"
+        ge=1, le=10**7, description="outer steps per fragment in the whole run; schedules are scaled to this"
     )
 
 
 class AccessSection(Section):
-    """[access]: who may take part."""
+    """The ``[access]`` table: who may take part."""
 
-    admit: Literal["open", "list"] = Field(description='"open": whoever comes; "list": only the peers listed')
-    peers: Strings = Field(max_length=MAX_PEERS, description="the peer ids admitted by a list")
+    admit: Literal["open", "list"] = Field(description='"open" admits any peer; "list" admits only those listed')
+    peers: Strings = Field(max_length=MAX_PEERS, description='peer ids to admit with admit = "list"')
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:

@@ -1,9 +1,9 @@
-"""Places in the chain: which outer step a round is for, and how many rounds may be in flight at once.
+"""Outer-step slots: which outer step a round is for, and how many rounds may be in flight at once.
 
-Fragments take turns from outer step to outer step, so the fragment of a round and its base say which outer step it is
-meant to be. Where the overlap is longer than it is from one round to the next (τ > H / P), rounds for the outer steps
-that follow may be called, sealed and reduced while earlier ones are in flight; each is signed when its turn has come.
-Pure functions: every peer must come to the same answer (docs/protocol.md, "Several rounds in flight").
+Fragments take turns, one per outer step, so a round's fragment and base determine its slot. If the overlap is longer
+than the interval between rounds (inner steps / fragments), rounds for later slots may form their rosters and reduce
+while earlier ones are in flight. Each is signed when its turn comes. The functions are pure, so all peers agree on the
+result (docs/protocol.md, "Several rounds in flight").
 """
 
 from __future__ import annotations
@@ -15,18 +15,21 @@ from .manifest import Manifest
 
 
 def place(base: Head, fragment: int, layout: ChunkLayout) -> int:
-    """The outer step of the head that a round's commit has to stand on: the first from its base on with which it is
-    that fragment's turn."""
+    """Return a round's slot: the first outer step, from ``base`` on, at which it is ``fragment``'s turn.
+
+    The round's commit must build on a head with this outer step.
+    """
     return base.outer_step + (fragment - base.outer_step) % layout.fragments
 
 
 def place_of(seal: Seal, layout: ChunkLayout) -> int:
-    """The place of a sealed roster."""
+    """Return the slot of a finalised roster."""
     return place(seal.base, seal.fragment, layout)
 
 
 def reach(outer_step: int, manifest: Manifest) -> int:
-    """How many places, counted from a head with so many outer steps, may have rounds in flight, that head's own
-    included. From the last regular round on (and in the rounds in which a run winds up) nothing runs ahead, so there
-    is one round at a time."""
+    """Return how many slots may have a round in flight, starting with the slot of a head at ``outer_step``.
+
+    From the last regular round on, including the run's closing rounds, only one round runs at a time.
+    """
     return max(min(manifest.round.in_flight, manifest.regular_steps - 1 - outer_step), 1)

@@ -1,12 +1,12 @@
-"""What a peer's disk knows of the organiser's newest anchor: which commits have it behind them, and the proof of it.
+"""Stores the organiser's newest anchor, tracks which commits descend from it, and keeps the proof of that descent.
 
-That a commit has the anchor behind it follows from the parents that bodies name, down to the anchored commit: a
-commit's id is the hash of its body, so nothing else needs to be believed. The log holds the newest commits only. So
-the bodies (not the averages) of those between the anchor and the log stay in a folder of their own, and are given to
-newcomers, who would otherwise have to take somebody's word.
+A commit's id is the hash of its body, and each body names its parent. The chain of bodies down to the anchored commit
+therefore proves descent without trusting anyone. The commit log holds only recent commits, so the bodies between the
+anchor and the log are kept in a separate folder, without their averages, and are served to new peers.
 
-Files: ``anchor`` (the sealed anchor and the ids of :attr:`Lineage._roots`, then BLAKE3),
-``lineage/<height>-<id>.body`` (the body as it was signed; its hash is its name). Methods may be called from any thread.
+The file ``anchor`` holds the signed anchor, the ids in :attr:`Lineage._roots` and a BLAKE3 hash. Each
+``lineage/<height>-<id>.body`` holds one body as it was signed, named by its hash. Methods may be called from any
+thread.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from .commit_log import LogEntry, set_aside
 
 ANCHOR_FILE = "anchor"
 MAX_LINEAGE = 1 << 14
-"""Bodies kept at most …"""
+"""Maximum number of bodies to keep."""
 MAX_LINEAGE_BYTES = 64 << 20
-"""… and their bytes. Beyond that the oldest go, and newcomers can no longer be shown that the anchor is behind."""
+"""Maximum total bytes of those bodies. Beyond either limit the oldest go, and new peers can no longer get the proof."""
 MAX_ROOTS = 64
-"""Chains of which it is remembered that the anchor is behind them, though it can no longer be shown."""
+"""Maximum number of chains that are remembered as descending from the anchor after their proof was removed."""
 _HASH = 32
 
 
@@ -42,7 +42,7 @@ class _Kept(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
 
 
 class _Link(NamedTuple):
-    """A body on disk."""
+    """The index entry of a body on disk."""
 
     height: int
     parent: bytes
@@ -51,10 +51,12 @@ class _Link(NamedTuple):
 
 
 class Lineage:
-    """The anchor kept on one disk, and what is known to stand on it.
+    """The anchor stored on one disk, and the commits that are known to descend from it.
 
-    log: all logged commits; asked for at the moment they are needed, since commits are logged meanwhile.
-    warn: called with a sentence for everything found damaged, and when the proof grows too long to be kept.
+    Args:
+        disk: The state folder.
+        log: Returns all logged commits. It is called each time they are needed, because the log keeps growing.
+        warn: Called with a message for each damaged file, and when the proof is getting too long to keep.
     """
 
     def __init__(self, disk: Disk, log: Callable[[], Sequence[LogEntry]], warn: Callable[[str], None]) -> None:
@@ -65,12 +67,12 @@ class Lineage:
         self.anchor: Anchor | None = None
         self.sealed = b""
         self._roots: list[bytes] = []
-        """Commits that had the anchor behind them when the bodies below were given up, one a chain."""
+        """One commit per chain that was known to descend from the anchor when the bodies below it were removed."""
         self._bodies: dict[bytes, _Link] = {}
         self._above: set[bytes] = set()
-        """Commits that have the anchor behind them, itself included."""
+        """The anchored commit and its known descendants."""
         self._unlogged: dict[bytes, tuple[int, bytes]] = {}
-        """Height and parent of commits that this process has seen and its disk has not taken."""
+        """Height and parent of the commits that this process has seen but could not write to disk."""
         self._told = False
         self._read()
         self.rebuild()
@@ -97,33 +99,33 @@ class Lineage:
                 self._bodies[body_id] = _Link(body.height, body.parent, name, len(data))
 
     def save(self) -> None:
-        """Write down the anchor. Raises :data:`~atoll.protocol.base.disk.REFUSED`."""
+        """Write the anchor to disk. Raises one of :data:`~atoll.protocol.base.disk.REFUSED` if the write fails."""
         with self._guard:
             data = msgspec.msgpack.encode(_Kept(self.sealed, self._roots))
         self._disk.write(ANCHOR_FILE, [data, blake3(data).digest()])
 
     def adopt(self, anchor: Anchor, sealed: bytes) -> None:
-        """From now on this anchor counts; :meth:`save` makes it last."""
+        """Make this the current anchor. Call :meth:`save` to persist it."""
         with self._guard:
             self.anchor, self.sealed, self._roots, self._told = anchor, sealed, [], False
             self.rebuild()
 
     def forget(self) -> None:
-        """Nothing on this disk counts: what it says was not signed by the run's owner."""
+        """Discard the stored anchor, because it was not signed by the run's owner."""
         with self._guard:
             self.anchor, self.sealed, self._roots = None, b"", []
             self._above = set()
-            with contextlib.suppress(AtollError):  # a disk that takes nothing: it is found out again
+            with contextlib.suppress(AtollError):  # if this fails, the next start rejects the anchor again
                 self._disk.remove(ANCHOR_FILE)
 
     def rebuild(self) -> None:
-        """Find out anew what stands on the anchor, from the bodies kept and all logged commits."""
+        """Recompute the anchor's descendants from the stored bodies and all logged commits."""
         with self._guard:
             self._above = set()
             if self.anchor is None:
                 return
             self._above |= {self.anchor.head.id, *self._roots}
-            # One order by height: bodies may stand on logged commits, and those on bodies.
+            # Sort them together by height, because a stored body can be the parent or the child of a logged commit.
             known = [(link.height, body_id, link.parent) for body_id, link in self._bodies.items()]
             known += [(entry.head.height, entry.id, entry.parent) for entry in self._log()]
             known += [(height, commit_id, parent) for commit_id, (height, parent) in self._unlogged.items()]
@@ -135,12 +137,12 @@ class Lineage:
             self._above.add(commit_id)
 
     def link(self, commit_id: bytes, parent: bytes) -> None:
-        """A commit has been logged: it must be in the log by now, or :meth:`rebuild` might miss it."""
+        """Record a new commit. It must already be in the log, or :meth:`rebuild` could miss it."""
         with self._guard:
             self._link(commit_id, parent)
 
     def link_unlogged(self, commit_id: bytes, body: Body) -> None:
-        """A commit that the disk has not taken, and that may be applied all the same: as :meth:`link`."""
+        """Like :meth:`link`, for a commit that could not be written to disk but may still be applied."""
         with self._guard:
             self._unlogged[commit_id] = body.height, body.parent
             if len(self._unlogged) > MAX_LINEAGE:
@@ -148,12 +150,12 @@ class Lineage:
             self._link(commit_id, body.parent)
 
     def holds(self, commit_id: bytes) -> bool:
-        """Whether the anchor is known to be behind this commit, or to be it."""
+        """Return whether this commit is the anchored commit or is known to descend from it."""
         with self._guard:
             return commit_id in self._above
 
     def body(self, body_id: bytes) -> bytes | None:
-        """A body that is kept here, as it was signed."""
+        """Return a stored body as it was signed, or None if it is missing or damaged."""
         with self._guard:
             link = self._bodies.get(body_id)
         if link is None:
@@ -171,14 +173,16 @@ class Lineage:
         return None
 
     def keep(self, bodies: Sequence[bytes]) -> None:
-        """Keep canonical bodies between the anchor and the log: those that are about to leave the log, or that others
-        have shown. Which of them stand on the anchor is found out from the parents they name; the others are dropped.
+        """Store encoded bodies that lie between the anchor and the log.
+
+        These are bodies that are about to be pruned from the log, or that other peers sent as proof. Bodies that do not
+        descend from the anchor are dropped.
         """
         fresh: dict[bytes, _Link] = {}
         for data in bodies:
             body, body_id = decode(data, Body), blake3(data).digest()
             if body_id not in self._bodies:
-                # Written without the lock: whoever asks what is known must not wait for the disk.
+                # Write without the lock, so that lookups do not wait for the disk.
                 name = _name_of(body.height, body_id)
                 self._disk.write(name, [data])
                 fresh[body_id] = _Link(body.height, body.parent, name, len(data))
@@ -199,13 +203,17 @@ class Lineage:
         if long and not self._told:
             self._told = True
             self._warn(
-                f"the organiser's anchor is {len(self._bodies)} commits old; before long newcomers can no longer be "
-                "shown it: a new one is due"
+                f"the organiser's anchor is {len(self._bodies)} commits old; new peers will soon be unable to "
+                "verify it, so the organiser should publish a new one"
             )
 
     def _superfluous(self) -> tuple[dict[bytes, _Link], list[bytes]]:
-        """What is not, or no longer, between the anchor and the log, and the oldest beyond the bounds; of the latter
-        those on which what remains stands, if any are given up (else none)."""
+        """Select the bodies to remove: those not between the anchor and the log, and the oldest beyond the limits.
+
+        Returns:
+            The bodies to remove, and the new roots. The roots are the removed bodies that the remaining commits build
+            on, and are empty unless a limit was exceeded.
+        """
         lowest = self.anchor.head.height if self.anchor is not None else 1 << 63
         size = count = 0
         gone, cut = {}, set()
@@ -221,17 +229,17 @@ class Lineage:
             return gone, []
         left = [(link.height, link.parent) for body_id, link in self._bodies.items() if body_id not in gone]
         left += [(entry.head.height, entry.parent) for entry in self._log()]
-        # The highest first: if there are too many chains, the shortest are forgotten.
+        # Highest first, so that the shortest chains are forgotten if there are too many.
         ends = dict.fromkeys(parent for _, parent in sorted(left, reverse=True) if parent in cut)
         return gone, [*ends, *(root for root in self._roots if root not in ends)][:MAX_ROOTS]
 
 
 def keep_quietly(lineage: Lineage, bodies: Sequence[bytes]) -> None:
-    """:meth:`Lineage.keep`, where the disk may be full: what cannot be shown later is no reason to stop now."""
+    """Call :meth:`Lineage.keep`, but only warn if it fails. A full disk loses the proof and must not stop the peer."""
     try:
         lineage.keep(bodies)
     except AtollError as error:
-        lineage._warn(f"what shows that the anchor is in this chain was not kept: {error}")
+        lineage._warn(f"could not save the proof that this chain contains the anchor: {error}")
 
 
 def _name_of(height: int, body_id: bytes) -> str:

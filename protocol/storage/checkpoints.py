@@ -1,10 +1,12 @@
-"""Checkpoints of the global state: the same bytes at every peer that holds one of the same commit.
+"""Checkpoints of the global state. All peers write identical bytes for the same commit.
 
-A checkpoint is two files. ``<height>-<id>.safetensors`` holds ``params`` and ``momentum`` (float32, one element a
-model parameter) and can be read by any safetensors library; ``<height>-<id>.json`` says what it is, in canonical JSON
-with a hash over itself, and is written last: without it there is no checkpoint. Blobs (see
-:class:`~atoll.protocol.diloco.global_state.GlobalState`) are read straight from the file, so that a donor needs no
-memory for what it serves.
+A checkpoint consists of two files. ``<height>-<id>.safetensors`` is the state file. It holds ``params`` and
+``momentum`` (float32, one element per model parameter) and can be read by any safetensors library.
+``<height>-<id>.json`` holds the metadata as canonical JSON with its own hash. It is written last, and the checkpoint
+does not exist without it.
+
+Blobs (see :class:`~atoll.protocol.diloco.global_state.GlobalState`) are read straight from the state file, so serving a
+checkpoint does not load it into memory.
 """
 
 from __future__ import annotations
@@ -31,14 +33,14 @@ from .commit_log import set_aside
 
 FORMAT = 1
 INCOMING = "incoming"
-"""The folder of state files that are not whole, :mod:`atoll.protocol.storage.partial_checkpoints`."""
+"""The folder for incomplete state files (see :mod:`atoll.protocol.storage.partial_checkpoints`)."""
 _HASH = 32
 _PIECE = 1 << 24
-"""Bytes written at once."""
+"""Bytes to write at a time."""
 
 
 class Meta(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What the JSON file says. Digests and ids in hex; ``hashes`` are those of the blobs, concatenated."""
+    """A checkpoint's JSON metadata. Digests and ids are in hex, and ``hashes`` concatenates the blob hashes."""
 
     format: int
     run: str
@@ -54,22 +56,22 @@ class Meta(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     digest: str
     hashes: str
     rank: int | msgspec.UnsetType = msgspec.UNSET
-    """Of the round that led here, in a run that re-estimates it."""
+    """The low-rank codec's rank in the round that made this commit. Set only if the run re-estimates the rank."""
     check: str = ""
-    """BLAKE3 over this file with ``check`` empty."""
+    """BLAKE3 hash of this file with ``check`` empty."""
 
 
 class Checkpoint:
-    """A checkpoint that stands on disk: where the chain stood, and how to get at its blobs."""
+    """A checkpoint on disk: its position in the chain, its hashes and the location of its blobs."""
 
     def __init__(self, position: Position, digest: bytes, hashes: bytes, name: str, data_at: int) -> None:
         self.position = position
         self.digest = digest
         self.hashes = hashes
         self.name = name
-        """The state file."""
+        """Name of the state file."""
         self.data_at = data_at
-        """Where the tensors begin in it."""
+        """Byte offset of the tensors in the state file."""
 
     @property
     def id(self) -> bytes:
@@ -87,7 +89,11 @@ class Checkpoint:
 class Checkpoints:
     """The checkpoints on one disk. Methods may be called from any thread.
 
-    warn: called with a sentence for everything that was found damaged.
+    Args:
+        disk: The state folder.
+        run_id: The run that the checkpoints must belong to.
+        layout: The model's chunk layout.
+        warn: Called with a message for each damaged file.
     """
 
     def __init__(self, disk: Disk, run_id: bytes, layout: ChunkLayout, warn: Callable[[str], None]) -> None:
@@ -108,7 +114,7 @@ class Checkpoints:
                     self._held[checkpoint.id] = checkpoint
         known = {checkpoint.name for checkpoint in self._held.values()}
         for name in names:
-            # A state file whose description was never written, or is gone, is no checkpoint.
+            # A state file without its metadata file is not a checkpoint.
             if name.endswith(".safetensors") and name not in known:
                 self._leave(name)
         for mark in disk.names("taken"):
@@ -116,7 +122,7 @@ class Checkpoints:
                 disk.remove(mark)
 
     def header(self, commit_id: bytes) -> bytes:
-        """The first bytes of a commit's state file: as many for each commit."""
+        """Return the header of a commit's state file. Its length is the same for all commits."""
         return state_header(self._run, commit_id, self.layout)
 
     def _read_meta(self, name: str) -> Checkpoint:
@@ -136,7 +142,7 @@ class Checkpoints:
         if (meta.parameters, meta.chunk) != (self.layout.parameters, self.layout.chunk):
             raise CheckpointError(f"{meta.parameters} parameters, the run's model has {self.layout.parameters}")
         if len(hashes) != 2 * self.layout.count * _HASH or digest_of(self.layout, hashes) != digest:
-            raise CheckpointError("the hashes do not make the digest")
+            raise CheckpointError("the blob hashes do not match the digest")
         if name != f"checkpoints/{stem_of(head)}.json":
             raise CheckpointError("named for another commit")
         state = f"checkpoints/{stem_of(head)}.safetensors"
@@ -144,13 +150,14 @@ class Checkpoints:
         if self._disk.size(state) != len(front) + 8 * self.layout.parameters:
             raise CheckpointError(f"its state has {self._disk.size(state)} bytes")
         if self._disk.read(state, 0, len(front)) != front:
-            raise CheckpointError("its state begins with another header")
+            raise CheckpointError("its state file has the wrong header")
         return Checkpoint(Position(head, meta.cursor, meta.tokens, meta.rank or 0), digest, hashes, state, len(front))
 
     def save(self, position: Position, state: GlobalState) -> Checkpoint:
-        """Write the state at a commit, atomically and durably. Writing the same one again changes nothing.
+        """Write the state at a commit, atomically and durably. Saving an existing checkpoint does nothing.
 
-        Raises :class:`~atoll.protocol.base.errors.DiskFull` when there is no space; what was there before still is.
+        Raises:
+            DiskFull: There is no space. Existing checkpoints are unaffected.
         """
         known = self.get(position.head.id)
         if known is not None:
@@ -164,9 +171,14 @@ class Checkpoints:
     def describe(
         self, position: Position, digest: bytes, hashes: bytes, name: str, *, note: str | None = None
     ) -> Checkpoint:
-        """Write the description of a state file that is complete, which makes it a checkpoint.
+        """Write the metadata of a complete state file, which turns it into a checkpoint.
 
-        note: a file that holds it already, and becomes it; so a full disk has room for it.
+        Args:
+            position: The checkpoint's position in the chain.
+            digest: The state digest.
+            hashes: The concatenated blob hashes.
+            name: The state file.
+            note: A file that already holds the metadata. It is renamed into place, which also works on a full disk.
         """
         checkpoint = Checkpoint(position, digest, hashes, name, len(self.header(position.head.id)))
         try:
@@ -182,7 +194,7 @@ class Checkpoints:
         return checkpoint
 
     def description(self, position: Position, digest: bytes, hashes: bytes) -> bytes:
-        """The bytes of the JSON file."""
+        """Return the contents of a checkpoint's metadata file."""
         head = position.head
         return _meta_bytes(
             Meta(
@@ -204,12 +216,12 @@ class Checkpoints:
         )
 
     def mark_taken(self, name: str) -> None:
-        """A state file comes from others: then only the commit after it says that it is right."""
-        with contextlib.suppress(DiskFull):  # then it is taken for this peer's own
+        """Mark a state file as downloaded. Such a state is confirmed only by the digest in the next commit."""
+        with contextlib.suppress(DiskFull):  # without the mark, it counts as computed locally
             self._disk.write(_mark_of(name), [])
 
     def taken(self, commit_id: bytes) -> bool:
-        """Whether a checkpoint came from others."""
+        """Return whether a checkpoint was downloaded from other peers."""
         held = self.get(commit_id)
         return held is not None and self._disk.size(_mark_of(held.name)) >= 0
 
@@ -218,16 +230,20 @@ class Checkpoints:
             return self._held.get(commit_id)
 
     def all(self) -> list[Checkpoint]:
-        """The checkpoints, lowest first."""
+        """Return all checkpoints, by increasing height."""
         with self._guard:
             return sorted(self._held.values(), key=lambda held: (held.head.height, held.id))
 
     def blob(self, checkpoint: Checkpoint, index: int) -> bytes:
-        """One blob, as it stands on disk (whoever gets it checks its hash). Raises :class:`OSError`."""
+        """Read one blob without verifying it; the caller must check its hash. Raises :class:`OSError`."""
         return read_blob(self._disk, checkpoint.name, checkpoint.data_at, self.layout, index)
 
     def read(self, checkpoint: Checkpoint) -> GlobalState:
-        """The whole state, verified. Raises :class:`CheckpointError`; the checkpoint has been set aside then."""
+        """Read and verify the whole state.
+
+        Raises:
+            CheckpointError: The checkpoint is damaged, and has been set aside.
+        """
         params = np.empty(self.layout.parameters, np.float32)
         momentum = np.empty(self.layout.parameters, np.float32)
         state = GlobalState(self.layout, params, momentum)
@@ -244,39 +260,39 @@ class Checkpoints:
         return state
 
     def drop(self, checkpoint: Checkpoint, reason: str) -> None:
-        """Set a checkpoint aside as damaged. Its blobs stay for the next download, which fetches only the others."""
+        """Set a damaged checkpoint aside. Its intact blobs are kept, so the next download fetches only the rest."""
         with self._guard:
             if self._held.get(checkpoint.id) is not checkpoint:
                 return
             del self._held[checkpoint.id]
         set_aside(self._disk, checkpoint.meta_name, reason, self._warn)
         self._leave(checkpoint.name)
-        with contextlib.suppress(AtollError):  # then the next start removes it
+        with contextlib.suppress(AtollError):  # if this fails, the next start removes the mark
             self._disk.remove(_mark_of(checkpoint.name))
             note = self.description(checkpoint.position, checkpoint.digest, checkpoint.hashes)
             self._disk.write(f"{INCOMING}/{stem_of(checkpoint.head)}.json", [note])
 
     def _leave(self, name: str) -> None:
-        """Put a state file that is no checkpoint any more where a download finds it."""
-        with contextlib.suppress(AtollError, OSError):  # a state file alone goes at the next start
+        """Move a state file that is no longer a checkpoint to ``incoming/``, where a download can reuse it."""
+        with contextlib.suppress(AtollError, OSError):  # if this fails, the next start moves the file
             if self._disk.size(name) >= 0:
                 self._disk.rename(name, name.replace("checkpoints/", f"{INCOMING}/"))
 
     def keep(self, wanted: Collection[bytes]) -> None:
-        """Remove all checkpoints but those of the given commits."""
+        """Remove all checkpoints except those of the given commits."""
         with self._guard:
             old = [held for held in self._held.values() if held.id not in wanted]
             for held in old:
                 del self._held[held.id]
         for held in old:
-            # The description first: a state file alone is no checkpoint and goes at the next start.
+            # Remove the metadata first. After a crash, the next start cleans up a state file that has none.
             self._disk.remove(held.meta_name)
             self._disk.remove(held.name)
             self._disk.remove(_mark_of(held.name))
 
 
 def state_header(run_id: bytes, commit_id: bytes, layout: ChunkLayout) -> bytes:
-    """The first bytes of a state file: safetensors' header of two float32 vectors."""
+    """Return the safetensors header of a state file, which describes two float32 vectors."""
     size = 4 * layout.parameters
     header = {
         "__metadata__": {"format": "atoll state 1", "run": run_id.hex(), "commit": commit_id.hex()},
@@ -287,31 +303,31 @@ def state_header(run_id: bytes, commit_id: bytes, layout: ChunkLayout) -> bytes:
 
 
 def safetensors_header(header: dict[str, object]) -> bytes:
-    """Length and JSON, padded so that the tensors begin at a multiple of 8 bytes."""
+    """Encode a safetensors header as length and JSON, padded so that the tensors start at a multiple of 8 bytes."""
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     return struct.pack("<Q", len(text)) + text
 
 
 def digest_of(layout: ChunkLayout, hashes: bytes) -> bytes:
-    """The state digest that concatenated hashes of blobs make. Raises :class:`PeerMisbehaved` for a wrong number."""
+    """Compute the state digest from concatenated blob hashes. Raises :class:`PeerMisbehaved` for a wrong count."""
     return GlobalState.digest_of(layout, split(hashes))
 
 
 def blob_span(layout: ChunkLayout, index: int) -> tuple[int, int]:
-    """Where a blob stands behind the header of a state file, and how long it is, in bytes."""
+    """Return a blob's offset after the state file's header, and its length, in bytes."""
     span = layout.span(index // 2)
     return 4 * (span.start + (index % 2) * layout.parameters), 4 * (span.stop - span.start)
 
 
 def read_blob(disk: Disk, name: str, data_at: int, layout: ChunkLayout, index: int) -> bytes:
-    """One blob out of a state file."""
+    """Read one blob from a state file."""
     start, size = blob_span(layout, index)
     return disk.read(name, data_at + start, size)
 
 
 def write_blob(disk: Disk, name: str, data_at: int, layout: ChunkLayout, index: int, blob: Buffer) -> None:
-    """Put one blob into a state file."""
+    """Write one blob into a state file."""
     start, size = blob_span(layout, index)
     if len(blob) != size:
         raise ValueError(f"{len(blob)} bytes for a blob of {size}")
@@ -319,12 +335,12 @@ def write_blob(disk: Disk, name: str, data_at: int, layout: ChunkLayout, index: 
 
 
 def split(hashes: bytes) -> list[bytes]:
-    """Concatenated hashes, one by one."""
+    """Split concatenated 32-byte hashes into a list."""
     return [hashes[at : at + _HASH] for at in range(0, len(hashes), _HASH)]
 
 
 def float32_pieces(array: NDArray[np.float32]) -> Iterator[memoryview]:
-    """A float32 vector as little-endian bytes, a bounded piece at a time."""
+    """Yield a float32 vector as little-endian bytes, in pieces of bounded size."""
     flat = np.ascontiguousarray(array, dtype="<f4").view(np.uint8).reshape(-1)
     for at in range(0, len(flat), _PIECE):
         yield flat[at : at + _PIECE].data
@@ -337,7 +353,7 @@ def _pieces(front: bytes, *arrays: NDArray[np.float32]) -> Iterator[Buffer]:
 
 
 def stem_of(head: Head) -> str:
-    """What the files of a commit's checkpoint are called, less their kind."""
+    """Return the file name of a commit's checkpoint, without the extension."""
     return f"{head.height:012d}-{head.id.hex()[:16]}"
 
 

@@ -1,18 +1,16 @@
-"""The log of a run's commits with their averaged chunks, one file a commit.
+"""The log of a run's commits and their averaged chunks, with one file per commit.
 
-File ``log/<height, 12 digits>-<first 16 hex digits of the id>.commit``, integers big-endian uint32::
+Each file is named ``log/<height, 12 digits>-<first 16 hex digits of the id>.commit``. Its integers are big-endian
+uint32::
 
     "ATLLOG1\n", length of the commit, number of chunks, length of each chunk, commit, chunks, BLAKE3
 
-The hash covers everything before the chunks; each chunk is covered by its own hash in the commit's body, so that a
-log of gigabytes opens without being read whole, and damage to any byte is found when that byte is used. A damaged
-file is moved to ``damaged/`` and reported, never fatal. Several commits may stand at one height (forks): the chain is
-made by the parents they name.
+The final hash covers everything before the chunks, and the commit's body holds a hash of each chunk. A log of several
+gigabytes can therefore be opened without reading all of it, and damage is detected when the affected bytes are used. A
+damaged file is moved to ``damaged/`` and reported, and is never fatal. Forks can have several commits at one height, so
+chains are followed through parent ids.
 
-Commits that the disk did not take, kept in memory for who has missed them.
-
-Where a peer with a full disk is needed for a quorum, the others have to come to its head, and it may be the only one
-that has the commits which lead there.
+:class:`Unlogged` is an in-memory log for the commits that could not be written to disk.
 """
 
 from __future__ import annotations
@@ -32,36 +30,36 @@ from atoll.protocol.wire.messages import MAX_CHUNKS, Commit, Head, decode, encod
 
 MAGIC = b"ATLLOG1\n"
 MAX_COMMIT = 128 * 1024 * 1024
-"""Bytes of the largest commit that is read: a million chunks with their contributors fit."""
+"""Maximum size in bytes of a commit that is read. It is enough for a million chunks and their contributors."""
 KEEP_DAMAGED = 4
-"""Damaged files kept for a human; older ones are removed."""
+"""Number of damaged files to keep for inspection. Older ones are removed."""
 MOST = 64
-"""Commits that are kept."""
+"""Maximum number of commits in :class:`Unlogged`."""
 ROOM = 2
-"""Bytes a parameter that they may take: a node whose disk is full must not run out of memory for it."""
+"""Bytes per model parameter that :class:`Unlogged` may use, so that a full disk does not also exhaust memory."""
 LEAST_ROOM = 64 << 20
-"""Bytes that they may take with any model."""
+"""Bytes that :class:`Unlogged` may use however small the model is."""
 _SIZES = struct.Struct(">8sII")
 _HASH = 32
 
 
 @dataclass(frozen=True)
 class LogEntry:
-    """A commit on disk: what stays in memory of it."""
+    """The in-memory index entry of a logged commit."""
 
     position: Position
     parent: bytes
     state: bytes
-    """State digest at the parent."""
+    """The state digest at the parent commit."""
     name: str
     commit_at: int
     commit_size: int
     commit_hash: bytes
-    """BLAKE3 of the encoded commit: its id does not cover the votes."""
+    """BLAKE3 hash of the encoded commit. It is needed because the commit id does not cover the votes."""
     offsets: tuple[int, ...]
-    """Where each chunk begins in the file, and where the last one ends."""
+    """The file offset of each chunk, followed by the end of the last chunk."""
     hashes: bytes
-    """The chunks' hashes, 32 bytes each."""
+    """The concatenated chunk hashes, 32 bytes each."""
 
     @property
     def id(self) -> bytes:
@@ -75,7 +73,10 @@ class LogEntry:
 class CommitLog:
     """The commits on one disk. Methods may be called from any thread.
 
-    warn: called with a sentence for everything that was found damaged.
+    Args:
+        disk: The state folder.
+        run_id: The run that the commits must belong to.
+        warn: Called with a message for each damaged file.
     """
 
     def __init__(self, disk: Disk, run_id: bytes, warn: Callable[[str], None]) -> None:
@@ -104,7 +105,7 @@ class CommitLog:
         lengths = struct.unpack_from(f">{count}I", front, _SIZES.size)
         offsets = tuple(accumulate(lengths, initial=len(front)))
         if size != offsets[-1] + _HASH:
-            raise CheckpointError(f"{size} bytes where {offsets[-1] + _HASH} belong")
+            raise CheckpointError(f"{size} bytes instead of {offsets[-1] + _HASH}")
         if self._disk.read(name, offsets[-1], _HASH) != blake3(front).digest():
             raise CheckpointError("the hash does not match")
         commit = _decode(front[commit_at:])
@@ -119,10 +120,11 @@ class CommitLog:
         set_aside(self._disk, name, reason, self._warn)
 
     def append(self, commit: Commit, chunks: Sequence[Buffer]) -> LogEntry:
-        """Write a commit with its averaged chunks, durably and atomically. Writing it again changes nothing.
+        """Write a commit and its averaged chunks, durably and atomically. Appending it again does nothing.
 
-        Raises :class:`~atoll.protocol.base.errors.DiskFull` when there is no space, :class:`ValueError` when the chunks
-        are not as many as the body names, or the commit is of another run.
+        Raises:
+            DiskFull: There is no space.
+            ValueError: The number of chunks does not match the body, or the commit belongs to another run.
         """
         body = commit.body
         if len(chunks) != len(body.chunks) or body.run != self._run:
@@ -148,22 +150,22 @@ class CommitLog:
         return entry
 
     def get(self, commit_id: bytes) -> LogEntry | None:
-        """What is known of a commit on disk."""
+        """Return a commit's index entry, or None if it is not in the log."""
         with self._guard:
             return self._entries.get(commit_id)
 
     def entries(self) -> list[LogEntry]:
-        """All commits, forks too, by height and id."""
+        """Return all commits, including forks, sorted by height and id."""
         with self._guard:
             return sorted(self._entries.values(), key=lambda entry: (entry.head.height, entry.id))
 
     def commit(self, commit_id: bytes) -> Commit | None:
-        """The commit itself, read from disk; None when it is not there, or no longer."""
+        """Read a commit from disk. Returns None if it is missing or damaged."""
         data = self.commit_bytes(commit_id)
         return None if data is None else _decode(data)
 
     def commit_bytes(self, commit_id: bytes) -> bytes | None:
-        """The canonical encoding of a commit, read from disk."""
+        """Read a commit's canonical encoding from disk. Returns None if it is missing or damaged."""
         entry = self.get(commit_id)
         if entry is None:
             return None
@@ -178,7 +180,7 @@ class CommitLog:
         return None
 
     def find_chunk(self, chunk_hash: bytes) -> tuple[Head, bytes] | None:
-        """An averaged chunk by its hash, verified, and the newest commit that has it; None when none on disk has."""
+        """Return the newest commit that contains the averaged chunk with this hash, and the verified chunk, or None."""
         for entry in reversed(self.entries()):
             at = _find(entry.hashes, chunk_hash)
             if at is not None:
@@ -188,9 +190,10 @@ class CommitLog:
         return None
 
     def chunks(self, commit_id: bytes) -> list[bytes]:
-        """All averaged chunks of a commit, verified.
+        """Read and verify all averaged chunks of a commit.
 
-        Raises :class:`CheckpointError` when they are not all there; a damaged file has been set aside then.
+        Raises:
+            CheckpointError: The commit is not in the log, or its file is damaged and has been set aside.
         """
         entry = self.get(commit_id)
         if entry is None:
@@ -217,14 +220,14 @@ class CommitLog:
 
     def _drop(self, entry: LogEntry, reason: str) -> None:
         with self._guard:
-            # Another thread may have found the same, or pruned the file between the look-up and the reading.
+            # Another thread may have found the same damage, or pruned the file between the lookup and the read.
             if self._entries.get(entry.id) is not entry:
                 return
             del self._entries[entry.id]
         self._set_aside(entry.name, reason)
 
     def chain(self, commit_id: bytes, first: int = 0) -> list[LogEntry]:
-        """The commits from height ``first``, or as far down as the log reaches without a gap, up to ``commit_id``."""
+        """Return the chain that ends in ``commit_id``, oldest first, from height ``first`` or from the last gap."""
         with self._guard:
             found = []
             entry = self._entries.get(commit_id)
@@ -234,7 +237,7 @@ class CommitLog:
         return found[::-1]
 
     def above(self, bases: Iterable[bytes]) -> dict[bytes, LogEntry]:
-        """The commits whose chain reaches down to one of the given ids (``NO_DIGEST``: to the run's beginning)."""
+        """Return the commits that descend from one of the given ids. ``NO_DIGEST`` stands for the start of the run."""
         reached = set(bases)
         found = {}
         for entry in self.entries():
@@ -244,7 +247,7 @@ class CommitLog:
         return found
 
     def prune(self, below: int) -> None:
-        """Remove the commits of heights below ``below``."""
+        """Remove all commits whose height is less than ``below``."""
         with self._guard:
             old = [entry for entry in self._entries.values() if entry.head.height < below]
             for entry in old:
@@ -254,14 +257,23 @@ class CommitLog:
 
 
 class Unlogged(CommitLog):
-    """The newest of them, and the very last one whatever its size. parameters: of the model."""
+    """An in-memory log of the newest commits that could not be written to disk.
+
+    A peer with a full disk may be needed for a quorum. The others then have to catch up to its head, and it may be the
+    only peer that has the commits leading there. The latest commit is always kept, whatever its size.
+
+    Args:
+        run_id: The run that the commits belong to.
+        parameters: Number of model parameters, which sets the memory limit.
+        warn: Called with a message for each damaged commit.
+    """
 
     def __init__(self, run_id: bytes, parameters: int, warn: Callable[[str], None]) -> None:
         super().__init__(MemoryDisk(), run_id, warn)
         self._room = max(ROOM * parameters, LEAST_ROOM)
 
     def keep(self, commit: Commit, chunks: Sequence[Buffer]) -> None:
-        """Take a commit with its averaged chunks, in place of the lowest ones if need be."""
+        """Add a commit and its averaged chunks, evicting the lowest commits if a limit is exceeded."""
         if self.get(hash_of(commit.body)) is not None:
             return
         size = sum(map(len, chunks))
@@ -274,7 +286,7 @@ class Unlogged(CommitLog):
 
 
 def set_aside(disk: Disk, name: str, reason: str, warn: Callable[[str], None]) -> None:
-    """Move a damaged file to ``damaged/``, keep a few of those, report."""
+    """Move a damaged file to ``damaged/``, remove the oldest files there, and report it through ``warn``."""
     kept = f"damaged/{name.rpartition('/')[2]}"
     try:
         if disk.size(name) >= 0:
@@ -328,7 +340,7 @@ def _entry_of(commit: Commit, name: str, data: bytes, commit_at: int, offsets: t
 
 def _find(hashes: bytes, wanted: bytes) -> int | None:
     at = hashes.find(wanted)
-    # A match that straddles two hashes is chance; look on.
+    # A match that straddles two hashes is a coincidence, so keep searching.
     while at >= 0 and at % _HASH:
         at = hashes.find(wanted, at + 1)
     return at // _HASH if at >= 0 else None

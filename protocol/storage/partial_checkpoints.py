@@ -1,7 +1,7 @@
-"""Checkpoints that are not whole yet: what a download has brought so far, and what is left of a damaged one.
+"""Incomplete checkpoints: unfinished downloads and the remains of damaged checkpoints.
 
-Both are the same thing, a state file in ``incoming/`` of whose blobs some are right and some are not. Which are is told
-by their hashes alone, so a download begins with whatever this disk has, and only the others come from peers.
+Both are state files in ``incoming/`` in which only some blobs are valid. The valid blobs are recognised by their
+hashes, so a download reuses whatever is on disk and fetches only the rest from peers.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from .checkpoints import INCOMING, Checkpoint, Checkpoints, Meta, blob_span, rea
 
 
 class Download:
-    """A checkpoint that is being fetched, blob by blob, in any order.
+    """A checkpoint that is being downloaded blob by blob, in any order.
 
-    It survives a restart: the next download finds by their hashes the blobs that are here already, of this checkpoint
-    or of another one, whether that was interrupted, is damaged, or stands whole on the disk. Where a file of the right
-    size lies in ``incoming/`` it is written over, so that beginning again takes no more room.
+    A download survives a restart. A new download finds the blobs that are already on disk by their hashes, in any
+    interrupted, damaged or complete checkpoint. If ``incoming/`` has a file of the right size, that file is
+    overwritten, so starting again needs no extra space.
     """
 
     def __init__(self, disk: Disk, checkpoints: Checkpoints, position: Position, digest: bytes, hashes: bytes) -> None:
@@ -43,7 +43,7 @@ class Download:
         for held in checkpoints.all():
             theirs = split(held.hashes)
             self._copy(held.name, [index for index in self._missing() if theirs[index] == self._hashes[index]])
-        # The file may have been another checkpoint's, and a crash may have left anything in it.
+        # The file may come from another checkpoint or from a crash, so rewrite its header.
         disk.patch(self._name, 0, front)
         description = checkpoints.description(position, digest, hashes)
         if not self._noted(description):
@@ -53,10 +53,12 @@ class Download:
                 disk.remove(name)
 
     def _begin(self, aside: str) -> list[str]:
-        """Find or make the file to be filled. The others that may hold some of the blobs come back.
+        """Find or create the file to fill, and return the other files that may hold some of the blobs.
 
-        aside: where the file of this very checkpoint goes when a part of it cannot be read: to write over a bad sector
-        may not make it a good one."""
+        Args:
+            aside: The name to move this checkpoint's file to if part of it is unreadable, because overwriting a bad
+                sector may not repair it.
+        """
         disk = self._disk
         here = self._look(self._name)
         if here is None and self._fits(self._name):
@@ -74,21 +76,21 @@ class Download:
         return [name for name in others if self._fits(name)]
 
     def _fits(self, name: str) -> bool:
-        """Whether there is a file that is as long as this one is to be."""
+        """Return whether the file exists and has the size of a state file."""
         try:
             return self._disk.size(name) == self._size
         except OSError:
             return False
 
     def _look(self, name: str) -> list[bool] | None:
-        """Which blobs a file has; None when it is of no use, or parts of it cannot be read."""
+        """Return which blobs in a file are valid, or None if the file has the wrong size or is partly unreadable."""
         try:
             return _present(self._disk, name, self._data_at, self._layout, self._hashes) if self._fits(name) else None
         except OSError:
             return None
 
     def _noted(self, description: bytes) -> bool:
-        """Whether the note is there already: a full disk has no room for another."""
+        """Return whether the metadata file is already written. A full disk would have no room for a second copy."""
         try:
             return self._disk.size(self._note) >= 0 and self._disk.read(self._note) == description
         except OSError:
@@ -98,7 +100,7 @@ class Download:
         return [index for index, here in enumerate(self._here) if not here]
 
     def _copy(self, name: str, wanted: Iterable[int]) -> None:
-        """Take from another state file those of the wanted blobs that it has."""
+        """Copy the wanted blobs from another state file, if their hashes match."""
         for index in wanted:
             try:
                 blob = read_blob(self._disk, name, self._data_at, self._layout, index)
@@ -108,16 +110,16 @@ class Download:
                 self.write(index, blob)
 
     def have(self, index: int) -> bool:
-        """Whether a blob is here already."""
+        """Return whether a blob is already on disk."""
         return self._here[index]
 
     def write(self, index: int, blob: Buffer) -> None:
-        """Take a blob, whose hash the caller has checked."""
+        """Write a blob. The caller must have verified its hash."""
         write_blob(self._disk, self._name, self._data_at, self._layout, index, blob)
         self._here[index] = True
 
     def finish(self) -> Checkpoint:
-        """Make a checkpoint of it. Raises :class:`ValueError` when blobs are missing."""
+        """Turn the download into a checkpoint. Raises :class:`ValueError` if blobs are missing."""
         missing = self._here.count(False)
         if missing:
             raise ValueError(f"{missing} of {self._count} blobs are missing")
@@ -129,8 +131,7 @@ class Download:
 
 
 def bytes_missing(disk: Disk, checkpoints: Checkpoints, commit_id: bytes) -> int:
-    """Bytes that a download of this checkpoint would have to fetch, as far as what is left of it tells. Reads all of
-    that."""
+    """Return how many bytes a download of this checkpoint would fetch. This reads all of its partial file, if any."""
     layout = checkpoints.layout
     whole = 8 * layout.parameters
     for note in disk.names(INCOMING):
@@ -141,20 +142,20 @@ def bytes_missing(disk: Disk, checkpoints: Checkpoints, commit_id: bytes) -> int
             name = note.removesuffix(".json") + ".safetensors"
             here = _present(disk, name, len(checkpoints.header(commit_id)), layout, hashes)
         except (OSError, ValueError, IndexError, msgspec.MsgspecError):
-            break  # of no use; whoever downloads it begins anew
+            break  # the file is unusable, so the download starts from scratch
         return whole - sum(blob_span(layout, index)[1] for index, there in enumerate(here) if there)
     return whole
 
 
 def remove_up_to(disk: Disk, height: int) -> None:
-    """Remove what is left of checkpoints up to a height: peers have newer ones now, and so has this one."""
+    """Remove the incomplete checkpoints up to ``height``, which newer checkpoints have made obsolete."""
     for name in disk.names(INCOMING):
         if name.removeprefix(f"{INCOMING}/") < f"{height + 1:012d}":
             disk.remove(name)
 
 
 def _present(disk: Disk, name: str, data_at: int, layout: ChunkLayout, hashes: list[bytes]) -> list[bool]:
-    """Which blobs of a state file have the given hashes. Raises :class:`OSError` where it cannot be read."""
+    """Return which blobs of a state file match the given hashes. Raises :class:`OSError` if it is unreadable."""
     return [
         blake3(read_blob(disk, name, data_at, layout, index)).digest() == hashes[index]
         for index in range(2 * layout.count)

@@ -1,17 +1,22 @@
-"""What a peer keeps of a run on disk, and how it finds its way back from it.
+"""A peer's on-disk state for one run, and recovery from it.
 
-A folder of its own (mode 0700, locked while in use) holds ``run.json`` (which run this is), ``log/`` (commits with
-their averaged chunks, :mod:`atoll.protocol.storage.commit_log`), ``checkpoints/`` (two,
-:mod:`atoll.protocol.storage.checkpoints`), ``incoming/`` (a checkpoint being downloaded, or what is left of a damaged
-one, :mod:`atoll.protocol.storage.partial_checkpoints`), ``residual.safetensors`` (the error-feedback residual at one
-commit), ``progress.safetensors`` (what an island had trained beyond one commit), ``head`` (the best head whose state
-could ever be had from here), ``anchor`` and ``lineage/`` (the organiser's newest anchor and what stands on it,
-:mod:`atoll.protocol.storage.anchor_proofs`) and ``damaged/``.
-Everything is written atomically, so a crash at any moment leaves a store that loads; whatever is damaged later is found
-by its hash, set aside and reported.
+The store has a folder of its own (mode 0700, locked while in use) with these contents:
 
-Methods block on the disk: call them through :meth:`Transport.offload`. They may be called from any thread, but
-appends, checkpoints and loads by one owner at a time.
+- ``run.json``: the run id.
+- ``log/``: commits and their averaged chunks (:mod:`.commit_log`).
+- ``checkpoints/``: the two newest checkpoints (:mod:`.checkpoints`).
+- ``incoming/``: a checkpoint being downloaded, or the remains of a damaged one (:mod:`.partial_checkpoints`).
+- ``residual.safetensors``: the error-feedback residual at one commit.
+- ``progress.safetensors``: the local weights that the island has trained since one commit.
+- ``head``: the best head that has ever been restorable from this store.
+- ``anchor`` and ``lineage/``: the newest anchor and the proof of descent from it (:mod:`.anchor_proofs`).
+- ``damaged/``: files that failed verification.
+
+All writes are atomic, so the store loads after a crash at any moment. Later damage is detected by hash, and the file is
+set aside and reported.
+
+Methods block on the disk, so call them through :meth:`Transport.offload`. They may be called from any thread, but only
+one caller at a time may append, save a checkpoint or load.
 """
 
 from __future__ import annotations
@@ -45,7 +50,7 @@ HEAD_FILE = "head"
 RESIDUAL_FILE = "residual.safetensors"
 PROGRESS_FILE = "progress.safetensors"
 LOST = Head(b"\xff" * 32, 1, 0, 0, 0)
-"""Below every head of a commit, above genesis: what had been seen is not known any more, only that something was."""
+"""Stands in for a damaged ``head`` file. It ranks above genesis and below every real commit."""
 _HASH = 32
 
 T = TypeVar("T")
@@ -53,26 +58,32 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Loaded:
-    """Where the disk lets a peer go on from."""
+    """A state loaded from disk, and the commits to replay on top of it."""
 
     position: Position
-    """Where ``state`` stands in the chain."""
+    """The position of ``state`` in the chain."""
     state: GlobalState | None
-    """Parameters and momentum there; None at the run's beginning, where θ₀ is built from the manifest."""
+    """The global weights and outer momentum. None at the start of the run, where the initial state is used."""
     replay: list[LogEntry]
-    """The commits above it, in order, to be applied with :meth:`Store.chunks` of each."""
+    """The following commits in order. Apply each one with its :meth:`Store.chunks`."""
 
     @property
     def head(self) -> Head:
-        """Where the peer stands after the replay."""
+        """The peer's head after the replay."""
         return self.replay[-1].head if self.replay else self.position.head
 
 
 class Store:
-    """Commits, checkpoints and residual of one run on one disk.
+    """The commits, checkpoints and error-feedback residual of one run on one disk.
 
-    warn: called with a sentence for everything found damaged. Raises :class:`StateError` when the disk holds another
-    run.
+    Args:
+        disk: The state folder.
+        run_id: The run's id.
+        layout: The model's chunk layout.
+        warn: Called with a message for each damaged file.
+
+    Raises:
+        StateError: The disk holds another run.
     """
 
     def __init__(
@@ -84,12 +95,12 @@ class Store:
         self._warn = warn or (lambda message: None)
         self._guard_run()
         self.seen = self._read_head()
-        """The best head whose state could ever be had from here; :data:`LOST` when that is damaged. Who has seen one
-        never starts from θ₀, whatever is left on disk."""
+        """The best head that has ever been restorable from this store, or :data:`LOST` if its file is damaged. A peer
+        that has seen a head never restarts from the initial state, whatever is left on disk."""
         self._tip = b""
-        """The newest commit logged here whose state can be had from this disk."""
+        """The id of the newest logged commit whose state can be restored from this disk."""
         self._takes_checkpoints = True
-        """False since the disk has refused a download, until it takes one, or a checkpoint."""
+        """False after a download did not fit on the disk, until a download or a checkpoint fits again."""
         self.log = CommitLog(disk, run_id, self._warn)
         self._unlogged = Unlogged(run_id, layout.parameters, self._warn)
         self.lineage = Lineage(disk, self.log.entries, self._warn)
@@ -99,11 +110,12 @@ class Store:
     def open(
         cls, folder: Path, run_id: bytes, layout: ChunkLayout, *, warn: Callable[[str], None] | None = None
     ) -> Store:
-        """Open or make the store in ``folder``, which should hold nothing else.
+        """Open or create the store in ``folder``, which should hold nothing else.
 
-        Raises :class:`~atoll.protocol.base.errors.StateLocked` when another process uses it, :class:`StateError` when
-        it belongs to another run or cannot be used, :class:`~atoll.protocol.base.errors.ResourceError` when the disk is
-        full or read-only.
+        Raises:
+            StateLocked: Another process is using the folder.
+            StateError: The folder belongs to another run or cannot be used.
+            ResourceError: The disk is full or read-only.
         """
         disk = FolderDisk(folder)
         try:
@@ -113,7 +125,7 @@ class Store:
             raise
 
     def close(self) -> None:
-        """Let the folder go. Idempotent."""
+        """Release the folder. Calling this again does nothing."""
         self.disk.close()
 
     def _guard_run(self) -> None:
@@ -122,11 +134,11 @@ class Store:
             try:
                 data = self.disk.read(RUN_FILE)
                 found = json.loads(data)["run"]
-                # One flipped bit must not read as "another run" and lock the owner out of the folder.
+                # A flipped bit must not look like another run's id and lock the user out of the folder.
                 if data != _run_file(found):
                     raise ValueError("the hash does not match")
             except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-                # Every file names its run too, so a lost guard lets nothing of another run in.
+                # The other files also name their run, so losing this one cannot let another run's data in.
                 set_aside(self.disk, RUN_FILE, str(error), self._warn)
             else:
                 if found != mine:
@@ -147,7 +159,7 @@ class Store:
             return decode(data[:-_HASH], Head)
         except (OSError, CheckpointError, PeerMisbehaved) as error:
             set_aside(self.disk, HEAD_FILE, str(error), self._warn)
-        with contextlib.suppress(ResourceError, StateError):  # then only the next start does not know it
+        with contextlib.suppress(ResourceError, StateError):  # if this fails, only the next start is affected
             self._write_head(LOST)
         return LOST
 
@@ -158,8 +170,11 @@ class Store:
     # -- the log
 
     def append(self, commit: Commit, chunks: Sequence[Buffer]) -> LogEntry:
-        """Log a commit with its averaged chunks; see :meth:`CommitLog.append`. One that the disk refuses can be read
-        like a logged one for a while (:mod:`atoll.protocol.storage.commit_log`), but no state is loaded by it."""
+        """Log a commit and its averaged chunks (see :meth:`CommitLog.append`).
+
+        If the write fails, the error is raised and the commit is kept in memory for a while. It can then be read like a
+        logged commit, but :meth:`load` does not use it.
+        """
         try:
             entry = self._fitted(lambda: self.log.append(commit, chunks), commit.body.seal.base)
         except REFUSED:
@@ -167,14 +182,14 @@ class Store:
             self._unlogged.keep(commit, chunks)
             raise
         self.lineage.link(entry.id, entry.parent)
-        # Where the disk was too full for one before, nothing leads to this one, and a restart must not wait for it.
+        # If an earlier commit did not fit on the disk, this one is not restorable, and a restart must not wait for it.
         if entry.parent == self._tip or entry.id in self.restorable():
             self._tip = entry.id
             self.see(entry.head)
         return entry
 
     def see(self, head: Head) -> None:
-        """This head has been reached: below it, the peer takes part in nothing any more."""
+        """Record that ``head`` was reached. The peer never again takes part in a round below it."""
         if self.prefers(head, self.seen):
             self._write_head(head)
             self.seen = head
@@ -182,7 +197,7 @@ class Store:
     # -- the organiser's anchor
 
     def prefers(self, a: Head, b: Head) -> bool:
-        """Whether ``a`` is to be preferred: the organiser's newest anchor behind it, else as :func:`better` says."""
+        """Return whether ``a`` beats ``b``. Descent from the newest anchor decides first, then :func:`better`."""
         holds = self.lineage.holds(a.id), self.lineage.holds(b.id)
         return holds[0] if holds[0] != holds[1] else better(a, b)
 
@@ -193,8 +208,10 @@ class Store:
         return start
 
     def bodies(self, commit_id: bytes, above: int) -> Iterator[bytes]:
-        """The canonical bodies of a commit and those before it, down to height ``above`` + 1 or as far as they are
-        kept: what shows that an anchor is behind it."""
+        """Yield the encoded bodies of a commit and its ancestors, newest first, as proof of descent from an anchor.
+
+        The iteration ends at height ``above`` + 1, or at the first body that is not stored.
+        """
         while True:
             data = self.lineage.body(commit_id)
             if data is None:
@@ -212,40 +229,44 @@ class Store:
         return self.log if self._unlogged.get(commit_id) is None else self._unlogged
 
     def commit(self, commit_id: bytes) -> Commit | None:
-        """A logged commit, or None."""
+        """Return a logged commit, or None."""
         return self._log_of(commit_id).commit(commit_id)
 
     def commit_bytes(self, commit_id: bytes) -> bytes | None:
-        """The canonical encoding of a logged commit, or None."""
+        """Return the canonical encoding of a logged commit, or None."""
         return self._log_of(commit_id).commit_bytes(commit_id)
 
     def chunk(self, chunk_hash: bytes) -> bytes | None:
-        """A logged averaged chunk by its hash, verified, or None."""
+        """Return the verified averaged chunk with this hash, or None."""
         found = self.find_chunk(chunk_hash)
         return None if found is None else found[1]
 
     def find_chunk(self, chunk_hash: bytes) -> tuple[Head, bytes] | None:
-        """The same, with the newest logged commit that has it."""
+        """Like :meth:`chunk`, but also return the newest logged commit that contains the chunk."""
         return self.log.find_chunk(chunk_hash) or self._unlogged.find_chunk(chunk_hash)
 
     def chunks(self, commit_id: bytes) -> list[bytes]:
-        """All averaged chunks of a logged commit, verified. Raises :class:`CheckpointError` when damaged: then the
-        state is as good as before this commit, and the rest comes from peers, or from :meth:`load` again."""
+        """Read and verify all averaged chunks of a logged commit.
+
+        Raises:
+            CheckpointError: The commit is damaged. The state before it remains valid, and the caller can continue by
+                fetching from peers or by calling :meth:`load` again.
+        """
         return self._log_of(commit_id).chunks(commit_id)
 
     def commits(self, head_id: bytes | None = None) -> list[LogEntry]:
-        """The logged chain, oldest first, that ends in the given commit or in the best one."""
+        """Return the logged chain, oldest first, that ends in ``head_id`` (by default, in the best head)."""
         return self.log.chain(self.best().id if head_id is None else head_id)
 
     def chain(self, head_id: bytes, first: int) -> list[LogEntry]:
-        """The logged chain from height ``first``, or as low as the log reaches, up to ``head_id``."""
+        """Return the chain that ends in ``head_id``, from height ``first`` or from as low as the log reaches."""
         found: list[LogEntry] = []
         while part := self._log_of(head_id).chain(head_id, first):
             found, head_id = part + found, part[0].parent
         return found
 
     def _bases(self) -> list[tuple[Head, dict[bytes, LogEntry], Checkpoint | None]]:
-        """Everything that a state can be had at, newest first, with the commits above each."""
+        """Return each starting state (the checkpoints, newest first, then genesis) with its descendants in the log."""
         held = self.checkpoints.all()[::-1]
         bases: list[tuple[Head, dict[bytes, LogEntry], Checkpoint | None]] = [
             (checkpoint.head, self.log.above([checkpoint.id]), checkpoint) for checkpoint in held
@@ -254,25 +275,25 @@ class Store:
         return bases
 
     def best(self) -> Head:
-        """The best head whose state can be had from this disk (:data:`GENESIS` when there is nothing)."""
+        """Return the best head that can be restored from this disk, or :data:`GENESIS` if there is none."""
         best = GENESIS
         for head, above, _ in self._bases():
             best = self._best_of((entry.head for entry in above.values()), self._best_of([head], best))
         return best
 
     def offered(self) -> Head:
-        """The best head for others: :meth:`best`, or one that stands on commits which the disk has refused."""
+        """Return the best head to offer to other peers. Unlike :meth:`best`, it may depend on in-memory commits."""
         kept = self._unlogged.entries()
         above = self.log.above(entry.id for entry in kept) if kept else {}
         return self._best_of((entry.head for entry in [*kept, *above.values()]), self.best())
 
     def gives(self, head: Head) -> bool:
-        """Whether who has nothing can come to this head from here. Reads nothing from the disk."""
+        """Return whether a peer without any state could reach ``head`` from this store. Does not read the disk."""
         starts = {NO_DIGEST, *(held.id for held in self.checkpoints.all())}
         return head == GENESIS or any(entry.parent in starts for entry in self.chain(head.id, 0))
 
     def restorable(self) -> dict[bytes, Head]:
-        """All commits whose state :meth:`load` can bring back, θ₀ included, unless damage is found on the way."""
+        """Return all heads that :meth:`load` can restore unless it finds damage, by id. Genesis is included."""
         found = {}
         for head, above, _ in self._bases():
             found[head.id] = head
@@ -282,9 +303,10 @@ class Store:
     # -- checkpoints
 
     def save_checkpoint(self, position: Position, state: GlobalState) -> Checkpoint:
-        """Keep the state at a commit; what that makes superfluous goes with :meth:`tidy`.
+        """Save the state at a commit. Call :meth:`tidy` afterwards to remove what is no longer needed.
 
-        Raises :class:`~atoll.protocol.base.errors.DiskFull`; what leads to the best head still is there then.
+        Raises:
+            DiskFull: There is no space. The best head is still restorable.
         """
         saved = self._fitted(lambda: self.checkpoints.save(position, state))
         self._tip, self._takes_checkpoints = position.head.id, True
@@ -292,20 +314,26 @@ class Store:
         return saved
 
     def tidy(self, head: Head, keep: Collection[bytes] = (), since: int | None = None) -> None:
-        """Remove what is not needed at ``head``, whose checkpoint has been saved. Two are kept, that one and the newest
-        below it on its chain, besides those of the commits in ``keep`` (a donor's clients are downloading them), and
-        the log since the oldest of them, or from height ``since`` on if that is lower (clients are that far). What is
-        left of downloads and of damaged checkpoints goes when it is as old as the oldest."""
+        """Remove old checkpoints and commits after the checkpoint of ``head`` has been saved.
+
+        This keeps that checkpoint, the previous one on its chain, and the log from the oldest kept checkpoint on.
+        Incomplete checkpoints are removed unless they are newer than the oldest kept checkpoint.
+
+        Args:
+            head: The current head.
+            keep: Ids of further checkpoints to keep, because other peers are downloading them.
+            since: A height from which to keep the log in any case, because other peers still need it.
+        """
         self._keep({*self._leading_to(head), *keep}, since)
-        # What nobody went on downloading, and is older than all that peers keep, is of no use to a later download.
+        # An abandoned download that is older than all checkpoints that peers keep cannot be resumed.
         remove_up_to(self.disk, min((held.head.height for held in self.checkpoints.all()), default=0))
 
     def _chain(self, head: Head) -> set[bytes]:
-        """The ids of a commit and of those before it, as far as the log knows them."""
+        """Return the ids of a commit and of its ancestors, as far as the log knows them."""
         return {head.id, *(entry.parent for entry in self.log.chain(head.id))}
 
     def _leading_to(self, head: Head) -> set[bytes]:
-        """The two newest checkpoints up to a head, those on its chain first."""
+        """Return the ids of the two newest checkpoints up to ``head``, preferring those on its chain."""
         chain = self._chain(head)
         ranked = sorted(
             self.checkpoints.all(),
@@ -314,18 +342,22 @@ class Store:
         return {held.id for held in ranked[-2:]}
 
     def _keep(self, wanted: Collection[bytes], since: int | None) -> None:
-        """Remove all checkpoints but these, and the log below the lowest of them and below height ``since``."""
+        """Keep only the wanted checkpoints, and prune the commits that are below both them and ``since``."""
         if len(self.checkpoints.all()) > 1:
             self.checkpoints.keep(wanted)
-            # Where a checkpoint stands in the chain follows from the commit after it, so its own is not needed.
+            # A checkpoint's position follows from the next commit, so its own commit is not needed.
             lowest = min(held.head.height for held in self.checkpoints.all()) + 1
             self._prune(lowest if since is None else min(lowest, since))
 
     def _fitted(self, write: Callable[[], T], *heads: Head) -> T:
-        """Write; where the disk is full, once more without what is kept for clients alone, who could fill any disk, and
-        then without a download that was never finished.
+        """Call ``write``, freeing space and retrying if the disk is full.
 
-        heads: those that the disk has to lead to besides the best one.
+        The first retry removes what is kept only for downloading peers, who could otherwise fill any disk. The second
+        removes an unfinished download.
+
+        Args:
+            write: The write operation.
+            *heads: Heads that must stay restorable in addition to the best one.
         """
         try:
             return write()
@@ -338,28 +370,28 @@ class Store:
         return write()
 
     def _end_download(self) -> bool:
-        """Remove what there is of a checkpoint that was being downloaded; whether there was anything."""
+        """Remove any unfinished checkpoint download, and return whether there was one."""
         names = self.disk.names("incoming")
         for name in names:
             self.disk.remove(name)
         return bool(names)
 
     def _make_room(self, heads: Sequence[Head]) -> bool:
-        """Remove what leads to none of these heads; whether there was anything."""
+        """Remove what is not needed to restore these heads, and return whether anything was removed."""
 
         def count() -> int:
             return len(self.checkpoints.all()) + len(self.log.entries())
 
         before = count()
         held = {checkpoint.id for checkpoint in self.checkpoints.all()}
-        # To a head without a checkpoint on its chain θ₀ and the whole log lead.
+        # A head with no checkpoint on its chain needs the whole log, replayed from the initial state.
         whole = any(held.isdisjoint(self._chain(head)) for head in heads)
         wanted = {commit_id for head in heads for commit_id in self._leading_to(head)}
         self._keep(wanted, 0 if whole else None)
         return count() < before
 
     def _prune(self, below: int) -> None:
-        """Remove the commits of heights below ``below``. Of those that stand on the anchor the bodies stay."""
+        """Remove the commits below height ``below``, but keep the bodies of those that descend from the anchor."""
         anchor = self.lineage.anchor
         if anchor is not None:
             leaving = [
@@ -374,16 +406,16 @@ class Store:
         self._unlogged.prune(below)
 
     def checkpoint_heads(self) -> list[Head]:
-        """The commits of the checkpoints held, oldest first."""
+        """Return the heads of the stored checkpoints, oldest first."""
         return [held.head for held in self.checkpoints.all()]
 
     def checkpoint_hashes(self, commit_id: bytes) -> bytes | None:
-        """The hashes of a checkpoint's blobs, 32 bytes each; None when it is not held."""
+        """Return a checkpoint's concatenated 32-byte blob hashes, or None if it is not stored."""
         held = self.checkpoints.get(commit_id)
         return None if held is None else held.hashes
 
     def checkpoint_blob(self, commit_id: bytes, index: int) -> bytes | None:
-        """One blob of a checkpoint, read from disk and verified; None when it is not held, or damaged."""
+        """Read and verify one blob of a checkpoint. Returns None if it is not stored or is damaged."""
         held = self.checkpoints.get(commit_id)
         if held is None or not 0 <= index < 2 * self.layout.count:
             return None
@@ -398,10 +430,15 @@ class Store:
         return None
 
     def load(self, target: bytes | None = None) -> Loaded | None:
-        """The way to the best head that can be had from this disk, or to the commit ``target`` (on another fork, say):
-        the newest checkpoint on the way that verifies, and the commits above it.
+        """Load the newest intact checkpoint on the chain to a head, and list the commits to replay on it.
 
-        None when there is no way, or nothing but θ₀. A damaged checkpoint is set aside and an older one taken.
+        A damaged checkpoint is set aside, and an older one is used instead.
+
+        Args:
+            target: The id of the commit to restore, for example on another fork. The default is the best head.
+
+        Returns:
+            None if the head cannot be restored, or if the store has nothing beyond the initial state.
         """
         ways = []
         for head, above, checkpoint in self._bases():
@@ -431,9 +468,10 @@ class Store:
         return None
 
     def download(self, position: Position, digest: bytes, hashes: bytes) -> Download:
-        """Begin, or go on with, the download of a checkpoint. It has whatever blobs of it are on this disk already.
+        """Start or resume the download of a checkpoint, reusing the blobs that are already on this disk.
 
-        Raises :class:`~atoll.protocol.base.errors.DiskFull` when the whole of it would not fit.
+        Raises:
+            DiskFull: The whole checkpoint would not fit.
         """
         self._takes_checkpoints = False
         begun = self._fitted(lambda: Download(self.disk, self.checkpoints, position, digest, hashes))
@@ -441,17 +479,17 @@ class Store:
         return begun
 
     def download_cost(self, commit_id: bytes) -> int:
-        """:meth:`bytes_missing`; more than any log where the disk takes no checkpoint, for commits need no disk."""
+        """Return :meth:`bytes_missing`, or a huge cost if no checkpoint fits. Replaying commits needs no disk space."""
         return self.bytes_missing(commit_id) if self._takes_checkpoints else sys.maxsize
 
     def bytes_missing(self, commit_id: bytes) -> int:
-        """Bytes that a download of this checkpoint would fetch, as far as what is left of it here tells."""
+        """Return how many bytes a download of this checkpoint would fetch, given its partial file on this disk."""
         return bytes_missing(self.disk, self.checkpoints, commit_id)
 
     # -- the residual
 
     def save_residual(self, commit_id: bytes, residual: NDArray[np.float32]) -> None:
-        """Keep the error-feedback residual that belongs to a head; it replaces the one kept before."""
+        """Save the error-feedback residual for a head, replacing the previous one."""
         hasher = blake3()
         for piece in float32_pieces(residual):
             hasher.update(piece)
@@ -464,7 +502,7 @@ class Store:
         self._fitted(lambda: self.disk.write(RESIDUAL_FILE, pieces()))
 
     def load_residual(self, commit_id: bytes) -> NDArray[np.float32] | None:
-        """The residual kept with this very head; None with any other, or when it is damaged."""
+        """Return the saved residual, or None if it is missing, damaged or belongs to another head."""
         try:
             data = self.disk.read(RESIDUAL_FILE)
         except OSError:
@@ -478,8 +516,13 @@ class Store:
     # -- uncommitted progress
 
     def save_progress(self, commit_id: bytes, theta: NDArray[np.float32], island: str) -> None:
-        """Keep local parameters θ (float32, one element a parameter) trained from a head, and what their island says
-        of them; they replace those kept before."""
+        """Save uncommitted training progress, replacing what was saved before.
+
+        Args:
+            commit_id: The head from which the weights were trained.
+            theta: The local weights (float32, one element per parameter).
+            island: The island's own metadata about the weights.
+        """
         hasher = blake3(island.encode())
         for piece in float32_pieces(theta):
             hasher.update(piece)
@@ -492,7 +535,7 @@ class Store:
         self.disk.write(PROGRESS_FILE, pieces())
 
     def load_progress(self, commit_id: bytes) -> tuple[NDArray[np.float32], str] | None:
-        """What was kept of the progress beyond this very head; None with any other, or when it is damaged."""
+        """Return the saved local weights and metadata, or None if they are missing, damaged or of another head."""
         try:
             data = self.disk.read(PROGRESS_FILE)
         except OSError:

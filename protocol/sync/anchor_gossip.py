@@ -1,11 +1,11 @@
-"""How the organiser's newest anchor goes from peer to peer, and what it means for the heads that others claim.
+"""Spreads the organiser's newest anchor between peers, and uses it to judge the heads that they claim.
 
-An anchor travels in peer records and in the answer to ``heads?`` (:mod:`.server`), and over ``anchor/1``, where
-anybody may leave one and take the newest: it proves itself, so it does not matter who brings it. Whoever learns a
-newer one passes it on to a few others at once.
+An anchor travels in peer records, in the response to ``heads?`` (:mod:`.server`) and over ``anchor/1``, where any peer
+may push one and receive the newest. It is signed, so the sender does not matter. A peer that learns a newer anchor
+forwards it to a few others at once.
 
-A claim to have the anchor behind one's head is looked into like any other claim (:mod:`.fetcher`), and keeps nobody
-from anything: nobody who claims it, nobody to follow.
+A claim that a head descends from the anchor is verified like any other claim (:mod:`.planner`). An anchor never blocks
+a peer: if no peer claims to descend from it, there is no other chain to switch to.
 """
 
 from __future__ import annotations
@@ -31,24 +31,28 @@ from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
 PROTOCOL = "anchor/1"
 FRAME_LIMIT = 512
-"""Bytes of the largest frame in either direction."""
+"""Maximum frame size in bytes, in either direction."""
 SPREAD = 8
-"""Others who are told at once of a new anchor."""
+"""Number of peers to which a new anchor is forwarded."""
 PATIENCE = 10.0
-"""Seconds for one exchange."""
+"""Timeout in seconds for one exchange."""
 
 
 class Bring(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="anchor"):
-    """An anchor, or the wish for one (empty); the answer is the newest that the other side knows, of the same form."""
+    """Carries an anchor, or is empty to ask for one. The response has the same form and holds the newest anchor."""
 
     sealed: SealedAnchor
 
 
 class Anchors:
-    """The newest anchor that one process knows.
+    """Holds the newest anchor that this process knows, and exchanges it with other peers.
 
-    adopted: called when a newer one than before is known: to make it last, and to look at heads anew.
-    refused: told who brought an anchor that is none, and why.
+    Args:
+        transport: The network.
+        signer: Verifies the anchors' signatures.
+        manifest: The run's manifest, which names the owner.
+        adopted: Called with each newer anchor, so that the caller can save it and re-evaluate heads.
+        refused: Called with a peer that sent an invalid anchor, and the reason.
     """
 
     def __init__(
@@ -69,7 +73,7 @@ class Anchors:
         self.sealed = b""
 
     def restore(self, sealed: bytes) -> bool:
-        """Take up the anchor of an earlier start; False when it is not one of this run's owner."""
+        """Restore a saved anchor. Returns False if it was not signed by this run's owner for this run."""
         try:
             self.newest, self.sealed = self._open(sealed, None), sealed
         except PeerMisbehaved:
@@ -80,11 +84,11 @@ class Anchors:
         return open_anchor(sealed, self._signer, self._manifest.run_id, self._manifest.owner, sender)
 
     def learn(self, sealed: bytes, sender: PeerId) -> bool:
-        """What somebody says is an anchor; whether it is newer than the one known. Empty: nothing is said."""
+        """Adopt a received anchor if it is valid and newer than ours, and return whether it was. It may be empty."""
         if not sealed or sealed == self.sealed:
             return False
         try:
-            # An old one costs no signature to be verified.
+            # Compare first, so that an old anchor costs no signature check.
             if not newer(peek(sealed, sender), self.newest):
                 return False
             anchor = self._open(sealed, sender)
@@ -96,7 +100,7 @@ class Anchors:
         return True
 
     async def start(self) -> None:
-        """Take and give anchors from now on."""
+        """Start serving anchor exchanges."""
         await self._transport.serve(PROTOCOL, self._serve)
 
     async def _serve(self, stream: Stream) -> None:
@@ -104,14 +108,14 @@ class Anchors:
             async with asyncio.timeout(PATIENCE):
                 self.learn(decode(await stream.receive(FRAME_LIMIT), Bring, stream.peer).sealed, stream.peer)
                 await stream.send(encode(Bring(self.sealed)))
-                await stream.receive(FRAME_LIMIT)  # the other side closes, or the answer could be lost
+                await stream.receive(FRAME_LIMIT)  # wait for the other side to close, or the answer could be lost
         except (StreamClosed, TimeoutError):
             pass
         except PeerMisbehaved as error:
             self._refused(stream.peer, str(error))
 
     async def spread(self, peers: Sequence[PeerId]) -> int:
-        """Bring the newest to some of these peers, chosen by chance; how many have it then."""
+        """Send the newest anchor to a random sample of ``peers``, and return how many of them have it afterwards."""
         chosen = list(peers)
         if len(chosen) > SPREAD:
             chosen = self._transport.random.sample(chosen, SPREAD)
@@ -122,15 +126,16 @@ class Anchors:
         try:
             answer = await exchange(self._transport, peer, self.sealed)
         except TransportError:
-            return False  # there are other ways, and others
+            return False  # the anchor also spreads through records and other peers
         self.learn(answer, peer)
         return answer == self.sealed
 
 
 async def exchange(transport: Transport, peer: PeerId, sealed: bytes, *, timeout: float = PATIENCE) -> bytes:
-    """Leave an anchor (empty: none) with a peer, and take the newest that it knows then (empty: none), unverified.
+    """Send an anchor to a peer, and return the newest one that it then knows, unverified. Empty means none.
 
-    Raises :class:`TransportError` when the peer does not answer, or not with an anchor.
+    Raises:
+        TransportError: The peer does not answer, or its answer is malformed.
     """
     stream = await transport.open(peer, PROTOCOL, timeout=timeout)
     try:
@@ -138,18 +143,25 @@ async def exchange(transport: Transport, peer: PeerId, sealed: bytes, *, timeout
             await stream.send(encode(Bring(sealed)))
             return decode(await stream.receive(FRAME_LIMIT), Bring, peer).sealed
     except TimeoutError:
-        raise TransportError(f"{peer} does not answer to an anchor in {timeout:.0f} s") from None
+        raise TransportError(f"{peer} did not answer an anchor exchange in {timeout:.0f} s") from None
     finally:
         await stream.close()
 
 
 class AnchorTracker:
-    """A peer's dealings with anchors: it keeps the newest on disk, says what it means, passes it on, and knows which
-    claimed heads are worth a look.
+    """Stores and gossips the newest anchor, and filters claimed heads by it.
 
-    events: the peer's. others: whom to tell. changed: called when claimed heads are to be looked at anew. found:
-    called with a head on the own disk that has a new anchor behind it. publish: called when the own record says
-    something new.
+    Args:
+        transport: The network.
+        signer: Verifies the anchors' signatures.
+        manifest: The run's manifest.
+        store: The peer's store, in which the anchor is saved.
+        events: The event log.
+        others: Returns the peers to gossip to.
+        changed: Called when the claimed heads need to be re-evaluated.
+        found: Called with a head on our own disk that descends from a new anchor.
+        publish: Called when our peer record needs to be republished.
+        refused: Called with a peer that sent an invalid anchor, and the reason.
     """
 
     def __init__(
@@ -177,9 +189,9 @@ class AnchorTracker:
         self._news = Wakeup()
         self._told: tuple[bytes, bool] | None = None
         self._claims: dict[PeerId, Anchor] = {}
-        """The anchor that a peer says is behind its head."""
+        """For each peer, the anchor from which it claims that its head descends."""
         self._doubts = Backoff(transport.now, manifest.round.silence, 60 * manifest.round.silence)
-        """Who said so and could not show it: that is not believed for T, then for twice as long, at most for 60T."""
+        """Peers that could not prove their claim. They are ignored for one failure timeout, doubling up to 60."""
 
     # --- the anchor itself
 
@@ -188,11 +200,13 @@ class AnchorTracker:
         return self.anchors.newest
 
     def restore(self) -> None:
-        """Take up what the disk knows."""
+        """Restore the anchor that is saved in the store."""
         sealed = self._store.lineage.sealed
         if sealed and not self.anchors.restore(sealed):
             self._store.lineage.forget()
-            self._events("warning", message="the anchor on disk is not one of this run's owner; going on without it")
+            self._events(
+                "warning", message="the anchor on disk was not signed by this run's owner; continuing without it"
+            )
 
     def _adopt(self, anchor: Anchor, sealed: bytes) -> None:
         self._store.lineage.adopt(anchor, sealed)
@@ -201,7 +215,7 @@ class AnchorTracker:
         self._changed()
 
     async def keep(self) -> None:
-        """Write down and pass on what is new; runs until cancelled."""
+        """Save and forward each new anchor. Runs until cancelled."""
         while True:
             if not await self._news.wait(3600.0):
                 continue
@@ -209,15 +223,15 @@ class AnchorTracker:
             try:
                 await self._transport.offload(self._store.lineage.save)
             except REFUSED as error:
-                self._events("warning", message=f"the anchor was not written down: {error}")
-            # A chain that was left for a heavier one may still be on this disk, and be the rightful one.
+                self._events("warning", message=f"the anchor was not saved: {error}")
+            # A chain that we left for a heavier one may still be on disk, and may be the anchored one.
             best = await self._transport.offload(self._store.best)
             if self.holds(best.id):
                 self._found(best)
             await self.anchors.spread(self._others())
 
     def say(self, own: Head) -> None:
-        """Tell, once each, of a new anchor and of its coming into this peer's chain or dropping out of it."""
+        """Emit an event and republish our record if the anchor, or whether ``own`` descends from it, has changed."""
         anchor = self.newest
         if anchor is None:
             return
@@ -233,39 +247,38 @@ class AnchorTracker:
     # --- heads
 
     def holds(self, commit_id: bytes) -> bool:
-        """Whether the newest anchor is known to be behind a commit."""
+        """Return whether a commit is known to descend from the newest anchor."""
         return self._store.lineage.holds(commit_id)
 
     async def take(self, bodies: Sequence[bytes]) -> None:
-        """Keep bodies that show that the anchor is behind some commit; see
-        :meth:`atoll.protocol.storage.anchor_proofs.Lineage.keep`."""
+        """Store bodies that prove descent from the anchor (see ``Lineage.keep``)."""
         if bodies:
             await self._transport.offload(keep_quietly, self._store.lineage, bodies)
 
     def told(self, peer: PeerId, sealed: bytes, anchored: bool) -> None:
-        """What a peer says of an anchor and its own head."""
+        """Record a peer's anchor, and whether the peer claims that its head descends from it."""
         self.anchors.learn(sealed, peer)
         self._claims.pop(peer, None)
         if anchored and sealed:
-            with contextlib.suppress(PeerMisbehaved):  # what is no anchor has been reported
+            with contextlib.suppress(PeerMisbehaved):  # learn() reports invalid anchors
                 self._claims[peer] = peek(sealed)
 
     def forget(self, peer: PeerId) -> None:
-        """A peer has been gone for long."""
+        """Drop all state about a peer that has been gone for a long time."""
         self._claims.pop(peer, None)
         self._doubts.discard(peer)
 
     def claims(self, peer: PeerId) -> bool:
-        """Whether a peer says that the newest anchor is behind its head, and may be believed at present."""
+        """Return whether a peer claims that its head descends from the newest anchor, and is not in doubt."""
         said = self._claims.get(peer)
         return said is not None and said == self.newest and peer not in self._doubts
 
     def doubt(self, peer: PeerId) -> None:
-        """It could not show what it claimed."""
+        """Ignore a peer's claim for a while, because the peer could not prove it."""
         self._doubts.add(peer)
 
     def worth(self, peer: PeerId, head: Head, own: Head) -> bool:
-        """Whether the head that a peer claims should be looked into, from this peer's own."""
+        """Return whether the head that a peer claims is worth verifying, given our own head."""
         anchor = self.anchors.newest
         if anchor is None:
             return better(head, own)
@@ -274,7 +287,13 @@ class AnchorTracker:
         return better(head, own) or (self.claims(peer) and could_hold(anchor, head))
 
     def surpasses(self, head: Head, anchored: bytes, own: Head) -> bool:
-        """Whether to leave the own head for a verified one. ``anchored``: the anchored commit shown to be behind it."""
+        """Return whether to switch from our own head to a verified one.
+
+        Args:
+            head: The verified head.
+            anchored: The id of the anchored commit from which ``head`` was shown to descend, or empty.
+            own: Our own head.
+        """
         anchor = self.newest
         theirs = anchor is not None and (anchored == anchor.head.id or self.holds(head.id))
         mine = self.holds(own.id)

@@ -40,12 +40,12 @@ from .messages import (
 )
 
 SLOWEST = 32e3
-"""Bytes per second below which a donor is given up."""
+"""Minimum rate in bytes per second. A serving peer that is slower is dropped."""
 T = TypeVar("T")
 
 
 class Declined(TransportError):
-    """A donor does not give this, or not now; nothing is wrong with it. ``retry``: it may a little later."""
+    """A well-behaved peer does not serve the request. If ``retry`` is true, a later attempt may succeed."""
 
     fault = Fault.SLOW
 
@@ -57,15 +57,23 @@ class Declined(TransportError):
 async def receive_response(
     transport: Transport, stream: Stream, limit: int, patience: float
 ) -> Heads | Chain | Bodies | Data | Missing:
-    """The next answer. ``limit``: bytes of data in it. ``patience``: seconds without a byte after which a donor counts
-    as silent; one that trickles, or announces delays for ever, is given up too.
+    """Receive the next response, skipping :class:`Wait` messages.
 
-    Raises :class:`Declined` when the donor refuses, :class:`TransportError` when it is silent or breaks the protocol.
+    Args:
+        transport: The network.
+        stream: The stream to the serving peer.
+        limit: Maximum bytes of data in the response.
+        patience: Seconds without a byte after which the peer counts as silent. An overall time limit also ends a
+            response that trickles or is delayed forever.
+
+    Raises:
+        Declined: The peer refuses the request.
+        TransportError: The peer is silent or too slow, or violates the protocol.
     """
     began = transport.now()
     longest = 4 * patience + limit / SLOWEST
     while True:
-        # Reading must not be cancelled and begun again, so the clock is watched beside it.
+        # A read cannot be cancelled and restarted safely, so it runs as a task while we watch the clock.
         reading = asyncio.ensure_future(stream.receive(max(limit + ENVELOPE, REQUEST_LIMIT)))
         try:
             while not reading.done():
@@ -77,7 +85,7 @@ async def receive_response(
                 await asyncio.wait([reading], timeout=left)
         finally:
             reading.cancel()
-            # Looked at even when it is done: it may have failed at the very moment at which this was cancelled.
+            # Await the task even if it is done, because it may have failed just as we were cancelled.
             await asyncio.gather(reading, return_exceptions=True)
         response: Response = decode(reading.result(), Response, stream.peer)  # type: ignore[arg-type]
         if isinstance(response, Refused):
@@ -87,20 +95,24 @@ async def receive_response(
 
 
 async def send_request(stream: Stream, request: Request | GetManifest, patience: float) -> None:
-    """Send a request; a donor that takes none for so long counts as silent."""
+    """Send a request. Raises :class:`PeerSlow` if the peer does not accept it within ``patience`` seconds."""
     try:
         async with asyncio.timeout(patience):
             await stream.send(encode(request))
     except TimeoutError:
-        raise PeerSlow(f"{stream.peer} takes no requests") from None
+        raise PeerSlow(f"{stream.peer} does not accept requests") from None
 
 
 async def ask(
     transport: Transport, peer: PeerId, request: Request | GetManifest, kind: type[T], *, limit: int, patience: float,
     protocol: str = PROTOCOL,
 ) -> T:  # fmt: skip
-    """One request on a stream of its own. Raises :class:`TransportError`; :class:`PeerMisbehaved` when the answer is
-    of another kind."""
+    """Send one request on a new stream, and return the response.
+
+    Raises:
+        PeerMisbehaved: The response is not of type ``kind``.
+        TransportError: The request failed or was declined.
+    """
     stream = await transport.open(peer, protocol, timeout=patience)
     try:
         await send_request(stream, request, patience)
@@ -110,20 +122,27 @@ async def ask(
 
 
 def expect(response: object, kind: type[T], peer: PeerId) -> T:
-    """The response, if it is of the expected kind; :class:`Declined` for :class:`Missing`."""
+    """Return ``response`` if it is of type ``kind``.
+
+    Raises:
+        Declined: The response is :class:`Missing`.
+        PeerMisbehaved: The response has any other type.
+    """
     if isinstance(response, kind):
         return response
     if isinstance(response, Missing):
         raise Declined(f"{peer} does not have it")
-    raise PeerMisbehaved(f"{type(response).__name__} in place of {kind.__name__}", peer)
+    raise PeerMisbehaved(f"{type(response).__name__} instead of {kind.__name__}", peer)
 
 
 async def fetch_manifest(transport: Transport, peer: PeerId, run_id: bytes, *, timeout: float = 10.0) -> bytes:
-    """The signed manifest of a run as TOML, from a peer that is known by address only; signature and run id checked.
+    """Fetch a run's signed manifest from one peer, check its run id and signature, and return the TOML.
 
-    Raises :class:`TransportError` when the peer does not answer, :class:`WrongRun` when it serves another run,
-    :class:`~atoll.protocol.base.errors.ManifestError` when what it serves is no valid signed manifest, and
-    :class:`~atoll.protocol.base.errors.VersionError` when the run speaks another version of the protocol.
+    Raises:
+        TransportError: The peer does not answer.
+        WrongRun: The peer serves another run.
+        ManifestError: The response is not a valid signed manifest.
+        VersionError: The run uses an unsupported protocol version.
     """
     data = await ask(
         transport, peer, GetManifest(), Data, limit=MAX_MANIFEST, patience=timeout, protocol=MANIFEST_PROTOCOL
@@ -139,19 +158,31 @@ async def fetch_manifest(transport: Transport, peer: PeerId, run_id: bytes, *, t
 
 
 async def manifest_of(transport: Transport, run: RunAddress, timeout: float, others: Sequence[PeerId] = ()) -> Manifest:
-    """The signed manifest from a peer of the address, or from one of some others, each asked for so many seconds at
-    most. Its hash must be the run id, so any peer may give it."""
+    """Fetch the signed manifest of a run from the first peer that serves it.
+
+    The manifest must hash to the run id, so any peer is a safe source.
+
+    Args:
+        transport: The network.
+        run: The run's address, whose peers are tried first.
+        timeout: Seconds to wait for each peer, capped at 20.
+        others: Further peers to try.
+
+    Raises:
+        WrongRun: All peers of the address serve another run.
+        NetworkError: No peer served the manifest.
+    """
     reasons: list[str] = []
     wrong: WrongRun | None = None
     for peer in run.peer_ids:
         try:
             return Manifest.from_toml(await fetch_manifest(transport, peer, run.run_id, timeout=min(timeout, 20.0)))
         except WrongRun as error:
-            wrong = error  # the next one may be of this run all the same
+            wrong = error  # the next peer may still serve the right run
         except NetworkError as error:
             reasons.append(str(error))
     for peer in others:
-        # These are named by nobody but themselves: whatever is wrong with what one gives is wrong with it alone.
+        # The address does not vouch for these peers, so their errors say nothing about the run.
         with contextlib.suppress(AtollError):
             return Manifest.from_toml(await fetch_manifest(transport, peer, run.run_id, timeout=min(timeout, 20.0)))
     if wrong is not None and not reasons:

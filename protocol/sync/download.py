@@ -31,16 +31,16 @@ from .messages import (
 from .planner import Differs
 
 STEAL_AFTER = 0.5
-"""Seconds before a piece that another donor owes is asked for twice, at least."""
+"""Minimum seconds before a piece that one peer has not delivered is also requested from another."""
 RETRIES = 3
-"""Times that one donor is tried again after it was busy or broke off, until it gives something."""
+"""Number of retries for a peer that was busy or disconnected. The count resets when the peer delivers a piece."""
 RETRIES_OF_A_JOINER = 6
-"""The same for who has no state, and so nothing else to do: later and later, and then it looks who has one by now."""
+"""The number of retries if we have no state and nothing else to do. After them, we look for other serving peers."""
 
 
 @dataclass(eq=False)
 class Piece:
-    """One thing to be fetched by hash."""
+    """One blob or averaged chunk to download and verify against its hash."""
 
     index: int
     hash: bytes
@@ -117,14 +117,16 @@ class Downloader:
             await asyncio.gather(*slots, return_exceptions=True)
         if collection.left:
             if collection.busy:
-                raise Declined("others take all places with those who have the state; it is tried again", retry=True)
-            raise TransportError(f"{collection.left} of {len(pieces)} pieces could not be had from {len(donors)} peers")
+                raise Declined("the peers that have the state have no free download slot; retrying", retry=True)
+            raise TransportError(
+                f"{collection.left} of {len(pieces)} pieces could not be fetched from {len(donors)} peers"
+            )
 
     async def _slot(self, collection: _Collection) -> None:
-        """Work with one donor after another until all is there or nobody is left.
+        """Download from one peer after another, until all pieces have arrived or no peer is left.
 
-        A transfer may take hours, so whose stream breaks is tried again. Not when nobody has been heard for T, though:
-        then others have to be found.
+        A transfer can take hours, so a peer whose stream breaks is retried. If no peer has been heard for a failure
+        timeout, there is no retry, because the caller needs to find other peers.
         """
         while (peer := await collection.donor()) is not None:
             try:
@@ -134,13 +136,13 @@ class Downloader:
             except TransportError as error:
                 self._drop(peer, error)
                 fault = fault_of(error)
-                # To find out that somebody is slow takes long: it must have given something since the last time.
+                # Detecting a slow peer takes long, so retry one only if it has delivered since its last retry.
                 again = fault is Fault.GONE or (fault is Fault.SLOW and collection.tries.get(peer) == 0)
                 if again and self._transport.now() - collection.heard() < self._silence:
                     self._back_off(collection, peer)
 
     def _back_off(self, collection: _Collection, peer: PeerId) -> bool:
-        """Try a donor again after a while, each time a longer one; False if that was done often enough in vain."""
+        """Schedule a retry of a peer after a growing delay. Returns False if it has no retries left."""
         tries = collection.tries[peer] = collection.tries.get(peer, 0) + 1
         if tries > (RETRIES_OF_A_JOINER if self._joins() else RETRIES):
             return False
@@ -160,7 +162,7 @@ class Downloader:
                     owed.append(piece)
                     await send_request(stream, piece.request, self._patience)
                 if not owed:
-                    # Everything is asked for. What another donor owes for long is asked for a second time.
+                    # All pieces are requested, so duplicate a request that another peer is slow to answer.
                     patience = max(STEAL_AFTER, 2 * average)
                     piece = collection.steal(patience)
                     if piece is None:
@@ -172,7 +174,8 @@ class Downloader:
                 response = await receive_response(self._transport, stream, owed[0].limit, self._patience)
                 data = expect(response, Data, peer).data
                 if not await self._transport.offload(_matches, data, owed[0].hash):
-                    # A chunk is asked for by its hash, a blob by its place in a checkpoint.
+                    # A chunk is requested by hash, so a mismatch is a lie. A blob is requested by index, so the peer
+                    # may just hold a different checkpoint.
                     kind = Differs if isinstance(owed[0].request, GetBlob) else PeerMisbehaved
                     raise kind(f"a piece of {len(data)} bytes that does not match its hash", peer)
                 piece = owed.popleft()
@@ -188,7 +191,7 @@ class Downloader:
 
 @dataclass(eq=False)
 class _Collection:
-    """The pieces of one transfer, shared by the donors that work on it."""
+    """The state of one transfer, shared by the tasks that download its pieces."""
 
     transport: Transport
     pieces: Sequence[Piece]
@@ -197,19 +200,19 @@ class _Collection:
     progress: Callable[[int, int], None]
     left: int = 0
     spare: dict[PeerId, float] = field(default_factory=dict)
-    """Donors that nobody works with at the moment, and from when on each may be asked."""
+    """The peers that are not in use, each with the earliest time at which it may be asked."""
     tries: dict[PeerId, int] = field(default_factory=dict)
-    """How often each donor was busy or broke off since it last gave something."""
+    """How often each peer was busy or disconnected since it last delivered a piece."""
     streams: dict[PeerId, Stream] = field(default_factory=dict)
-    """The last stream to each donor, open or not."""
+    """The latest stream to each peer, which may be closed."""
     waiting: deque[Piece] = field(default_factory=deque)
     busy: bool = False
-    """Whether a donor has gone on saying that it has no place for now."""
+    """Whether some peer still had no free download slot after all retries."""
 
     def __post_init__(self) -> None:
         self.left = len(self.pieces)
         self.waiting.extend(self.pieces)
-        # Not everyone begins with the same donor, or all joiners choke that one.
+        # Shuffle the peers, so that joining peers do not all overload the same one.
         shuffled = list(self.donors)
         self.transport.random.shuffle(shuffled)
         self.spare.update(dict.fromkeys(shuffled, float("-inf")))
@@ -218,11 +221,11 @@ class _Collection:
         self._news = asyncio.Event()
 
     def wake(self) -> None:
-        """Something happened: pieces are open again, all is there, or a slot has ended."""
+        """Wake the waiting tasks, because pieces were returned, the transfer is complete or a task has ended."""
         self._news.set()
 
     async def news(self, patience: float | None = None) -> None:
-        """Wait until something happens, or so many seconds. Between looking and this call there must be no await."""
+        """Wait for :meth:`wake`, at most ``patience`` seconds. Do not await between checking state and this call."""
         self._news.clear()
         try:
             async with asyncio.timeout(patience):
@@ -231,7 +234,7 @@ class _Collection:
             pass
 
     async def donor(self) -> PeerId | None:
-        """Whom to ask next, once its time has come; None when all is there or nobody is left."""
+        """Wait until a spare peer may be asked and return it. Returns None if we are done or no peer is left."""
         while self.left and self.spare:
             peer = min(self.spare, key=self.spare.__getitem__)
             wait = self.spare[peer] - self.transport.now()
@@ -242,11 +245,11 @@ class _Collection:
         return None
 
     def heard(self) -> float:
-        """When any of the donors was last heard."""
+        """Return when any of the serving peers was last heard."""
         return max((stream.last_heard for stream in self.streams.values()), default=float("-inf"))
 
     def take(self) -> Piece | None:
-        """A piece that nobody has been asked for."""
+        """Take a piece that is not currently requested from any peer, or return None."""
         while self.waiting:
             piece = self.waiting.popleft()
             if not piece.done:
@@ -254,7 +257,7 @@ class _Collection:
         return None
 
     def steal(self, patience: float) -> Piece | None:
-        """The piece that one other donor has owed the longest, if that is longer than ``patience`` seconds."""
+        """Take the oldest piece that is requested from only one peer, if it is ``patience`` seconds overdue."""
         owed = [piece for piece in self.pieces if not piece.done and piece.holders == 1]
         if not owed:
             return None
@@ -267,7 +270,7 @@ class _Collection:
         return piece
 
     def give_back(self, owed: Sequence[Piece]) -> None:
-        """A donor is gone: what it owed is open again, unless another has been asked too."""
+        """Requeue the pieces that a dropped peer did not deliver, unless another peer was also asked for them."""
         for piece in owed:
             piece.holders -= 1
             if not piece.done and not piece.holders:

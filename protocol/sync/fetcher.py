@@ -1,10 +1,7 @@
-"""How a peer gets what it lacks from several donors at once: the way to the best head, and chunks by hash.
+"""Fetches the state that a peer lacks from several serving peers (called donors in the code) at once.
 
-A joiner asks several peers for their heads, takes the log that leads to the best one and checks every commit of it
-(majority of signatures, and that each follows from its parent), then chooses where to begin: at a state that it can
-restore itself, or at the newest checkpoint that the commit after it attests, whichever costs fewer bytes. Blobs and
-averaged chunks come by hash from many donors at once; a donor that lies, stops, truncates or trickles is dropped, and
-its share goes to the others; but for the liars, it may come back. Nothing unchecked ever reaches the caller.
+:mod:`.planner` finds a verified sync plan that leads to the best head on offer, and :mod:`.download` fetches the
+checkpoint blobs and averaged chunks that the plan needs. Unverified data never reaches the caller.
 """
 
 from __future__ import annotations
@@ -55,21 +52,26 @@ __all__ = [
 
 
 class Blobs(Protocol):
-    """Where the blobs of a checkpoint go; :class:`~atoll.protocol.storage.store.Download` is one. Called off the
-    loop."""
+    """The destination of a checkpoint's blobs, such as a ``Download``. ``write`` is called in a worker thread."""
 
     def have(self, index: int) -> bool: ...
     def write(self, index: int, blob: Buffer) -> None: ...
 
 
 class Fetcher(Planner):
-    """Fetches from donors, for one peer of one run.
+    """Plans and downloads state from serving peers, for one peer of one run.
 
-    codec and layout come from the manifest. report: told which donor was dropped, why, and whose fault it is.
-    progress: told bytes done and bytes in all, of the transfer under way.
-    parallel: donors used at once. window: requests that one donor has outstanding.
-    guide: what the caller makes of the organiser's anchors; None: there are none.
-    joins: whether the caller has no state at all, and can wait for a place with a donor.
+    Args:
+        transport: The network.
+        manifest: The run's manifest.
+        layout: The model's chunk layout.
+        signer: Verifies the commits' signatures.
+        report: Called with each dropped peer, the reason and the kind of fault.
+        progress: Called with the bytes done and the total bytes of the current transfer.
+        parallel: Number of serving peers to use at once.
+        window: Number of outstanding requests per serving peer.
+        guide: The caller's anchor tracker, or None to ignore anchors.
+        joins: Returns whether the caller has no state yet, and can therefore wait for a download slot.
     """
 
     def __init__(
@@ -92,13 +94,15 @@ class Fetcher(Planner):
             progress=progress, joins=joins, trusted=self._trusted, drop=self._drop,
         )  # fmt: skip
         self.blobs = 0
-        """Blobs of checkpoints that have come so far; they stay, also where the rest of their transfer failed."""
+        """Number of checkpoint blobs received so far. They are kept even if the rest of their transfer fails."""
 
     async def checkpoint(self, start: Start, blobs: Blobs) -> None:
-        """Fetch the blobs that ``blobs`` does not have, from many donors at once.
+        """Fetch the checkpoint blobs that ``blobs`` lacks, from several peers at once.
 
-        Raises :class:`TransportError` when no donor is left; what has arrived stays, and the next call goes on.
-        Errors of ``blobs`` (a full disk) pass through.
+        Errors from ``blobs``, such as a full disk, are passed on.
+
+        Raises:
+            TransportError: No serving peer is left. The received blobs are kept, and the next call resumes.
         """
         pieces = []
         for index, blob_hash in enumerate(split(start.hashes)):
@@ -113,9 +117,11 @@ class Fetcher(Planner):
     async def replay(
         self, plan: Plan, have: Callable[[bytes], bytes | None] = lambda chunk_hash: None
     ) -> AsyncIterator[tuple[Commit, list[bytes]]]:
-        """The plan's commits in order, each with its averaged chunks. One commit's chunks are in memory at a time.
+        """Yield the plan's commits in order, each with its averaged chunks. One commit is in memory at a time.
 
-        have: chunks that are here already, by hash; called off the event loop.
+        Args:
+            plan: The sync plan.
+            have: Returns a locally stored chunk by hash, or None. It is called in a worker thread.
         """
         for step in plan.steps:
             yield step.commit, await self.chunks(step.commit.body, plan.donors, have)
@@ -123,7 +129,7 @@ class Fetcher(Planner):
     async def chunks(
         self, body: Body, donors: Sequence[PeerId], have: Callable[[bytes], bytes | None] = lambda chunk_hash: None
     ) -> list[bytes]:
-        """All averaged chunks of a body, verified by hash. Raises :class:`TransportError` when no donor is left."""
+        """Fetch and verify all averaged chunks of a body. Raises :class:`TransportError` if no peer is left."""
         found: dict[int, bytes] = {}
         pieces = []
         part = self._layout.wire(body.fragment, body.seal.rank)
@@ -138,7 +144,7 @@ class Fetcher(Planner):
         return [found[index] for index in range(len(body.chunks))]
 
     async def chunk(self, chunk_hash: bytes, donors: Sequence[PeerId]) -> bytes:
-        """One averaged chunk by its hash. Raises :class:`TransportError` when none of the donors gives it."""
+        """Fetch one averaged chunk by hash. Raises :class:`TransportError` if none of the peers delivers it."""
         found: dict[int, bytes] = {}
         most = max(self._layout.wire(f).chunk for f in range(self._layout.fragments))
         limit = size_limit(self._codec, most, MAX_MEMBERS, self._manifest.merging)
@@ -146,12 +152,17 @@ class Fetcher(Planner):
         return found[0]
 
     async def fetch_into(self, store: Store, donors: Sequence[PeerId], current: Head) -> Plan | None:
-        """Bring a store to the best head that the donors offer, so that ``store.load(plan.head.id)`` leads there.
+        """Bring a store up to the best head on offer, so that ``store.load(plan.head.id)`` can restore it.
 
-        None when nobody offers a better head than ``current``. The caller loops: commits go on appearing meanwhile.
-        Whether the commits attest the states that they stand on is not looked at.
-        Raises as :meth:`plan`, and :class:`~atoll.protocol.base.errors.DiskFull`; what has arrived stays for the next
-        call.
+        New commits appear meanwhile, so call this in a loop. The state digests in the commits are not checked against
+        the replayed states. After an error, the data received so far is kept for the next call.
+
+        Returns:
+            The plan that was followed, or None if no peer offers a better head than ``current``.
+
+        Raises:
+            TransportError: Planning or downloading failed.
+            DiskFull: The store has no space.
         """
         offload = self._transport.offload
         plan = await self.plan(donors, current, await offload(store.restorable), store.bytes_missing)
@@ -163,7 +174,7 @@ class Fetcher(Planner):
         return plan
 
     async def download(self, start: Start, store: Store) -> None:
-        """Bring a checkpoint into a store. Raises as :meth:`fetch_into`."""
+        """Download a checkpoint into a store. Raises the same errors as :meth:`fetch_into`."""
         download = await self._transport.offload(store.download, start.position, start.digest, start.hashes)
         await self.checkpoint(start, download)
         await self._transport.offload(download.finish)

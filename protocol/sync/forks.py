@@ -1,4 +1,4 @@
-"""What is lost in going over from one chain to another, and what stays in a leap along the own one."""
+"""Accounts for the work that is lost by switching chains, or that is kept when fast-forwarding along our own."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from .fetcher import Plan
 
 
 class Lost(NamedTuple):
-    """Commits that the new chain does not have, and the tokens of one peer's that they had averaged."""
+    """The number of commits that the new chain lacks, and the tokens of one peer that they had averaged."""
 
     commits: int
     tokens: int
     more: bool
-    """Whether there may be more of them: what is known does not reach down to where the chains part."""
+    """Whether more may be lost, because the known commits do not reach back to the fork point."""
 
 
 def lost_between(
@@ -29,10 +29,16 @@ def lost_between(
     peer: PeerId,
     layout: ChunkLayout,
 ) -> Lost:
-    """What going over from ``left`` to another chain loses.
+    """Count what is lost by switching from ``left`` to another chain.
 
-    taken: what is known of that chain, its head too. commit: a logged commit of the one that is left by its id, None
-    when it is not kept. Below the older end of what is known nothing can be told apart any more, and nothing counts.
+    Commits below the oldest known part of the new chain cannot be compared, and are not counted.
+
+    Args:
+        left: The head that is abandoned.
+        taken: The known heads of the new chain, including its tip.
+        commit: Returns a logged commit of the abandoned chain by id, or None if it is no longer stored.
+        peer: The peer whose tokens are counted.
+        layout: The model's chunk layout.
     """
     new = {head.height: head.id for head in taken}
     lowest = min(new, default=left.height + 1)
@@ -41,7 +47,7 @@ def lost_between(
     while height > 0 and new.get(height) != commit_id:
         known = commit(commit_id) if height >= lowest else None
         if known is None:
-            # Where the chains part is not known; that they do is, when anything was found to be beside the new one.
+            # The fork point is unknown, but the chains have forked if any commit was found to differ.
             return Lost(commits, tokens, commits > 0 or height in new)
         commits += 1
         seal = known.body.seal
@@ -54,11 +60,15 @@ def lost_between(
 def way_down(
     plan: Plan, own: Head, known: Mapping[bytes, Body], commit: Callable[[bytes], Commit | None]
 ) -> dict[bytes, Body]:
-    """The bodies from a plan's head down to the one above the height of the own head, or as far as they are known; each
-    by the id of its commit.
+    """Return the known bodies from a plan's head down to just above our own height, by commit id.
 
-    known: more of them, from an earlier plan. commit: a logged commit by its id. Each is named by the one above it, so
-    whoever has told them cannot have lied.
+    Each body is named by hash in the one above it, so none of them can be forged.
+
+    Args:
+        plan: The sync plan.
+        own: Our own head.
+        known: Additional bodies from an earlier plan.
+        commit: Returns a logged commit by id, or None.
     """
     known = {**known, **{step.position.head.id: step.commit.body for step in (*plan.leapt, *plan.steps)}}
     found: dict[bytes, Body] = {}
@@ -76,11 +86,11 @@ def way_down(
 
 
 def place_in(body: Body, peer: PeerId, nonce: bytes) -> int | None:
-    """The number of one process of a peer in the roster of a body; None where it is not in that."""
+    """Return the roster index of one incarnation of a peer, identified by ``nonce``, or None if it is absent."""
     return next((i for i, member in enumerate(body.seal.members) if (member.peer, member.nonce) == (peer, nonce)), None)
 
 
 def averages(body: Body, number: int | None) -> bool:
-    """Whether a contribution of the member of that number is in an average."""
+    """Return whether any averaged chunk of a commit includes the contribution of roster member ``number``."""
     count = len(body.seal.members)
     return number is not None and any(number in members_in(entry.contributors, count) for entry in body.chunks)

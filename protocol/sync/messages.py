@@ -12,56 +12,56 @@ from atoll.protocol.wire.messages import Digest, Head, Natural
 PROTOCOL = "sync/1"
 MANIFEST_PROTOCOL = "manifest/1"
 REQUEST_LIMIT = 1024
-"""Bytes of the largest request."""
+"""Maximum size of a request in bytes."""
 PAGE_COMMITS = 256
-"""Commits in one answer, at most."""
+"""Maximum number of commits in one response."""
 PAGE_BYTES = 1 << 20
-"""An answer with commits ends with the one that passes this size."""
+"""A page of commits ends with the commit that takes it over this many bytes."""
 ENVELOPE = 64
-"""Bytes that a response adds to the data it carries, at most."""
+"""Maximum bytes that a response adds to the data it carries."""
 MAX_HELD = 64
-"""Checkpoints that one peer may say it holds."""
+"""Maximum number of checkpoints that one peer may advertise."""
 
 
 class GetHeads(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="heads?"):
-    """What do you have? Answered by :class:`Heads`."""
+    """Requests the peer's best head, checkpoints and anchor. The response is :class:`Heads`."""
 
 
 class GetChain(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="chain?"):
-    """The commits from height ``first`` (or as low as the log reaches) up to ``head``. Answered by :class:`Chain`."""
+    """Requests a :class:`Chain` of commits up to ``head``, from height ``first`` or as low as the log reaches."""
 
     head: Digest
     first: Natural
 
 
 class GetHashes(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="hashes?"):
-    """The hashes of all blobs of a checkpoint, 32 bytes each, as one :class:`Data`."""
+    """Requests a checkpoint's 32-byte blob hashes, concatenated in one :class:`Data`."""
 
     checkpoint: Digest
 
 
 class GetBlob(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="blob?"):
-    """One blob of a checkpoint, as :class:`Data`."""
+    """Requests one blob of a checkpoint, as :class:`Data`."""
 
     checkpoint: Digest
     index: Natural
 
 
 class GetChunk(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="chunk?"):
-    """An averaged chunk by its hash, as :class:`Data`."""
+    """Requests an averaged chunk by its hash, as :class:`Data`."""
 
     hash: Digest
 
 
 class GetLineage(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="lineage?"):
-    """The bodies of a commit and of those before it, down to height ``above`` + 1. Answered by :class:`Bodies`."""
+    """Requests the :class:`Bodies` of a commit and its ancestors, down to height ``above`` + 1."""
 
     commit: Digest
     above: Natural
 
 
 class GetManifest(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="manifest?"):
-    """The run's signed manifest as TOML, as :class:`Data`. Only under :data:`MANIFEST_PROTOCOL`."""
+    """Requests the run's signed manifest as TOML in a :class:`Data`. Valid only under :data:`MANIFEST_PROTOCOL`."""
 
 
 Request = GetHeads | GetChain | GetHashes | GetBlob | GetChunk | GetLineage
@@ -69,23 +69,23 @@ Request = GetHeads | GetChain | GetHashes | GetBlob | GetChunk | GetLineage
 
 class Heads(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="heads"):
     best: Head
-    """The best head whose state can be had from this donor."""
+    """The best head whose state this peer can serve."""
     checkpoints: Annotated[list[Head], msgspec.Meta(max_length=MAX_HELD)]
-    """The commits whose checkpoints it holds."""
+    """The commits for which it holds a checkpoint."""
     anchor: SealedAnchor
-    """The organiser's newest anchor that it knows; empty: none."""
+    """The newest anchor that it knows, or empty."""
     anchored: bool
-    """Whether that anchor is behind :attr:`best`."""
+    """Whether :attr:`best` descends from that anchor."""
 
 
 class Bodies(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="lineage"):
     bodies: Annotated[list[bytes], msgspec.Meta(max_length=PAGE_COMMITS)]
-    """Encoded bodies, each the parent of the one before. When the last is not low enough, ask again from its parent."""
+    """Encoded bodies, each the parent of the previous one. To get more, ask again from the last one's parent."""
 
 
 class Chain(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="chain"):
     commits: Annotated[list[bytes], msgspec.Meta(max_length=PAGE_COMMITS)]
-    """Encoded commits, by height, without a gap. When the last is not the head, ask again from the next height."""
+    """Encoded commits of consecutive heights. If the last is not the head, ask again from the next height."""
 
 
 class Data(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="data"):
@@ -93,19 +93,19 @@ class Data(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
 
 
 class Missing(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="missing"):
-    """What was asked for is not here (any more)."""
+    """The peer does not have the requested item, or no longer has it."""
 
 
 class Wait(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="wait"):
-    """A sign of life: the answer is still to come."""
+    """A keep-alive: the response is delayed but will follow."""
 
 
 class Refused(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="refused"):
-    """No answer, and the stream ends: the donor is busy, or does not admit the client."""
+    """The server is busy or does not admit the client. The stream ends after this message."""
 
     reason: Annotated[str, msgspec.Meta(max_length=200)]
     retry: bool
-    """Whether it makes sense to ask again a little later."""
+    """Whether a later attempt may succeed."""
 
 
 Response = Heads | Chain | Bodies | Data | Missing | Wait | Refused

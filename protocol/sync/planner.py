@@ -70,22 +70,25 @@ from .messages import (
 )
 
 MAX_LOG = 1 << 14
-"""Commits that one donor may make us look at."""
+"""Maximum number of commits that one serving peer can make us verify."""
 WAY = 20
-"""What one donor may take for the whole log that it shows, beside the time of one answer: so often its patience."""
+"""Time limit for a peer's whole log, in multiples of the request timeout. The time for one response is added."""
 LINEAGE_RATE = 256e3
-"""Bytes per second of a long lineage, below which another donor is asked: there may be 64 MiB of it."""
+"""Minimum rate in bytes per second for an anchor proof, which can be 64 MiB. Below it, another peer is asked."""
 _HASH = 32
 
 
 class Differs(PeerMisbehaved):
-    """A donor's checkpoint is not the one that a commit attests. Either may be false, so the donor is asked for other
-    things again: else one false commit would cut a newcomer off from all who are honest."""
+    """A peer's checkpoint does not match the digest that a commit attests.
+
+    Either of the two may be false, so the peer is not banned. Otherwise one false commit would cut a new peer off from
+    all honest peers.
+    """
 
 
 @dataclass(frozen=True)
 class Step:
-    """A verified commit on the way, and where it leads."""
+    """A verified commit of a sync plan, and the chain's position after it."""
 
     commit: Commit
     position: Position
@@ -93,36 +96,36 @@ class Step:
 
 @dataclass(frozen=True)
 class Start:
-    """A checkpoint to begin from: attested by the signed commit after it."""
+    """A checkpoint to start from. Its digest is attested by the signed commit that follows it."""
 
     position: Position
     digest: bytes
     hashes: bytes
-    """Of all blobs, 32 bytes each; they make the digest."""
+    """The concatenated 32-byte blob hashes, from which the digest is computed."""
     donors: list[PeerId]
 
 
 @dataclass(frozen=True)
 class Plan:
-    """A verified way to a better head."""
+    """A sync plan: a starting state, and the verified commits that lead from it to a better head."""
 
     head: Head
     base: Head
-    """Where the state is had: at :attr:`checkpoint`, or, when that is None, at a state that the caller can restore."""
+    """The head of the starting state: :attr:`checkpoint` if that is set, or else a state the caller can restore."""
     checkpoint: Start | None
     steps: list[Step]
-    """The commits from ``base`` to ``head``; their chunks come with :meth:`Fetcher.replay`."""
+    """The commits from ``base`` to ``head``. ``Fetcher.replay`` fetches their chunks."""
     donors: list[PeerId]
     anchored: bytes = b""
-    """The anchored commit, when it was shown to be behind ``head``."""
+    """The id of the anchored commit, if ``head`` was shown to descend from it."""
     lineage: Sequence[bytes] = ()
-    """The bodies from there to ``base``, which show it, as far as the caller does not have them."""
+    """The bodies between the anchor and ``base`` that prove this descent, unless the caller already has them."""
     path: Sequence[Head] = ()
-    """The verified commits below ``head`` that were looked at, whether the way leads through them or not."""
+    """The verified heads that were examined on the chain to ``head``, including those that the plan skips."""
     leapt: Sequence[Step] = ()
-    """The verified commits below ``base`` that a way from a checkpoint leaves out, as far as the log was looked at."""
+    """The verified commits below ``base`` that are skipped by starting from a checkpoint, as far as they were read."""
     offered: Mapping[PeerId, Head] = field(default_factory=dict)
-    """The best head that each donor says it has."""
+    """The best head that each serving peer claims to have."""
 
 
 class Planner:
@@ -152,17 +155,17 @@ class Planner:
         self._joins = joins
         self._silence = manifest.round.silence
         self._patience = 2 * self._silence
-        """Seconds without a byte from a donor that nobody else can stand in for; where another can, it is T."""
+        """Seconds to wait for a byte from a peer that has no substitute. Other peers get one failure timeout."""
         self._liars: dict[PeerId, None] = {}
-        """Donors that broke the protocol: not asked again by this fetcher."""
+        """Peers that violated the protocol. They are not asked again."""
         self.vain: dict[PeerId, None] = {}
-        """Whose way to the head that it claims was not to be had, the last time, or was false."""
+        """Peers that, during the last plan, were too slow to prove their claimed head or sent a false proof."""
         self.mute: dict[PeerId, None] = {}
-        """Donors of the last plan that gave no answer when they were asked what head they have."""
+        """Peers that, during the last plan, did not answer the request for their head."""
         self.shown: dict[PeerId, Head] = {}
-        """Of each donor, the head with an outer step whose commits were verified while the caller had no head."""
+        """Each peer's head, if it has an outer step and its commits were verified while the caller had no state."""
         count = layout.count
-        # A commit names every chunk (hash and contributors) and every member, besides fixed fields.
+        # Besides its fixed fields, a commit lists every member, and the hash and contributors of every chunk.
         self._commit_limit = count * (_HASH + MAX_MEMBERS // 8 + 8) + MAX_MEMBERS * 512 + 4096
 
     async def plan(
@@ -172,19 +175,28 @@ class Planner:
         starts: Mapping[bytes, Head],
         missing: Callable[[bytes], int] | None = None,
     ) -> Plan | None:
-        """Find a verified way to the best head that the donors offer.
+        """Find a verified sync plan that leads to the best head that the peers offer.
 
-        current: the caller's own head; None comes back when nobody offers a better one. starts: what the caller can
-        restore itself (:meth:`Store.restorable`), θ₀ under :data:`NO_DIGEST` included. missing: the bytes that it lacks
-        of a commit's checkpoint (:meth:`Store.bytes_missing`); None: all of them. Called off the event loop.
-        Raises :class:`TransportError` when a better head is offered and no way to it could be verified, or when
-        nobody answers; :class:`NetworkDown` when it is this machine that reaches nobody.
+        Args:
+            donors: The peers to ask.
+            current: The caller's own head.
+            starts: The heads that the caller can restore itself (:meth:`Store.restorable`), including the initial state
+                under :data:`NO_DIGEST`.
+            missing: Returns how many bytes of a commit's checkpoint the caller lacks (:meth:`Store.bytes_missing`). It
+                is called in a worker thread. By default, whole checkpoints count as missing.
+
+        Returns:
+            The plan, or None if no peer offers a better head.
+
+        Raises:
+            TransportError: No peer answers, or a better head is offered but cannot be verified.
+            NetworkDown: This machine cannot reach the network.
         """
         self.mute, self.vain = {}, {}
         asked = _Asked(self._trusted(donors), self._offer, lambda offer: better(offer.best, current) or offer.anchored)
         try:
-            # Who does not answer must not hold up what the others say: meanwhile the run goes on, and a way that is
-            # found late leads to a head of the past, where nobody is any more.
+            # Do not wait for silent peers. The run continues meanwhile, so a late plan would lead to a head that
+            # everyone has already left.
             await asked.first(self._patience / 10)
             failed: TransportError | None = None
             if not asked.complete:
@@ -193,7 +205,7 @@ class Planner:
                     if plan is not None and (plan.anchored or self._guide is None or self._guide.newest is None):
                         return plan
                 except TransportError as error:
-                    failed = error  # one of the others may still have it
+                    failed = error  # a peer that has not answered yet may still succeed
             await asked.all()
             if failed is None or asked.offers():
                 plan = await self._choose(asked, current, starts, missing)
@@ -210,12 +222,12 @@ class Planner:
         starts: Mapping[bytes, Head],
         missing: Callable[[bytes], int] | None,
     ) -> Plan | None:
-        """A verified way by what the donors have said so far; as :meth:`plan`."""
+        """Like :meth:`plan`, but use only the offers that have arrived so far."""
         offers = asked.offers()
         if not offers:
             if asked.down is not None:
                 raise asked.down
-            raise PeerUnreachable(f"none of {len(asked.donors)} peers says what head it has")
+            raise PeerUnreachable(f"none of {len(asked.donors)} peers reported its head")
         anchor, claims = self._anchored(offers)
         mine = anchor is not None and self._guide is not None and self._guide.holds(current.id)
         unshown: Plan | None = None
@@ -224,7 +236,7 @@ class Planner:
         for peer in sorted(offers, key=lambda peer: (peer not in claims, _rank(offers[peer].best))):
             head = offers[peer].best
             if not better(head, current) if (peer in claims) == mine else mine:
-                # A claim that could not be verified is no head.
+                # The remaining offers are no better than our head, and unverified claims do not count.
                 return unshown
             try:
                 tried.add(peer)
@@ -244,24 +256,24 @@ class Planner:
                 if not isinstance(error, Declined) and fault_of(error) in (Fault.SLOW, Fault.HOSTILE):
                     self.vain[peer] = None
                 if not asked.complete and fault_of(error) in (Fault.GONE, Fault.SLOW):
-                    continue  # if nobody else offers anything, it gets the time that it has then
+                    continue  # if no other peer has an offer, this one is retried with the full timeout
                 if not isinstance(error, Declined):
                     asked.forget(peer)
                     del offers[peer]
                 continue
             if plan.anchored or anchor is None:
                 return plan
-            # Nobody may be able to show any more what is behind a chain that is right all the same.
+            # Keep this as a fallback: a chain can be right even if no peer still has its anchor proof.
             if not mine and better(head, current) and (unshown is None or better(head, unshown.head)):
                 unshown = plan
             if peer not in claims:
                 return unshown
         if unshown is None and failed:
-            raise TransportError("peers offer a better head, and no way to it could be verified")
+            raise TransportError("peers offer a better head, but its chain could not be verified")
         return unshown
 
     def _anchored(self, offers: Mapping[PeerId, Heads]) -> tuple[Anchor | None, set[PeerId]]:
-        """The organiser's newest anchor, those of the donors included, and who claims to have it behind its head."""
+        """Learn the anchors in the offers, and return the newest with the peers that claim to descend from it."""
         if self._guide is None:
             return None, set()
         for peer, offer in offers.items():
@@ -274,17 +286,20 @@ class Planner:
         }
 
     def refuted(self, head: Head) -> None:
-        """The way to a head that was shown has a false commit: nobody has its state."""
+        """Remove a head from :attr:`shown`, because its chain has a false commit and no peer can have its state."""
         self.shown = {peer: other for peer, other in self.shown.items() if other != head}
 
     async def log(self, peer: PeerId, head: Head, first: int = 0) -> list[Step]:
-        """The commits from height ``first``, or as low as its log reaches, up to a head that a peer claims, every one
-        verified. Raises :class:`TransportError`."""
+        """Fetch and verify a peer's commits up to ``head``, from height ``first`` or as low as its log reaches.
+
+        Raises:
+            TransportError: The peer fails or sends an invalid log.
+        """
         return await self._chain(peer, head, first, self._patience)
 
     async def _offer(self, peer: PeerId) -> Heads | NetworkDown | None:
         try:
-            # One limit for all of it: who answers "wait" for ever must not hold up what the others say.
+            # Use one overall timeout, so that a peer that answers "wait" forever cannot block the others.
             async with asyncio.timeout(self._patience):
                 offer = await ask(self._transport, peer, GetHeads(), Heads, limit=1 << 16, patience=self._patience)
         except NetworkDown as error:
@@ -308,23 +323,33 @@ class Planner:
         ask: bool,
         patience: float,
     ) -> Plan:
-        """A verified way to a donor's head. anchor: what may be behind it; where the way itself does not show that, the
-        donor is asked to, if ``ask``. patience: seconds without a byte from it."""
+        """Build a verified sync plan for one peer's head.
+
+        Args:
+            peer: The peer whose log is used.
+            head: The head that it claims.
+            offers: The offers of all peers.
+            starts: As in :meth:`plan`.
+            missing: As in :meth:`plan`.
+            anchor: The anchor from which the head may descend.
+            ask: Whether to request an anchor proof if the log itself does not provide one.
+            patience: Seconds to wait for a byte from the peer.
+        """
         own = max((start.height for start in starts.values() if start.height < head.height), default=0)
         if head.id in starts:
             if head != starts[head.id]:
-                raise PeerMisbehaved("a head that is not what its commit says", peer)
+                raise PeerMisbehaved("a head that does not match its commit", peer)
             below = await self._lineage(peer, [head], starts, anchor, ask, patience)
             return Plan(head, head, None, [], list(offers), *_shown(anchor, below, [], head))
         steps = await self._chain(peer, head, own + 1, patience)
         if steps[0].position.head.height == own + 1 > 1 and steps[0].commit.body.parent not in starts:
-            # Another fork: begin as low as they can.
+            # The peer is on another fork, so fetch its log from as low as it reaches.
             steps = await self._chain(peer, head, 0, patience)
         ids = [step.commit.body.parent for step in steps]
-        # Where the log begins, a body says itself what came before; of what is here that is known better.
+        # The first body describes its own parent. If we have that parent, the description must match.
         lowest = self._parent_of(steps[0].commit.body)
         if lowest != starts.get(lowest.id, lowest):
-            raise PeerMisbehaved("a log whose beginning is not what its commit says", peer)
+            raise PeerMisbehaved("a log whose first parent does not match our copy of that commit", peer)
         if self._joins() and head.outer_step:
             self.shown[peer] = head
         path = [*(step.position.head for step in reversed(steps)), lowest]
@@ -355,8 +380,11 @@ class Planner:
         held: Mapping[bytes, object],
         missing: Callable[[bytes], int] | None,
     ) -> list[int]:
-        """The steps before which there is a held checkpoint that costs fewer bytes, with the averages from there on,
-        than those from step ``mine`` on; the cheapest first, of equal ones the newest."""
+        """Return the indices of the steps at whose parent it pays to start from a checkpoint in ``held``.
+
+        A checkpoint qualifies if it and the averages after it take fewer bytes than replaying from step ``mine``. The
+        cheapest comes first, and the newest wins a tie.
+        """
         above = list(accumulate((self._cost([step]) for step in reversed(steps)), initial=0))[:0:-1]
         ids = [step.commit.body.parent for step in steps]
         places = [
@@ -375,13 +403,17 @@ class Planner:
         self, peer: PeerId, path: Sequence[Head], starts: Mapping[bytes, Head], anchor: Anchor | None, ask: bool,
         patience: float,
     ) -> list[bytes] | None:  # fmt: skip
-        """The bodies between an anchor and a path of verified commits, newest first; none are needed where the path
-        reaches the anchor, or what is here and known to stand on it.
+        """Fetch the bodies between the anchor and a path of verified commits, newest first.
 
-        Each must be sound, be the one that the commit above it names, and stand where that says in all respects, down
-        to the anchored commit as its owner signed it. So nobody can invent the weight between the two.
-        None when the donor cannot show that the anchor is behind the path. Raises :class:`PeerMisbehaved` for bodies
-        that are not those asked for.
+        Each body must be valid and must match, in every field, the parent head that its child describes, down to the
+        anchored commit as the owner signed it. The chain weight between the two therefore cannot be forged.
+
+        Returns:
+            The bodies, or None if the peer cannot prove that the path descends from the anchor. The list is empty if
+            the path includes the anchor, or a local commit that is known to descend from it.
+
+        Raises:
+            PeerMisbehaved: The peer sent other bodies than those requested.
         """
         if anchor is None or self._guide is None:
             return None
@@ -400,15 +432,17 @@ class Planner:
         except Declined:
             return None
         except TimeoutError:
-            raise PeerSlow(f"{peer} takes too long to show that the anchor is behind its head", peer) from None
+            raise PeerSlow(f"{peer} takes too long to prove that its head descends from the anchor", peer) from None
         finally:
             await stream.close()
 
     async def _bodies(
         self, stream: Stream, wanted: Head, anchor: Anchor, limit: int, patience: float, end: asyncio.Timeout
     ) -> list[bytes] | None:
-        """The same, over a stream. limit: bytes of an answer. end: what is put off by each page, for as long as a link
-        of :data:`LINEAGE_RATE` would take for it."""
+        """Fetch the bodies for :meth:`_lineage` over an open stream, with at most ``limit`` bytes per response.
+
+        Each page extends the timeout ``end`` by its transfer time at :data:`LINEAGE_RATE`.
+        """
         peer, size = stream.peer, 0
         bodies: list[bytes] = []
         while wanted.height > anchor.head.height:
@@ -423,14 +457,14 @@ class Planner:
                 wanted = await self._transport.offload(self._base_in, data, wanted, peer)
                 size += len(data)
             bodies += page.bodies
-            # A page ends before its bounds only where this donor knows no more: small ones could go on for days.
+            # A short page means that the peer has no more. Accepting short pages would let it stall us for days.
             if wanted.height > anchor.head.height and len(page.bodies) < PAGE_COMMITS and size - before <= PAGE_BYTES:
                 return None
             end.reschedule((end.when() or 0.0) + (size - before) / LINEAGE_RATE)
         return bodies if wanted == anchor.head else None
 
     def _base_in(self, data: bytes, wanted: Head, peer: PeerId) -> Head:
-        """What a body stands on; it must be sound, and the one wanted. Raises :class:`PeerMisbehaved`."""
+        """Return a body's parent head. Raises :class:`PeerMisbehaved` if the body is invalid or not ``wanted``."""
         body = decode(data, Body, peer)
         if encode(body) != data or head_of(body, hash_of(body)) != wanted:
             raise PeerMisbehaved("a body that is not the one asked for", peer)
@@ -441,7 +475,7 @@ class Planner:
         return self._parent_of(body)
 
     def _cost(self, steps: Sequence[Step]) -> int:
-        """Bytes of the chunks to be fetched."""
+        """Estimate the bytes of averaged chunks that replaying these steps would fetch."""
         kind = averages_codec(self._codec.name)
         chunks = [self._layout.wire(f).chunk for f in range(self._layout.fragments)]
         bodies = [step.commit.body for step in steps]
@@ -450,7 +484,7 @@ class Planner:
         )
 
     async def _chain(self, peer: PeerId, head: Head, first: int, patience: float) -> list[Step]:
-        """The commits from ``first``, or as low as the donor's log reaches, up to a head; every one verified."""
+        """Fetch and verify the commits up to ``head``, from height ``first`` or as low as the peer's log reaches."""
         limit = PAGE_BYTES + self._commit_limit + 4096
         longest = WAY * patience + limit / SLOWEST
         stream = await self._transport.open(peer, PROTOCOL, timeout=patience)
@@ -458,12 +492,12 @@ class Planner:
             async with asyncio.timeout(longest):
                 return await self._pages(stream, head, first, limit, patience)
         except TimeoutError:
-            raise PeerSlow(f"{peer} has not shown the way to its head within {longest:.0f} s") from None
+            raise PeerSlow(f"{peer} did not send the log up to its head within {longest:.0f} s") from None
         finally:
             await stream.close()
 
     async def _pages(self, stream: Stream, head: Head, first: int, limit: int, patience: float) -> list[Step]:
-        """The same, over a stream. limit: bytes of an answer."""
+        """Fetch the commits for :meth:`_chain` over an open stream, with at most ``limit`` bytes per response."""
         peer = stream.peer
         steps: list[Step] = []
         while not steps or steps[-1].position.head.id != head.id:
@@ -475,16 +509,17 @@ class Planner:
             if not page.commits:
                 raise PeerMisbehaved("an empty page of commits", peer)
             if steps and decode(page.commits[0], Commit, peer).body.height > after:
-                raise PeerSlow(f"{peer} has let go of what comes next in its log meanwhile")
+                raise PeerSlow(f"{peer} pruned the next commits from its log during the transfer")
             steps += await self._transport.offload(self._verify, page.commits, steps[-1:], peer)
             reached = steps[-1].position.head
             if reached.height > head.height:
                 raise PeerMisbehaved("a log that goes past the head it claims", peer)
-            # A page ends before its bounds only where a commit is damaged at the donor; small ones could go on for days
+            # A short page means that the peer's next commit is damaged. Accepting short pages would let it stall us for
+            # days.
             if reached.id != head.id and len(page.commits) < PAGE_COMMITS and sum(map(len, page.commits)) <= PAGE_BYTES:
                 raise PeerSlow(f"{peer} has its log up to round {reached.round} only, and claims round {head.round}")
         if steps[-1].position.head != head:
-            raise PeerMisbehaved("a head that is not what its commit says", peer)
+            raise PeerMisbehaved("a head that does not match its commit", peer)
         return steps
 
     def _verify(self, commits: Sequence[bytes], before: Sequence[Step], peer: PeerId) -> list[Step]:
@@ -500,15 +535,15 @@ class Planner:
                 parent = position_of(commit.body, commit_id)
                 steps.append(Step(commit, parent))
         except PeerMisbehaved as error:
-            # Whoever made a wrong commit, it is the donor that passed it on unchecked.
+            # Blame the serving peer, whoever made the invalid commit, because it forwarded it unchecked.
             raise PeerMisbehaved(f"a log with {error}", peer) from None
         return steps
 
     def _base_of(self, body: Body) -> Position:
-        """Where the chain stood before a body: all of it follows from the body."""
+        """Derive the chain's position before a commit from its body alone."""
         if body.parent == NO_DIGEST:
             if body.state != bytes.fromhex(self._manifest.state.theta0):
-                raise PeerMisbehaved("a first commit on another θ₀ than the manifest's")
+                raise PeerMisbehaved("a first commit whose initial state differs from the manifest's")
             return START
         cursor = body.cursor - sum(lease.span.count for lease in body.leases)
         tokens = body.tokens - averaged_tokens(body.seal, body.chunks, self._layout)
@@ -520,10 +555,13 @@ class Planner:
         return parent_of(body, self._manifest, self._layout)
 
     async def _start(self, child: Body, donors: Sequence[PeerId], spent: dict[PeerId, float]) -> Start | None:
-        """The hashes of a checkpoint, from the first donor whose hashes make the digest that the child attests.
+        """Fetch a checkpoint's blob hashes from the first peer whose hashes match the digest that ``child`` attests.
 
-        spent: seconds that each donor has let wait for nothing on this way. It may claim many checkpoints, and is asked
-        for no more of them when that is as long as one answer may take.
+        Args:
+            child: The body of the commit after the checkpoint.
+            donors: The peers that claim to hold the checkpoint.
+            spent: Seconds that each peer has wasted during this plan, updated in place. A peer can claim many
+                checkpoints, so it is skipped once this exceeds the time limit of one response.
         """
         honest = list(donors)
         limit = 2 * self._layout.count * _HASH
@@ -537,7 +575,7 @@ class Planner:
                 request = GetHashes(child.parent)
                 found = await ask(self._transport, peer, request, Data, limit=limit, patience=patience)
                 if digest_of(self._layout, found.data) != child.state:
-                    raise Differs("hashes of a checkpoint that do not make the attested digest", peer)
+                    raise Differs("checkpoint hashes that do not match the attested digest", peer)
                 return Start(self._base_of(child), child.state, found.data, honest)
             except TransportError as error:
                 if not isinstance(error, Declined):
@@ -550,7 +588,7 @@ class Planner:
         return [peer for peer in donors if peer not in self._liars and peer != self._transport.peer_id]
 
     def _drop(self, peer: PeerId, error: TransportError | TimeoutError) -> None:
-        """Go on without a donor. Raises :class:`NetworkDown` again: then it is not the donor."""
+        """Report a failed peer, and ban it if it lied. :class:`NetworkDown` is not its fault and is raised again."""
         if isinstance(error, NetworkDown):
             raise error
         if isinstance(error, PeerMisbehaved) and not isinstance(error, Differs):
@@ -559,9 +597,12 @@ class Planner:
 
 
 class _Asked:
-    """Donors that are asked at once what head they have, and what they have said so far.
+    """Asks several peers for their heads concurrently, and collects their answers.
 
-    offer: asks one of them. promising: whether an answer is one that was hoped for.
+    Args:
+        donors: The peers to ask.
+        offer: Asks one peer.
+        promising: Returns whether an answer is worth acting on.
     """
 
     def __init__(
@@ -572,7 +613,7 @@ class _Asked:
     ) -> None:
         self.donors = donors
         self.down: NetworkDown | None = None
-        """Why nobody can be reached at all, if that is so."""
+        """The error, if our own network turned out to be down."""
         self._offer = offer
         self._promising = promising
         self._said: dict[PeerId, Heads] = {}
@@ -582,19 +623,19 @@ class _Asked:
 
     @property
     def complete(self) -> bool:
-        """Whether all have answered, or failed to."""
+        """Whether every request has finished or failed."""
         return all(task.done() for task in self._tasks)
 
     def offers(self) -> dict[PeerId, Heads]:
-        """The answers, in the order in which the donors were named."""
+        """Return the answers so far, in the order of ``donors``."""
         return {peer: self._said[peer] for peer in self.donors if peer in self._said}
 
     def forget(self, peer: PeerId) -> None:
-        """What a donor said is of no use."""
+        """Discard a peer's answer."""
         self._said.pop(peer, None)
 
     async def first(self, more: float) -> None:
-        """Wait for a promising answer, and for ``more`` seconds after it for the others; at most until all have."""
+        """Wait for a promising answer and then ``more`` seconds for the rest, or until all requests have ended."""
         while not self.complete:
             self._hoped.clear()
             if any(self._promising(offer) for offer in self._said.values()):
@@ -603,11 +644,11 @@ class _Asked:
             await self._hoped.wait()
 
     async def all(self) -> None:
-        """Wait until all have answered. Each is given up on after a while."""
+        """Wait until every request has ended. Each has its own timeout."""
         await asyncio.gather(*self._tasks)
 
     async def close(self) -> None:
-        """Wait for nobody any more."""
+        """Cancel the outstanding requests."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -620,13 +661,13 @@ class _Asked:
             elif answer is not None:
                 self.down = self.down or answer
         finally:
-            asyncio.get_running_loop().call_soon(self._hoped.set)  # when this task is done
+            asyncio.get_running_loop().call_soon(self._hoped.set)  # runs after this task is done
 
 
 def _shown(
     anchor: Anchor | None, below: Sequence[bytes] | None, steps: Sequence[Step], base: Head
 ) -> tuple[bytes, list[bytes]]:
-    """What a plan says of the anchor: its commit, and the bodies that show it up to ``base``."""
+    """Return a plan's ``anchored`` and ``lineage`` fields: the anchored commit, and the proof up to ``base``."""
     if anchor is None or below is None:
         return b"", []
     inside = [
@@ -636,5 +677,5 @@ def _shown(
 
 
 def _rank(head: Head) -> tuple[int, int, bytes]:
-    """Sorts the best head first, as :func:`~atoll.protocol.wire.messages.better` compares."""
+    """Sort key that puts the best head first, in the order of :func:`~atoll.protocol.wire.messages.better`."""
     return -head.weight, -head.height, head.id

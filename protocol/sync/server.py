@@ -1,9 +1,9 @@
-"""How a peer serves the run to others: heads, log, checkpoints and averaged chunks. docs/wire/sync.md is the format.
+"""Serves a run's heads, log, checkpoints and averaged chunks to other peers. docs/wire/sync.md specifies the format.
 
-A client (:mod:`atoll.protocol.sync.fetcher`) opens a stream for :data:`PROTOCOL` and sends requests; the donor answers
-each with one frame, in order. The client may have several requests outstanding. A donor caps what it gives, in streams
-and in bytes per second, and gives a quarter of that while its own round is in flight, so that joiners never starve a
-round; while an answer has to wait it sends :class:`Wait`, so that being slow on purpose does not look like death.
+A client (:mod:`.client`) opens a stream for :data:`PROTOCOL` and sends requests, possibly several at a time. The server
+answers each with one frame, in order. It limits the number of streams and the bytes per second, and serves at a quarter
+of that rate while its own round is in flight, so that joining peers never starve a round. While a response is delayed
+it sends :class:`Wait`, so that throttling does not look like a failure.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ __all__ = [
 
 
 class Source(Protocol):
-    """What a donor gives from; :class:`~atoll.protocol.storage.store.Store` is one. Called off the event loop."""
+    """The data that a :class:`Donor` serves, usually a ``Store``. Its methods are called in a worker thread."""
 
     def offered(self) -> Head: ...
     def checkpoint_heads(self) -> list[Head]: ...
@@ -111,64 +111,72 @@ class Source(Protocol):
 
 @dataclass(frozen=True)
 class Limits:
-    """What a donor gives at most."""
+    """Rate, stream and time limits of a :class:`Donor`."""
 
     rate: float = 32e6
-    """Bytes per second over all clients; 0: as fast as they take it."""
+    """Bytes per second over all clients. 0 means unlimited."""
     burst: float = 8e6
-    """Bytes that may go at once after a pause."""
+    """Bytes that may be sent at once after an idle period."""
     asking_share: float = 0.25
-    """The part of ``rate`` at which heads, logs and hashes are given at least, whatever waits besides."""
+    """Fraction of ``rate`` that is guaranteed for metadata (heads, logs and hashes), however much else is queued."""
     busy_share: float = 0.25
-    """The part of ``rate`` that is given while a round is in flight."""
+    """Fraction of ``rate`` that is used while a round is in flight."""
     streams: int = 16
-    """Places for whoever fetches a state and is in no round with this peer; those who are have their own."""
+    """Number of download slots for clients that fetch state. Members of our current round do not need one."""
     asking: int = 256
-    """Streams, besides, of those who ask for heads, logs and hashes: whoever is told that all places are taken must be
-    able to see that the run lives."""
+    """Number of additional streams for metadata requests, so that a client without a download slot can still see that
+    the run is alive."""
     streams_per_peer: int = 2
     streams_of_a_member: int = 4
     kept: float = 1.0
-    """Seconds for which a place is kept for who closes its stream: it opens another for the next commit's averages."""
+    """Seconds for which a slot stays reserved after its stream closes, as the client reopens one for each commit."""
     spare: float = 15.0
-    """Seconds without a request after which a stream loses its place to one that finds none."""
+    """Seconds without a request after which a stream loses its slot to a client that finds none free."""
     idle: float = 60.0
-    """Seconds after which a stream without a request ends."""
+    """Seconds without a request after which a stream is closed."""
     sign_of_life: float = 1.0
-    """Seconds after which a delayed answer is announced, again and again."""
+    """Seconds between :class:`Wait` messages while a response is delayed."""
     slowest: float = 16e3
-    """Bytes per second below which a client is too slow to be served: it would hold a place for ever."""
+    """Minimum client rate in bytes per second. A slower client is dropped, or it could hold a slot forever."""
     request_cost: float = 2048.0
-    """Bytes that a request counts besides its answer, so that floods of small ones are limited too."""
+    """Bytes charged per request in addition to the response, which also limits floods of small requests."""
     hold: float = 600.0
-    """Seconds that a checkpoint, or a commit and the log above it, stays in use after the end of the last stream on
-    which a part of it was asked for."""
+    """Seconds for which a checkpoint, or a commit and the log above it, counts as in use after the last stream that
+    requested it has ended."""
 
 
 class InUse(NamedTuple):
-    """What clients are downloading: to be kept a little longer (:meth:`Store.tidy`)."""
+    """The data that clients are downloading, which :meth:`Store.tidy` should keep for now."""
 
     checkpoints: frozenset[bytes]
-    """Commits whose checkpoints they fetch."""
+    """Ids of the commits whose checkpoints are being fetched."""
     since: int | None
-    """Height of the lowest commit whose averages they fetch: next they need those above it. None: nobody does."""
+    """Height of the lowest commit whose averages are being fetched, or None. Clients need the later commits next."""
 
 
 class _Use(NamedTuple):
-    """One thing that a client downloads."""
+    """A checkpoint or commit that a client is downloading."""
 
     head: Head
     checkpoint: bool
-    """Whether the checkpoint there; else the commit's averages."""
+    """True for the checkpoint at ``head``, False for that commit's averages."""
 
 
 class Donor:
-    """Serves one run to whoever the access rule admits.
+    """Serves one run's state to the peers that the access rule admits.
 
-    source: what is on disk. recent: averaged chunks that are not there yet, by hash (looked at first; must not block).
-    busy: whether a round is in flight. member: whether a peer is in it; its places are its own, and a chunk of the
-    round goes to it at once, so that no joiner delays the round.
-    refused: told who was refused and why. warn: told of errors of this machine's own.
+    Args:
+        transport: The network.
+        source: The data on disk.
+        limits: The rate and stream limits.
+        admits: Returns whether a peer may be served.
+        busy: Returns whether a round is in flight.
+        recent: Returns an averaged chunk that is not on disk yet by its hash, or None. It is tried before ``source``
+            and must not block.
+        member: Returns whether a peer is in the current round. Members need no download slot and get the round's chunks
+            without throttling, so that joining peers cannot delay the round.
+        refused: Called with a peer that was refused, and the reason.
+        warn: Called with a message about a local error.
     """
 
     def __init__(
@@ -195,27 +203,27 @@ class Donor:
         self._warn = warn
         self._clients: dict[_Client, None] = {}
         self._left: dict[PeerId, float] = {}
-        """When who had a place closed its stream."""
+        """When each client that had a download slot closed its stream."""
         self._given: dict[tuple[PeerId, bytes], None] = {}
-        """Chunks of the round in flight that a member has been given at once; again they wait their turn."""
+        """The current round's chunks that each member got without throttling. Repeated requests are throttled."""
         self._reading = asyncio.Semaphore(1)
-        """A donor keeps one thread busy at most; the round needs the others."""
+        """Limits serving to one worker thread, because the round needs the others."""
         self._all_free_at = transport.now()
-        """When all that was given so far has gone out at the allowed rate."""
+        """When everything sent so far will have gone out at the allowed rate."""
         self._line: dict[object, float] = {}
-        """The answers that wait for their turn, in order, each with the seconds that it takes."""
+        """The queue of throttled responses, each with the seconds that it takes at the allowed rate."""
         self._asking_free_at = transport.now()
-        """When all of it that is no part of a state has, at its share."""
+        """When all metadata sent so far will have gone out at its share of the rate."""
         self._used: dict[_Use, float] = {}
-        """When each was last in use. By thing, not by client: whoever comes and goes adds nothing."""
+        """When each item was last in use. It is keyed by item, so clients that come and go cannot make it grow."""
         self.bytes_given = 0
 
     async def start(self) -> None:
-        """Begin to serve."""
+        """Start serving."""
         await self._transport.serve(PROTOCOL, self.handler)
 
     def in_use(self, oldest: int = 0) -> InUse:
-        """What clients are downloading, as far as it is of the outer step ``oldest`` or later."""
+        """Return what clients are downloading, ignoring anything before outer step ``oldest``."""
         now = self._transport.now()
         for client in self._clients:
             self._used |= client.used(now)
@@ -227,7 +235,7 @@ class Donor:
         )
 
     async def handler(self, stream: Stream) -> None:
-        """Serve one stream until the client closes it, breaks the rules or goes silent."""
+        """Serve one stream until the client closes it, violates the protocol or goes silent."""
         peer = stream.peer
         reason = self._objection(peer)
         if reason is not None:
@@ -244,21 +252,21 @@ class Donor:
                 client.waits_since = None
                 request: Request = decode(frame, Request, peer)  # type: ignore[arg-type]
                 if isinstance(request, GetBlob | GetChunk) and not self._takes_place(client):
-                    self._clients.pop(client, None)  # it may just have lost its place
+                    self._clients.pop(client, None)  # it may already have been evicted
                     await _say_and_wait(stream, encode(Refused("all places are taken", retry=True)))
                     return
                 response = await self._respond(client, request)
                 await self._answer(client, encode(response), request)
-                if not isinstance(response, Missing):  # who asks for what is not there must not keep others out by it
+                if not isinstance(response, Missing):  # requests for missing data must not keep a slot alive
                     since = self._transport.now()
         except (StreamClosed, TimeoutError):
-            # The client has what it wanted, or is gone.
+            # The client is done or gone.
             return
         except PeerMisbehaved as error:
             self._refused(peer, str(error))
         except (StateError, ResourceError, OSError, MemoryError) as error:
-            # This machine's own: not the client's fault, and not a lie to it either.
-            self._warn(f"nothing can be given to others: {str(error) or type(error).__name__}")
+            # This is a local failure, so do not blame the client, and tell it why it gets no data.
+            self._warn(f"cannot serve state to other peers: {str(error) or type(error).__name__}")
             await _say_and_wait(stream, encode(Refused("its own disk or memory fails", retry=False)))
         finally:
             self._used |= client.used(self._transport.now())
@@ -280,9 +288,9 @@ class Donor:
         return Refused("too many others ask", retry=True)
 
     def _takes_place(self, client: _Client) -> bool:
-        """Whether there is a place for a client that asks for a part of a state."""
+        """Give a client that requests state a download slot if one is available, and return whether it has one."""
         if client.fetches or self._member(client.peer):
-            client.fetches = True  # also when its round ends before its transfer
+            client.fetches = True  # it keeps the slot even if its round ends before the transfer does
             return True
         now = self._transport.now()
         self._left = {peer: at for peer, at in self._left.items() if at > now - self._limits.kept}
@@ -292,7 +300,7 @@ class Donor:
         return client.fetches
 
     def _room(self, clients: Sequence[_Client], most: int) -> bool:
-        """Whether there is room for one more beside these; who asks for nothing must not keep out who would."""
+        """Return whether one more client fits within ``most``, evicting the longest idle one if necessary."""
         others = [client for client in clients if not self._member(client.peer)]
         if len(others) < most:
             return True
@@ -316,8 +324,11 @@ class Donor:
         return response
 
     def _read(self, request: Request) -> tuple[Response, _Use | None]:
-        """The answer to a request, and what the client needs from now on: that which it is given a part of, and the log
-        above it. Clients name what they like; only what is held counts, so that there are never more than that."""
+        """Return the response to a request, and the item that the client is now using, if any.
+
+        The item and the log above it are protected from pruning. Clients can request anything, so only items that we
+        hold are tracked, which bounds their number.
+        """
         source = self._source
         match request:
             case GetHeads():
@@ -328,7 +339,7 @@ class Donor:
                 commits = self._page(chain)
                 if not commits:
                     return Missing(), None
-                # Who asks from the first on has nothing yet, and says next with what it begins.
+                # A client that asks for the whole log has no state yet. Its next request shows where it starts.
                 begins = first > 1 and chain[0].head.height == first
                 return Chain(commits), _Use(chain[0].head, False) if begins else None
             case GetLineage(commit, above):
@@ -368,7 +379,7 @@ class Donor:
         return bodies
 
     def _at_once(self, peer: PeerId, request: Request) -> bool:
-        """Whether this is what a round may be waiting for."""
+        """Return whether to skip throttling, because the current round may be waiting for this response."""
         if not self._busy():
             self._given.clear()
             return False
@@ -379,7 +390,7 @@ class Donor:
         return not again
 
     async def _answer(self, client: _Client, frame: bytes, request: Request) -> None:
-        """Send an answer when its turn has come, and keep the client patient until then."""
+        """Send a response when the rate limit allows it, and send :class:`Wait` messages until then."""
         limits, now, stream = self._limits, self._transport.now, client.stream
         if limits.rate and not self._at_once(client.peer, request):
             rate = limits.rate * (limits.busy_share if self._busy() else 1.0)
@@ -387,15 +398,15 @@ class Donor:
             turn, at_most, takes = object(), float("inf"), size / rate
             self._line[turn] = takes
             if not isinstance(request, GetBlob | GetChunk):
-                # A way to the head is small, and need not wait behind the states that others fetch.
+                # Metadata is small, so it need not queue behind other clients' state downloads.
                 at_most = min(self._turn_at(turn), max(self._asking_free_at, idle))
                 self._asking_free_at = at_most + size / (rate * limits.asking_share)
             try:
-                # Who leaves the line takes no time of those behind.
+                # Recompute the turn each time, so that a client that leaves the queue delays nobody.
                 while (left := min(self._turn_at(turn), at_most) - now()) > 0:
                     if left > limits.sign_of_life:
                         await asyncio.sleep(limits.sign_of_life)
-                        self._line[turn] = 0.0  # who does not take even that keeps nobody behind it waiting
+                        self._line[turn] = 0.0  # a client that does not read must not block the queue
                         await self._send(stream, encode(Wait()))
                         self._line[turn] = takes
                     else:
@@ -407,7 +418,7 @@ class Donor:
         self.bytes_given += len(frame)
 
     def _turn_at(self, turn: object) -> float:
-        """When an answer may go out, as the line is now."""
+        """Return when a response may be sent, given the current queue."""
         at = max(self._all_free_at, self._transport.now() - self._limits.burst / self._limits.rate)
         for other, seconds in self._line.items():
             if other is turn:
@@ -422,33 +433,33 @@ class Donor:
 
 @dataclass(eq=False)
 class _Client:
-    """One stream that is served."""
+    """The server's state for one stream."""
 
     peer: PeerId
     stream: Stream
     waits_since: float | None
-    """Since when it has asked for nothing; None while an answer is made."""
+    """When the stream became idle, or None while a request is being answered."""
     fetches: bool = False
-    """Whether it has a place, to fetch a state."""
+    """Whether the stream has a download slot."""
     ending: asyncio.Task[None] | None = None
     uses: _Use | None = None
-    """What it asked for a part of last. In use as long as the stream is open: over a slow link the last answers may be
-    on their way for longer than anything is held."""
+    """The item that the client last requested. It counts as in use while the stream is open, because on a slow link the
+    last responses can be in transit for longer than ``Limits.hold``."""
 
     def idle(self, now: float) -> float:
         return now - self.waits_since if self.waits_since is not None else 0.0
 
     def used(self, now: float) -> dict[_Use, float]:
-        """What it uses, with the time."""
+        """Return the item in use mapped to ``now``, or an empty dict."""
         return {self.uses: now} if self.uses is not None else {}
 
 
 async def _say_and_wait(stream: Stream, frame: bytes) -> None:
-    """Send a last frame and leave it to the other side to close, so that it is not lost with the stream."""
+    """Send a final frame, and wait for the other side to close the stream so that the frame is not lost."""
     try:
         async with asyncio.timeout(20.0):
             await stream.send(frame)
-            while True:  # what it had asked for before it read that
+            while True:  # discard the requests that the client sent before it read the frame
                 await stream.receive(REQUEST_LIMIT)
     except (StreamClosed, TimeoutError):
         pass
@@ -459,7 +470,7 @@ def _data(data: bytes | None) -> Response:
 
 
 def manifest_handler(toml: bytes) -> Callable[[Stream], Awaitable[None]]:
-    """A handler for :data:`MANIFEST_PROTOCOL` that serves a signed manifest, to anyone who knows the address."""
+    """Return a :data:`MANIFEST_PROTOCOL` handler that serves a signed manifest to any peer that asks."""
     frame = encode(Data(toml))
 
     async def handle(stream: Stream) -> None:
@@ -474,5 +485,5 @@ def manifest_handler(toml: bytes) -> Callable[[Stream], Awaitable[None]]:
 
 
 async def serve_manifest(transport: Transport, toml: bytes) -> None:
-    """Serve the run's signed manifest."""
+    """Start serving the run's signed manifest."""
     await transport.serve(MANIFEST_PROTOCOL, manifest_handler(toml))

@@ -40,7 +40,7 @@ UNSOUND: dict[str, tuple[Callable[[], Seal], str]] = {
     "fragment": (lambda: change(SEAL, fragment=1), "fragment 1 where 0 is due"),
     "round": (lambda: change(SEAL, round=0), "round 0 on a base of round 0"),
     "a round far above": (lambda: change(SEAL, round=4097), "round 4097 on a base"),
-    "twice": (lambda: with_members([SEAL.members[0], *SEAL.members]), "stands twice"),
+    "twice": (lambda: with_members([SEAL.members[0], *SEAL.members]), "listed twice"),
     "quorum": (lambda: with_members(SEAL.members[:1]), "quorum is 2"),
     "max_group": (
         lambda: with_members([change(SEAL.members[0], peer=f"peer-{i}") for i in range(200)]), "the manifest allows"
@@ -49,7 +49,7 @@ UNSOUND: dict[str, tuple[Callable[[], Seal], str]] = {
         lambda: with_members([change(SEAL.members[0], weight=2**40), *SEAL.members[1:]]), "above the cap"
     ),
     "coordinator": (lambda: change(SEAL, coordinator="nobody"), "outside its roster"),
-    "leases with weights": (lambda: change(SEAL, leases=True), "for leases alone"),
+    "leases with weights": (lambda: change(SEAL, leases=True), "for leases only"),
     "rank": (lambda: change(SEAL, limit=Limit(SEAL.deadline, 1)), "a rank of 1"),
     "a longer deadline": (lambda: change(SEAL, limit=SEAL.deadline * 1.02), "a deadline of"),
     "a shorter deadline": (lambda: change(SEAL, limit=SEAL.deadline * 0.98), "a deadline of"),
@@ -57,7 +57,7 @@ UNSOUND: dict[str, tuple[Callable[[], Seal], str]] = {
     "a chunk in two parts": (lambda: with_parts(Part(0, 0, 2), Part(1, 1, COUNT - 1)), "cover the fragment once"),
     "an empty part": (lambda: with_parts(Part(0, 0, 0), Part(1, 0, COUNT)), "cover the fragment once"),
     "a reducer that is none": (lambda: with_parts(Part(3, 0, COUNT)), "cover the fragment once"),
-    "parts that end early": (lambda: with_parts(Part(0, 0, COUNT - 1)), "parts cover"),
+    "parts that end early": (lambda: with_parts(Part(0, 0, COUNT - 1)), "partitions cover"),
 }  # fmt: skip
 
 
@@ -113,7 +113,7 @@ def test_votes_that_are_passed_on_are_checked() -> None:
     assert new(first, second) == {0: first.signature, 1: second.signature}
     assert new(first, Vote(1, bytes(32)), known=(1,)) == {0: first.signature}
     for votes in ((first, first), (Vote(3, first.signature),), (first, Vote(1, first.signature))):
-        with pytest.raises(PeerMisbehaved, match=r"votes that are not of|does not verify"):
+        with pytest.raises(PeerMisbehaved, match=r"votes that are not from|does not verify"):
             new(*votes)
 
 

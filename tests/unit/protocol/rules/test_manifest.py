@@ -290,7 +290,7 @@ def test_an_instance_cannot_change() -> None:
         ({"round": {"first_lease": 401}}, "first_lease = 401 exceeds max_lease = 400"),
         ({"round": {"inner_steps": 401, "first_lease": 1}}, "max_lease = 400 is below inner_steps = 401"),
         ({"round": {"overlap": 51}}, "overlap = 51 exceeds inner_steps = 50"),
-        ({"round": {"overlap": 51}}, "the longest is 50"),
+        ({"round": {"overlap": 51}}, "the maximum is 50"),
         ({"round": {"overlap": -1}}, "round.overlap: expected at least 0"),
         ({"round": {"overlap": 10, "max_lease": 59, "first_lease": 50}}, "max_lease = 59 is below inner_steps + over"),
         ({"round": {"merge": "eagre"}}, "did you mean 'eager'?"),
@@ -318,7 +318,7 @@ def test_an_instance_cannot_change() -> None:
         ({"round": {"stale": "discount", "weights": "equal"}}, 'use weights = "tokens"'),
         (
             {"round": {"stale": "shorten", "fragments": 4, "overlap": 25}, "state": {"layers": [[250] * 4]}},
-            "the longest overlap is 12 (inner_steps / fragments)",
+            "the maximum overlap is 12 (inner_steps / fragments)",
         ),
         ({"round": {"stale": "drop", "max_age": 1025}}, "round.max_age: expected at most 1024"),
         ({"round": {"every": 9.0}}, 'every = 9 with by = "steps" does nothing; leave it out, or set by to "tokens"'),
@@ -328,8 +328,8 @@ def test_an_instance_cannot_change() -> None:
         ({"round": {"by": "tokens", "grace": 0, "every": 10**6}}, "the nearest is 409600"),
         ({"round": {"by": "time", "grace": 0}}, "expected 1 to 1000000 seconds; the nearest is 1"),
         ({"round": {"by": "time", "grace": 0, "every": 2e6}}, "the nearest is 1000000"),
-        ({"round": {"weights": "tokens2/steps", "weight_cap": 2**30}}, "the largest is 671088640"),
-        ({"state": {"chunk": 1000}}, "state.chunk: expected a power of two, found 1000 (near it: 512 and 1024)"),
+        ({"round": {"weights": "tokens2/steps", "weight_cap": 2**30}}, "the maximum is 671088640"),
+        ({"state": {"chunk": 1000}}, "state.chunk: expected a power of two, found 1000 (nearest: 512 and 1024)"),
         ({"state": {"chunk": 32}}, "state.chunk: expected at least 64, found 32"),
         ({"state": {"parameters": 2**40, "chunk": 64}}, "use larger chunks"),
         ({"state": {"parameters": 0}}, "state.parameters: expected at least 1, found 0"),
@@ -385,7 +385,7 @@ def test_no_known_key_is_named_where_none_is_like_it(key: str) -> None:
         ({"by": "time", "every": 60, "grace": 0, "overlap": 51}, "overlap = 51 exceeds inner_steps = 50"),
         ({"least_steps": 40, "overlap": 51}, "overlap = 51 exceeds inner_steps = 50"),
         ({"stale": "shorten", "overlap": 1, "fragments": 51}, "fragments = 51 exceeds inner_steps = 50"),
-        ({"merge": "overwrite", "overlap": 21, "least_steps": 20}, "least_steps = 20 leaves fragments = 1 rounds"),
+        ({"merge": "overwrite", "overlap": 21, "least_steps": 20}, "least_steps = 20 is too small for fragments = 1"),
     ],
 )
 def test_one_mistake_has_one_reason(rules: dict[str, Any], reason: str) -> None:

@@ -168,8 +168,8 @@ def test_pages_without_end_are_not_followed() -> None:
 
 def test_a_lineage_in_many_pages_keeps_nobody_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each page came just in time, and all of them together might take an hour."""
-    for module in ("transfer", "fetch"):
-        monkeypatch.setattr(f"atoll.protocol.{module}.PAGE_COMMITS", 1)
+    for module in ("server", "planner"):
+        monkeypatch.setattr(f"atoll.protocol.sync.{module}.PAGE_COMMITS", 1)
     monkeypatch.setattr("atoll.protocol.sync.planner.SLOWEST", 1e9)
     monkeypatch.setattr("atoll.protocol.sync.planner.WAY", 3)
 
@@ -183,7 +183,7 @@ def test_a_lineage_in_many_pages_keeps_nobody_for_long(monkeypatch: pytest.Monke
 
     monkeypatch.setattr("tests.unit.protocol.sync.test_anchor_fetch.Twisting", Dawdling)
     _, reports = join()
-    assert any("takes too long to show that the anchor" in reason for reason in reports), reports
+    assert any("takes too long to prove that its head" in reason for reason in reports), reports
 
 
 @pytest.mark.parametrize("field", ["weight", "round", "outer_step"])

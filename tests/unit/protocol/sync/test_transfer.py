@@ -227,7 +227,7 @@ def test_a_download_goes_on_where_it_broke_off() -> None:
                 raise StreamClosed("gone")
             return await super()._respond(client, request)
 
-    with pytest.raises(TransportError, match="pieces could not be had"):
+    with pytest.raises(TransportError, match="pieces could not be fetched"):
         World(a=lambda transport: Stops(transport, donor)).fetch(store)
     asked: list[int] = []
 
@@ -690,7 +690,7 @@ def test_a_liar_that_is_first_to_answer_does_not_keep_the_late_from_being_heard(
     arrived(store)
     assert "late" not in world.reports
     alone = World(liar=lambda transport: Liar(transport, filled(), inventing), late=lambda t: Late(t, empty(), SILENCE))
-    with pytest.raises(TransportError, match="no way to it could be verified"):
+    with pytest.raises(TransportError, match="its chain could not be verified"):
         alone.fetch(empty())
 
 
