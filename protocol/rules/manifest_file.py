@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import codecs
 import os
+import re
 import tomllib
+import unicodedata
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
@@ -23,6 +26,8 @@ _V1_DRAFT_HEADING = """\
 # Draft of an atoll run's manifest: edit it, then sign it (atoll manifest sign). What is "auto" follows from the rest,
 # and signing puts it in (in brackets: what it is before you edit). Write a value to choose it yourself."""
 """The heading of drafts that the first release wrote."""
+_MAX_FILE = 2 * MAX_MANIFEST + len(codecs.BOM_UTF16)
+"""Size in bytes of the longest manifest when it is saved as UTF-16."""
 BRIEF = 20
 """Maximum length of a computed value that a draft shows in a comment."""
 AUTO = "auto"
@@ -44,28 +49,64 @@ def replace_draft_heading(text: str) -> str:
 
 
 def read_manifest_file(path: str | os.PathLike[str]) -> bytes:
-    """Read a manifest file, up to just over the size limit. Raises :class:`ManifestError` if it is unreadable."""
+    """Read a manifest file, and return its text as UTF-8 without a byte-order mark.
+
+    Raises:
+        ManifestError: The file cannot be read, is too long, or is neither UTF-8 nor UTF-16 with a byte-order mark.
+    """
     try:
         with Path(path).open("rb") as file:
-            data = file.read(MAX_MANIFEST + 1)
+            data = file.read(_MAX_FILE + 1)
     except FileNotFoundError:
         raise ManifestError(f"there is no manifest at {path}; write one with: atoll manifest new -o {path}") from None
     except OSError as error:
         raise ManifestError(f"{why_unreadable(path, error)}; expected a manifest, a TOML file") from None
-    return data
+    return _decode(data).encode()
+
+
+def _decode(data: bytes) -> str:
+    """Decode a manifest and drop its byte-order mark. Windows PowerShell redirects output as UTF-16 with one."""
+    too_long = f"the manifest is too long: expected at most {MAX_MANIFEST} bytes"
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    if len(data) > (_MAX_FILE if is_utf16 else MAX_MANIFEST + len(codecs.BOM_UTF8)):
+        raise ManifestError(too_long)
+    try:
+        text = data.decode("utf-16" if is_utf16 else "utf-8").lstrip("\ufeff")
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise ManifestError(f"the manifest is not UTF-8 text (at line {line}); save it as UTF-8") from None
+    if "\0" in text:  # UTF-16 without a byte-order mark, UTF-32, or a binary file
+        raise ManifestError("the manifest is not UTF-8 text (it contains NUL bytes); save it as UTF-8")
+    if len(text.encode()) > MAX_MANIFEST:
+        raise ManifestError(too_long)
+    return text
 
 
 def read_toml(text: str | bytes) -> dict[str, Any]:
     """Parse a manifest's TOML. Raises :class:`ManifestError` if it is malformed or too long."""
     try:
-        data = text.encode() if isinstance(text, str) else text
-        if len(data) > MAX_MANIFEST:
-            raise ManifestError(f"the manifest is too long: expected at most {MAX_MANIFEST} bytes")
-        return tomllib.loads(data.decode())
-    except UnicodeError:
+        source = _decode(text.encode() if isinstance(text, str) else text)
+    except UnicodeEncodeError:
         raise ManifestError("the manifest is not a TOML file: it is not UTF-8 text") from None
+    try:
+        return tomllib.loads(source)
     except (tomllib.TOMLDecodeError, RecursionError, ValueError) as error:
-        raise ManifestError(f"the manifest is not a TOML file: {error}") from None
+        raise ManifestError(f"the manifest is not a TOML file: {error}{_syntax_hint(source, str(error))}") from None
+
+
+def _syntax_hint(source: str, error: str) -> str:
+    """Name the cause of a syntax error that pasting from a web page or chat leaves behind, or return ``""``."""
+    # Before Python 3.14, tomllib gives the position only in its message.
+    position = re.search(r"\(at line (\d+), column (\d+)\)$", error)
+    if position is None:
+        return ""
+    rest = source.split("\n")[int(position[1]) - 1][int(position[2]) - 1 :]
+    if rest.startswith("```"):
+        return "; remove the Markdown code fences"
+    if not rest[:1].isascii():
+        name = unicodedata.name(rest[0], "character").lower()
+        return f"; found a {name} (U+{ord(rest[0]):04X}), so retype it with plain spaces, quotes and hyphens"
+    return ""
 
 
 def render_toml(

@@ -412,7 +412,7 @@ def test_another_protocol_version(version: int) -> None:
     [
         ("protocol = ", "not a TOML file"),
         ("a = 1\na = 2", "not a TOML file"),
-        (b"\xff\xfe", "not UTF-8"),
+        (b"\xff\xfd", "not UTF-8"),
         ("x = " + "[" * 5000, "not a TOML file"),
         ("x = " + "9" * 5000, "not a TOML file"),
         ("# " + "x" * MAX_MANIFEST, "too long"),
