@@ -394,13 +394,12 @@ def _edited(text: str, manifest: Manifest) -> str:
 
     from atoll.node.models.config import to_toml
     from atoll.protocol.base.errors import ManifestError
-    from atoll.protocol.rules.manifest import DRAFT_HEADING, HEADING, automatic
     from atoll.protocol.rules.manifest import Manifest as Kind
+    from atoll.protocol.rules.manifest_file import automatic, replace_draft_heading
 
     whole = to_toml(manifest)
     try:
-        for end in ("\n", "\r\n"):
-            text = text.replace(DRAFT_HEADING.replace("\n", end), HEADING, 1)
+        text = replace_draft_heading(text)
         document: Any = tomlkit.parse(re.sub(r" \(now [^()\n]*\)(?=\r?$)", "", text, flags=re.MULTILINE))
         for name, key in automatic(document):
             if key not in manifest.written()[name]:

@@ -455,7 +455,7 @@ def test_a_download_that_fails_late_is_no_reason_to_begin_the_run_again() -> Non
     swarm.network.run(main())
     assert swarm.violations == []
     broke = [
-        at for at, who, fields in swarm.named("warning") if who == "p1" and "pieces could not be had" in str(fields)
+        at for at, who, fields in swarm.named("warning") if who == "p1" and "pieces could not be fetched" in str(fields)
     ]
     assert broke, "its download has to fail"
     assert broke[0] > 60 + 7 * SILENCE + MEETING - 5, "and as late as it would have begun the run"

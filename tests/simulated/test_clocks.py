@@ -85,7 +85,7 @@ def test_a_clock_that_is_set_later_is_believed_again() -> None:
     swarm.network.run(main())
     assert swarm.violations == []
     assert len(warnings(swarm, "late")) == 2
-    assert warnings(swarm, "late")[1].endswith("agrees with those of others again; going by it")
+    assert warnings(swarm, "late")[1].endswith("agrees with other peers again; using it")
     transport = swarm.life("late").peer.transport
     assert abs(transport.wall() - swarm.life("p0").peer.transport.wall()) < 1
 

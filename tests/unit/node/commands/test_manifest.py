@@ -395,7 +395,7 @@ def test_signing_refuses_and_keeps(
     ("edits", "expected"),
     [
         ({"[round]": "[round]\nfragments = 40"}, "round.fragments = 40 exceeds the 9 tensors of the model"),
-        ({'name = "int8"': 'name = "lowrank"\nrank = 900'}, "codec.rank = 900 makes no matrix of the model half as"),
+        ({'name = "int8"': 'name = "lowrank"\nrank = 900'}, "codec.rank = 900 is too high to halve"),
         ({'name = "int8"': 'name = "lowrank"\nrank = 4'}, "signing puts them in"),
         ({"[round]": "[round]\nfragments = 2"}, "signing puts them in"),
     ],
@@ -515,7 +515,7 @@ def test_what_factors_need_is_filled_in(tmp_path: Path, corpus: Path, capsys: py
     text = path.read_text().replace("rank = 4", "rank = 99")
     path.write_text(text)
     assert run(["manifest", "check", str(path)]) == 3
-    assert "the most is 40" in capsys.readouterr().err
+    assert "the maximum is 40" in capsys.readouterr().err
     other = new_manifest("other", data=corpus, codec="lowrank", model=SMALL)
     assert other.codec.rank == 7  # the most by which its embedding gains
     wrong = other.replace(state={"columns": [n if n != 24 else 12 for n in other.state.columns]})

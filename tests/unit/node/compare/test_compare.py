@@ -897,6 +897,7 @@ def test_what_simulates_peers_is_part_of_the_key() -> None:
     part of the key, what counts time alone, and what only nodes on a network use."""
     manifests = {"models/presets.py", "organiser/manifest_draft.py", "compare/scenario.py", "diloco/round_schedule.py"}
     manifests |= {"base/canonical_json.py", "base/validation_errors.py", "base/toml_writer.py", "rules/manifest.py"}
+    manifests |= {"rules/manifest_checks.py", "rules/manifest_file.py", "rules/manifest_sections.py"}
     network = {"base/digest.py", "base/errors.py", "base/printable.py", "averaging/island.py"}
     network |= {"wire/identity.py", "wire/messages.py", "wire/transport.py"}
     found = unhashed("atoll.node.compare.simulate", SOURCES)

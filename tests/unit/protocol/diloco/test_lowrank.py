@@ -336,18 +336,18 @@ def test_a_manifest_says_it_in_fields_that_others_do_not_have() -> None:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"codec": {"rank": 4}}, "rank = 4 makes no matrix .* 16 rows and 15 columns; the most is 3"),
+        ({"codec": {"rank": 4}}, "rank = 4 is too high .* 16 rows and 15 columns; the maximum is 3"),
         ({"codec": {"rank": 0}}, "needs a rank; set rank to 1 or more"),
-        ({"codec": {"error_feedback": 0.0}}, "error_feedback = 0 would throw all but a few .* set error_feedback to 1"),
+        ({"codec": {"error_feedback": 0.0}}, "error_feedback = 0 would discard all .* set error_feedback to 1"),
         ({"codec": {"name": "int4"}}, 'rank = 2 with name = "int4" does nothing; leave it out'),
         ({"codec": {"name": "int4", "rank": 0}}, 'state.columns with codec.name = "int4" does nothing'),
-        ({"outer": {"optimizer": "sgd", "momentum": 0.0}}, 'in the outer momentum, .*optimizer = "nesterov"'),
-        ({"round": {"average": "radial"}}, 'takes norms; use round.average = "mean"'),
+        ({"outer": {"optimizer": "sgd", "momentum": 0.0}}, 'from the outer momentum, .*optimizer = "nesterov"'),
+        ({"round": {"average": "radial"}}, 'norms of tensors; use round.average = "mean"'),
         ({"state": {"columns": []}}, "needs state.layers and state.columns"),
         ({"state": {"layers": [], "columns": []}}, "needs state.layers and state.columns"),
-        ({"state": {"columns": [15, 20]}}, "columns of 2 tensors, and layers have 4"),
+        ({"state": {"columns": [15, 20]}}, "columns lists 2 tensors, but layers has 4"),
         ({"state": {"columns": [15, 20, 9, 10]}}, "9 columns do not divide a tensor of 220 elements"),
-        ({"state": {"columns": [240, 20, 220, 220]}}, 'no matrix of the model.* use larger chunks, or codec'),
+        ({"state": {"columns": [240, 20, 220, 220]}}, 'cannot halve.* use larger chunks, or codec'),
         ({"round": {"packing": "strided"}}, 'packing = "strided" with round.fragments = 1'),
     ],
 )  # fmt: skip
@@ -465,11 +465,11 @@ def test_the_rank_stands_in_the_seal_and_changes_after_a_window_alone() -> None:
     with pytest.raises(PeerMisbehaved, match="rank 3 after 6, and no estimate between"):
         follow(5, 6, 3)
     for rank in (0, 9):
-        with pytest.raises(PeerMisbehaved, match=f"a rank of {rank} where the manifest allows none such"):
+        with pytest.raises(PeerMisbehaved, match=f"a rank of {rank} that the manifest does not allow"):
             follow(8, 6, rank)
     fixed = wide(codec={"window": 0, "kept": 0.0})
     check_seal(seal_of(fixed, START.head, 0), fixed, fixed.layout)
-    with pytest.raises(PeerMisbehaved, match="a rank of 4 where the manifest allows none such"):
+    with pytest.raises(PeerMisbehaved, match="a rank of 4 that the manifest does not allow"):
         check_seal(seal_of(fixed, START.head, 4), fixed, fixed.layout)
 
 
@@ -487,10 +487,10 @@ def test_a_seal_without_a_rank_is_what_it_was() -> None:
         ({"codec": {"kept": 0.0}}, "window = 4 needs kept, .* set kept to 0.9"),
         ({"codec": {"window": 0}}, "kept = 0.9 without window does nothing; .* set window to 10"),
         ({"codec": {"kept": 1.0}}, "kept"),
-        ({"codec": {"rank": 2000}}, "rank = 2000 makes no matrix of the model half as large: .* the most is "),
+        ({"codec": {"rank": 2000}}, "rank = 2000 is too high .* the maximum is "),
         ({"codec": {"name": "int4", "rank": 0}}, 'window = 4 with name = "int4"'),
-        ({"round": {"least_steps": 41}}, "least_steps = 41 exceeds inner_steps = 40; the most is 40"),
-        ({"round": {"least_steps": 9, "overlap": 10}}, "least_steps = 9 leaves .* the least is 10"),
+        ({"round": {"least_steps": 41}}, "least_steps = 41 exceeds inner_steps = 40; the maximum is 40"),
+        ({"round": {"least_steps": 9, "overlap": 10}}, "least_steps = 9 is too small .* the minimum is 10"),
         ({"round": {"least_steps": 9}, "codec": {"window": 0, "kept": 0.0}}, "least_steps = 9 without codec.window"),
     ],
 )  # fmt: skip

@@ -426,7 +426,7 @@ def test_norms_are_computed_once_a_chunk() -> None:
         ({"average": "mean"}, {"layers": ()}, 'state.embeddings with round.average = "mean" does nothing'),
         ({"average": "mean"}, {"embeddings": ()}, "state.layers with round.fragments = 1 does nothing"),
         ({}, {"layers": ()}, "needs state.layers"),
-        ({}, {"embeddings": (7,)}, "expected numbers of tensors from 0 to 6, found 7"),
+        ({}, {"embeddings": (7,)}, "expected tensor indices from 0 to 6, found 7"),
         ({}, {"embeddings": (3, 3)}, "found 3 after 3"),
         ({}, {"embeddings": tuple(range(7))}, 'set round.average to "mean"'),
         ({}, {"embeddings": (-1,)}, "at least 0"),
@@ -443,7 +443,7 @@ def test_norms_of_a_chunk_are_bounded() -> None:
     """A chunk of ten thousand tensors and 256 members would be ten megabytes of norms."""
     layers = (tuple([4] * 4096),) * 4
     size = sum(map(sum, layers))
-    with pytest.raises(ManifestError, match="the most is 63"):
+    with pytest.raises(ManifestError, match="the maximum is 63"):
         Manifest.make(
             "norms", parameters=size, theta0="00" * 32, round={"average": "radial", "max_group": 256},
             state={"chunk": 1 << 14, "layers": layers},

@@ -256,7 +256,7 @@ def test_a_proof_that_grows_too_long_is_cut_from_below_and_what_is_known_stays(m
             store.tidy(position.head)
     assert len(disk.names("lineage")) == 3
     assert len(warned) == 1
-    assert "a new one is due" in warned[0]
+    assert "should publish a new one" in warned[0]
     for opened_again in (store, store_on(disk)):
         assert opened_again.lineage.holds(chain[-1][2].head.id)
         last = msgspec.msgpack.decode(list(opened_again.bodies(chain[-1][2].head.id, 1))[-1])
