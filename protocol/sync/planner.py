@@ -1,0 +1,681 @@
+"""Finds a sync plan: a verified chain of commits from a state that we can obtain to the best head on offer.
+
+The planner asks several peers for their heads and downloads the log that leads to the best one. It checks that every
+commit is signed by a majority of its roster and follows from its parent. It then picks the starting point that costs
+the fewest bytes: a state that this peer can restore itself, or a checkpoint whose digest the next commit attests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import accumulate
+
+from atoll.protocol.base.errors import (
+    Fault,
+    NetworkDown,
+    PeerMisbehaved,
+    PeerSlow,
+    PeerUnreachable,
+    TransportError,
+    fault_of,
+)
+from atoll.protocol.codecs import averages_codec, get_codec
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.rules.commits import (
+    START,
+    Position,
+    averaged_tokens,
+    check_body,
+    check_child,
+    parent_of,
+    position_of,
+    rank_before,
+    verify_commit,
+)
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.storage.anchor_proofs import MAX_LINEAGE, MAX_LINEAGE_BYTES
+from atoll.protocol.storage.checkpoints import digest_of
+from atoll.protocol.wire.anchor import Anchor, could_hold
+from atoll.protocol.wire.identity import Signer
+from atoll.protocol.wire.messages import (
+    MAX_MEMBERS,
+    NO_DIGEST,
+    Body,
+    Commit,
+    Head,
+    better,
+    decode,
+    encode,
+    hash_of,
+    head_of,
+)
+from atoll.protocol.wire.transport import PeerId, Stream, Transport
+
+from .anchor_gossip import AnchorTracker
+from .client import SLOWEST, Declined, ask, expect, receive_response, send_request
+from .messages import (
+    PAGE_BYTES,
+    PAGE_COMMITS,
+    PROTOCOL,
+    Bodies,
+    Chain,
+    Data,
+    GetChain,
+    GetHashes,
+    GetHeads,
+    GetLineage,
+    Heads,
+)
+
+MAX_LOG = 1 << 14
+"""Maximum number of commits that one serving peer can make us verify."""
+WAY = 20
+"""Time limit for a peer's whole log, in multiples of the request timeout. The time for one response is added."""
+LINEAGE_RATE = 256e3
+"""Minimum rate in bytes per second for an anchor proof, which can be 64 MiB. Below it, another peer is asked."""
+_HASH = 32
+
+
+class Differs(PeerMisbehaved):
+    """A peer's checkpoint does not match the digest that a commit attests.
+
+    Either of the two may be false, so the peer is not banned. Otherwise one false commit would cut a new peer off from
+    all honest peers.
+    """
+
+
+@dataclass(frozen=True)
+class Step:
+    """A verified commit of a sync plan, and the chain's position after it."""
+
+    commit: Commit
+    position: Position
+
+
+@dataclass(frozen=True)
+class Start:
+    """A checkpoint to start from. Its digest is attested by the signed commit that follows it."""
+
+    position: Position
+    digest: bytes
+    hashes: bytes
+    """The concatenated 32-byte blob hashes, from which the digest is computed."""
+    donors: list[PeerId]
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A sync plan: a starting state, and the verified commits that lead from it to a better head."""
+
+    head: Head
+    base: Head
+    """The head of the starting state: :attr:`checkpoint` if that is set, or else a state the caller can restore."""
+    checkpoint: Start | None
+    steps: list[Step]
+    """The commits from ``base`` to ``head``. ``Fetcher.replay`` fetches their chunks."""
+    donors: list[PeerId]
+    anchored: bytes = b""
+    """The id of the anchored commit, if ``head`` was shown to descend from it."""
+    lineage: Sequence[bytes] = ()
+    """The bodies between the anchor and ``base`` that prove this descent, unless the caller already has them."""
+    path: Sequence[Head] = ()
+    """The verified heads that were examined on the chain to ``head``, including those that the plan skips."""
+    leapt: Sequence[Step] = ()
+    """The verified commits below ``base`` that are skipped by starting from a checkpoint, as far as they were read."""
+    offered: Mapping[PeerId, Head] = field(default_factory=dict)
+    """The best head that each serving peer claims to have."""
+
+
+class Planner:
+    """Finds verified sync plans, and tracks which serving peers can be trusted.
+
+    This is the base class of :class:`~.fetcher.Fetcher`, which documents the arguments.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        manifest: Manifest,
+        layout: ChunkLayout,
+        signer: Signer,
+        *,
+        report: Callable[[PeerId, str, Fault], None],
+        guide: AnchorTracker | None,
+        joins: Callable[[], bool],
+    ) -> None:
+        self._transport = transport
+        self._manifest = manifest
+        self._layout = layout
+        self._signer = signer
+        self._codec = get_codec(manifest.codec.name)
+        self._report = report
+        self._guide = guide
+        self._joins = joins
+        self._silence = manifest.round.silence
+        self._patience = 2 * self._silence
+        """Seconds to wait for a byte from a peer that has no substitute. Other peers get one failure timeout."""
+        self._liars: dict[PeerId, None] = {}
+        """Peers that violated the protocol. They are not asked again."""
+        self.vain: dict[PeerId, None] = {}
+        """Peers that, during the last plan, were too slow to prove their claimed head or sent a false proof."""
+        self.mute: dict[PeerId, None] = {}
+        """Peers that, during the last plan, did not answer the request for their head."""
+        self.shown: dict[PeerId, Head] = {}
+        """Each peer's head, if it has an outer step and its commits were verified while the caller had no state."""
+        count = layout.count
+        # Besides its fixed fields, a commit lists every member, and the hash and contributors of every chunk.
+        self._commit_limit = count * (_HASH + MAX_MEMBERS // 8 + 8) + MAX_MEMBERS * 512 + 4096
+
+    async def plan(
+        self,
+        donors: Sequence[PeerId],
+        current: Head,
+        starts: Mapping[bytes, Head],
+        missing: Callable[[bytes], int] | None = None,
+    ) -> Plan | None:
+        """Find a verified sync plan that leads to the best head that the peers offer.
+
+        Args:
+            donors: The peers to ask.
+            current: The caller's own head.
+            starts: The heads that the caller can restore itself (:meth:`Store.restorable`), including the initial state
+                under :data:`NO_DIGEST`.
+            missing: Returns how many bytes of a commit's checkpoint the caller lacks (:meth:`Store.bytes_missing`). It
+                is called in a worker thread. By default, whole checkpoints count as missing.
+
+        Returns:
+            The plan, or None if no peer offers a better head.
+
+        Raises:
+            TransportError: No peer answers, or a better head is offered but cannot be verified.
+            NetworkDown: This machine cannot reach the network.
+        """
+        self.mute, self.vain = {}, {}
+        asked = _Asked(self._trusted(donors), self._offer, lambda offer: better(offer.best, current) or offer.anchored)
+        try:
+            # Do not wait for silent peers. The run continues meanwhile, so a late plan would lead to a head that
+            # everyone has already left.
+            await asked.first(self._patience / 10)
+            failed: TransportError | None = None
+            if not asked.complete:
+                try:
+                    plan = await self._choose(asked, current, starts, missing)
+                    if plan is not None and (plan.anchored or self._guide is None or self._guide.newest is None):
+                        return plan
+                except TransportError as error:
+                    failed = error  # a peer that has not answered yet may still succeed
+            await asked.all()
+            if failed is None or asked.offers():
+                plan = await self._choose(asked, current, starts, missing)
+                if plan is not None or failed is None:
+                    return plan
+            raise failed
+        finally:
+            await asked.close()
+
+    async def _choose(
+        self,
+        asked: _Asked,
+        current: Head,
+        starts: Mapping[bytes, Head],
+        missing: Callable[[bytes], int] | None,
+    ) -> Plan | None:
+        """Like :meth:`plan`, but use only the offers that have arrived so far."""
+        offers = asked.offers()
+        if not offers:
+            if asked.down is not None:
+                raise asked.down
+            raise PeerUnreachable(f"none of {len(asked.donors)} peers reported its head")
+        anchor, claims = self._anchored(offers)
+        mine = anchor is not None and self._guide is not None and self._guide.holds(current.id)
+        unshown: Plan | None = None
+        failed = False
+        tried: set[PeerId] = set()
+        for peer in sorted(offers, key=lambda peer: (peer not in claims, _rank(offers[peer].best))):
+            head = offers[peer].best
+            if not better(head, current) if (peer in claims) == mine else mine:
+                # The remaining offers are no better than our head, and unverified claims do not count.
+                return unshown
+            try:
+                tried.add(peer)
+                others = not asked.complete or any(
+                    other not in tried and better(offer.best, current) and (other in claims) == (peer in claims)
+                    for other, offer in offers.items()
+                )
+                plan = await self._way(
+                    peer, head, offers, starts, missing, anchor, ask=peer in claims,
+                    patience=self._silence if others else self._patience,
+                )  # fmt: skip
+                plan = replace(plan, offered={donor: offer.best for donor, offer in offers.items()})
+                self.vain.pop(peer, None)
+            except TransportError as error:
+                failed = True
+                self._drop(peer, error)
+                if not isinstance(error, Declined) and fault_of(error) in (Fault.SLOW, Fault.HOSTILE):
+                    self.vain[peer] = None
+                if not asked.complete and fault_of(error) in (Fault.GONE, Fault.SLOW):
+                    continue  # if no other peer has an offer, this one is retried with the full timeout
+                if not isinstance(error, Declined):
+                    asked.forget(peer)
+                    del offers[peer]
+                continue
+            if plan.anchored or anchor is None:
+                return plan
+            # Keep this as a fallback: a chain can be right even if no peer still has its anchor proof.
+            if not mine and better(head, current) and (unshown is None or better(head, unshown.head)):
+                unshown = plan
+            if peer not in claims:
+                return unshown
+        if unshown is None and failed:
+            raise TransportError("peers offer a better head, but its chain could not be verified")
+        return unshown
+
+    def _anchored(self, offers: Mapping[PeerId, Heads]) -> tuple[Anchor | None, set[PeerId]]:
+        """Learn the anchors in the offers, and return the newest with the peers that claim to descend from it."""
+        if self._guide is None:
+            return None, set()
+        for peer, offer in offers.items():
+            self._guide.told(peer, offer.anchor, offer.anchored)
+        anchor = self._guide.newest
+        if anchor is None:
+            return None, set()
+        return anchor, {
+            peer for peer, offer in offers.items() if self._guide.claims(peer) and could_hold(anchor, offer.best)
+        }
+
+    def refuted(self, head: Head) -> None:
+        """Remove a head from :attr:`shown`, because its chain has a false commit and no peer can have its state."""
+        self.shown = {peer: other for peer, other in self.shown.items() if other != head}
+
+    async def log(self, peer: PeerId, head: Head, first: int = 0) -> list[Step]:
+        """Fetch and verify a peer's commits up to ``head``, from height ``first`` or as low as its log reaches.
+
+        Raises:
+            TransportError: The peer fails or sends an invalid log.
+        """
+        return await self._chain(peer, head, first, self._patience)
+
+    async def _offer(self, peer: PeerId) -> Heads | NetworkDown | None:
+        try:
+            # Use one overall timeout, so that a peer that answers "wait" forever cannot block the others.
+            async with asyncio.timeout(self._patience):
+                offer = await ask(self._transport, peer, GetHeads(), Heads, limit=1 << 16, patience=self._patience)
+        except NetworkDown as error:
+            return error
+        except (TransportError, TimeoutError) as error:
+            if fault_of(error) in (Fault.GONE, Fault.SLOW):
+                self.mute[peer] = None
+            self._drop(peer, error)
+            return None
+        return offer
+
+    async def _way(
+        self,
+        peer: PeerId,
+        head: Head,
+        offers: Mapping[PeerId, Heads],
+        starts: Mapping[bytes, Head],
+        missing: Callable[[bytes], int] | None,
+        anchor: Anchor | None,
+        *,
+        ask: bool,
+        patience: float,
+    ) -> Plan:
+        """Build a verified sync plan for one peer's head.
+
+        Args:
+            peer: The peer whose log is used.
+            head: The head that it claims.
+            offers: The offers of all peers.
+            starts: As in :meth:`plan`.
+            missing: As in :meth:`plan`.
+            anchor: The anchor from which the head may descend.
+            ask: Whether to request an anchor proof if the log itself does not provide one.
+            patience: Seconds to wait for a byte from the peer.
+        """
+        own = max((start.height for start in starts.values() if start.height < head.height), default=0)
+        if head.id in starts:
+            if head != starts[head.id]:
+                raise PeerMisbehaved("a head that does not match its commit", peer)
+            below = await self._lineage(peer, [head], starts, anchor, ask, patience)
+            return Plan(head, head, None, [], list(offers), *_shown(anchor, below, [], head))
+        steps = await self._chain(peer, head, own + 1, patience)
+        if steps[0].position.head.height == own + 1 > 1 and steps[0].commit.body.parent not in starts:
+            # The peer is on another fork, so fetch its log from as low as it reaches.
+            steps = await self._chain(peer, head, 0, patience)
+        ids = [step.commit.body.parent for step in steps]
+        # The first body describes its own parent. If we have that parent, the description must match.
+        lowest = self._parent_of(steps[0].commit.body)
+        if lowest != starts.get(lowest.id, lowest):
+            raise PeerMisbehaved("a log whose first parent does not match our copy of that commit", peer)
+        if self._joins() and head.outer_step:
+            self.shown[peer] = head
+        path = [*(step.position.head for step in reversed(steps)), lowest]
+        below = await self._lineage(peer, path, starts, anchor, ask, patience)
+        mine = next((at for at in reversed(range(len(ids))) if ids[at] in starts), None)
+        held: dict[bytes, list[PeerId]] = {}
+        for other, heads in offers.items():
+            for checkpoint in heads.checkpoints:
+                held.setdefault(checkpoint.id, []).append(other)
+        donors = [other for other in offers if not better(head, offers[other].best)]
+        donors += [other for other in offers if other not in donors]
+        spent: dict[PeerId, float] = {}
+        for at in await self._cheaper(steps, mine, held, missing):
+            start = await self._start(steps[at].commit.body, held[ids[at]], spent)
+            if start is not None:
+                base = start.position.head
+                shown = _shown(anchor, below, steps, base)
+                return Plan(head, base, start, steps[at:], donors, *shown, path, leapt=steps[:at])
+        if mine is None:
+            raise Declined(f"nobody offers a state from which {peer}'s head can be reached")
+        base = self._parent_of(steps[mine].commit.body)
+        return Plan(head, base, None, steps[mine:], donors, *_shown(anchor, below, steps, base), path)
+
+    async def _cheaper(
+        self,
+        steps: Sequence[Step],
+        mine: int | None,
+        held: Mapping[bytes, object],
+        missing: Callable[[bytes], int] | None,
+    ) -> list[int]:
+        """Return the indices of the steps at whose parent it pays to start from a checkpoint in ``held``.
+
+        A checkpoint qualifies if it and the averages after it take fewer bytes than replaying from step ``mine``. The
+        cheapest comes first, and the newest wins a tie.
+        """
+        above = list(accumulate((self._cost([step]) for step in reversed(steps)), initial=0))[:0:-1]
+        ids = [step.commit.body.parent for step in steps]
+        places = [
+            at for at in reversed(range(len(ids)))
+            if ids[at] in held and ids[at] != NO_DIGEST and (mine is None or above[at] < above[mine])
+        ]  # fmt: skip
+        whole = 8 * self._layout.parameters
+        if missing is None or not places:
+            lacks = [whole] * len(places)
+        else:
+            lacks = await self._transport.offload(lambda: [missing(ids[at]) for at in places])
+        cost = {at: lack + above[at] for at, lack in zip(places, lacks, strict=True)}
+        return [at for at in sorted(cost, key=cost.__getitem__) if mine is None or cost[at] < above[mine]]
+
+    async def _lineage(
+        self, peer: PeerId, path: Sequence[Head], starts: Mapping[bytes, Head], anchor: Anchor | None, ask: bool,
+        patience: float,
+    ) -> list[bytes] | None:  # fmt: skip
+        """Fetch the bodies between the anchor and a path of verified commits, newest first.
+
+        Each body must be valid and must match, in every field, the parent head that its child describes, down to the
+        anchored commit as the owner signed it. The chain weight between the two therefore cannot be forged.
+
+        Returns:
+            The bodies, or None if the peer cannot prove that the path descends from the anchor. The list is empty if
+            the path includes the anchor, or a local commit that is known to descend from it.
+
+        Raises:
+            PeerMisbehaved: The peer sent other bodies than those requested.
+        """
+        if anchor is None or self._guide is None:
+            return None
+        for head in path:
+            if head.id == anchor.head.id:
+                return [] if head == anchor.head else None
+            if head.id in starts and self._guide.holds(head.id):
+                return [] if head == starts[head.id] else None
+        if not ask:
+            return None
+        limit = PAGE_BYTES + self._commit_limit + 4096
+        stream = await self._transport.open(peer, PROTOCOL, timeout=patience)
+        try:
+            async with asyncio.timeout(WAY * patience + limit / SLOWEST) as end:
+                return await self._bodies(stream, path[-1], anchor, limit, patience, end)
+        except Declined:
+            return None
+        except TimeoutError:
+            raise PeerSlow(f"{peer} takes too long to prove that its head descends from the anchor", peer) from None
+        finally:
+            await stream.close()
+
+    async def _bodies(
+        self, stream: Stream, wanted: Head, anchor: Anchor, limit: int, patience: float, end: asyncio.Timeout
+    ) -> list[bytes] | None:
+        """Fetch the bodies for :meth:`_lineage` over an open stream, with at most ``limit`` bytes per response.
+
+        Each page extends the timeout ``end`` by its transfer time at :data:`LINEAGE_RATE`.
+        """
+        peer, size = stream.peer, 0
+        bodies: list[bytes] = []
+        while wanted.height > anchor.head.height:
+            if size > MAX_LINEAGE_BYTES or len(bodies) > MAX_LINEAGE:
+                return None
+            await send_request(stream, GetLineage(wanted.id, anchor.head.height), patience)
+            page = expect(await receive_response(self._transport, stream, limit, patience), Bodies, peer)
+            before = size
+            for data in page.bodies:
+                if wanted.height <= anchor.head.height:
+                    raise PeerMisbehaved("bodies below what was asked for", peer)
+                wanted = await self._transport.offload(self._base_in, data, wanted, peer)
+                size += len(data)
+            bodies += page.bodies
+            # A short page means that the peer has no more. Accepting short pages would let it stall us for days.
+            if wanted.height > anchor.head.height and len(page.bodies) < PAGE_COMMITS and size - before <= PAGE_BYTES:
+                return None
+            end.reschedule((end.when() or 0.0) + (size - before) / LINEAGE_RATE)
+        return bodies if wanted == anchor.head else None
+
+    def _base_in(self, data: bytes, wanted: Head, peer: PeerId) -> Head:
+        """Return a body's parent head. Raises :class:`PeerMisbehaved` if the body is invalid or not ``wanted``."""
+        body = decode(data, Body, peer)
+        if encode(body) != data or head_of(body, hash_of(body)) != wanted:
+            raise PeerMisbehaved("a body that is not the one asked for", peer)
+        try:
+            check_body(body, self._manifest, self._layout)
+        except PeerMisbehaved as error:
+            raise PeerMisbehaved(f"a lineage with {error}", peer) from None
+        return self._parent_of(body)
+
+    def _cost(self, steps: Sequence[Step]) -> int:
+        """Estimate the bytes of averaged chunks that replaying these steps would fetch."""
+        kind = averages_codec(self._codec.name)
+        chunks = [self._layout.wire(f).chunk for f in range(self._layout.fragments)]
+        bodies = [step.commit.body for step in steps]
+        return sum(
+            kind.average_size(chunks[body.fragment], len(body.seal.members)) * len(body.chunks) for body in bodies
+        )
+
+    async def _chain(self, peer: PeerId, head: Head, first: int, patience: float) -> list[Step]:
+        """Fetch and verify the commits up to ``head``, from height ``first`` or as low as the peer's log reaches."""
+        limit = PAGE_BYTES + self._commit_limit + 4096
+        longest = WAY * patience + limit / SLOWEST
+        stream = await self._transport.open(peer, PROTOCOL, timeout=patience)
+        try:
+            async with asyncio.timeout(longest):
+                return await self._pages(stream, head, first, limit, patience)
+        except TimeoutError:
+            raise PeerSlow(f"{peer} did not send the log up to its head within {longest:.0f} s") from None
+        finally:
+            await stream.close()
+
+    async def _pages(self, stream: Stream, head: Head, first: int, limit: int, patience: float) -> list[Step]:
+        """Fetch the commits for :meth:`_chain` over an open stream, with at most ``limit`` bytes per response."""
+        peer = stream.peer
+        steps: list[Step] = []
+        while not steps or steps[-1].position.head.id != head.id:
+            after = first if not steps else steps[-1].position.head.height + 1
+            if len(steps) > MAX_LOG or after > head.height:
+                raise PeerMisbehaved(f"a log of {len(steps)} commits that does not end in the head it claims", peer)
+            await send_request(stream, GetChain(head.id, after), patience)
+            page = expect(await receive_response(self._transport, stream, limit, patience), Chain, peer)
+            if not page.commits:
+                raise PeerMisbehaved("an empty page of commits", peer)
+            if steps and decode(page.commits[0], Commit, peer).body.height > after:
+                raise PeerSlow(f"{peer} pruned the next commits from its log during the transfer")
+            steps += await self._transport.offload(self._verify, page.commits, steps[-1:], peer)
+            reached = steps[-1].position.head
+            if reached.height > head.height:
+                raise PeerMisbehaved("a log that goes past the head it claims", peer)
+            # A short page means that the peer's next commit is damaged. Accepting short pages would let it stall us for
+            # days.
+            if reached.id != head.id and len(page.commits) < PAGE_COMMITS and sum(map(len, page.commits)) <= PAGE_BYTES:
+                raise PeerSlow(f"{peer} has its log up to round {reached.round} only, and claims round {head.round}")
+        if steps[-1].position.head != head:
+            raise PeerMisbehaved("a head that does not match its commit", peer)
+        return steps
+
+    def _verify(self, commits: Sequence[bytes], before: Sequence[Step], peer: PeerId) -> list[Step]:
+        parent = before[0].position if before else None
+        steps = []
+        try:
+            for data in commits:
+                commit = decode(data, Commit, peer)
+                if encode(commit) != data:
+                    raise PeerMisbehaved("a commit that is not in its canonical form", peer)
+                commit_id = verify_commit(commit, self._manifest, self._layout, self._signer)
+                check_child(commit.body, parent or self._base_of(commit.body), self._manifest, self._layout)
+                parent = position_of(commit.body, commit_id)
+                steps.append(Step(commit, parent))
+        except PeerMisbehaved as error:
+            # Blame the serving peer, whoever made the invalid commit, because it forwarded it unchecked.
+            raise PeerMisbehaved(f"a log with {error}", peer) from None
+        return steps
+
+    def _base_of(self, body: Body) -> Position:
+        """Derive the chain's position before a commit from its body alone."""
+        if body.parent == NO_DIGEST:
+            if body.state != bytes.fromhex(self._manifest.state.theta0):
+                raise PeerMisbehaved("a first commit whose initial state differs from the manifest's")
+            return START
+        cursor = body.cursor - sum(lease.span.count for lease in body.leases)
+        tokens = body.tokens - averaged_tokens(body.seal, body.chunks, self._layout)
+        if cursor < 0 or tokens < 0:
+            raise PeerMisbehaved("a body whose cursor or tokens are less than its own share")
+        return Position(self._parent_of(body), cursor, tokens, rank_before(body.seal, self._manifest))
+
+    def _parent_of(self, body: Body) -> Head:
+        return parent_of(body, self._manifest, self._layout)
+
+    async def _start(self, child: Body, donors: Sequence[PeerId], spent: dict[PeerId, float]) -> Start | None:
+        """Fetch a checkpoint's blob hashes from the first peer whose hashes match the digest that ``child`` attests.
+
+        Args:
+            child: The body of the commit after the checkpoint.
+            donors: The peers that claim to hold the checkpoint.
+            spent: Seconds that each peer has wasted during this plan, updated in place. A peer can claim many
+                checkpoints, so it is skipped once this exceeds the time limit of one response.
+        """
+        honest = list(donors)
+        limit = 2 * self._layout.count * _HASH
+        for peer in donors:
+            patience = self._silence if peer != donors[-1] else self._patience
+            if spent.get(peer, 0.0) > 4 * patience:
+                honest.remove(peer)
+                continue
+            began = self._transport.now()
+            try:
+                request = GetHashes(child.parent)
+                found = await ask(self._transport, peer, request, Data, limit=limit, patience=patience)
+                if digest_of(self._layout, found.data) != child.state:
+                    raise Differs("checkpoint hashes that do not match the attested digest", peer)
+                return Start(self._base_of(child), child.state, found.data, honest)
+            except TransportError as error:
+                if not isinstance(error, Declined):
+                    self._drop(peer, error)
+                honest.remove(peer)
+                spent[peer] = spent.get(peer, 0.0) + self._transport.now() - began
+        return None
+
+    def _trusted(self, donors: Sequence[PeerId]) -> list[PeerId]:
+        return [peer for peer in donors if peer not in self._liars and peer != self._transport.peer_id]
+
+    def _drop(self, peer: PeerId, error: TransportError | TimeoutError) -> None:
+        """Report a failed peer, and ban it if it lied. :class:`NetworkDown` is not its fault and is raised again."""
+        if isinstance(error, NetworkDown):
+            raise error
+        if isinstance(error, PeerMisbehaved) and not isinstance(error, Differs):
+            self._liars[peer] = None
+        self._report(peer, str(error) or "it does not answer in time", fault_of(error))
+
+
+class _Asked:
+    """Asks several peers for their heads concurrently, and collects their answers.
+
+    Args:
+        donors: The peers to ask.
+        offer: Asks one peer.
+        promising: Returns whether an answer is worth acting on.
+    """
+
+    def __init__(
+        self,
+        donors: Sequence[PeerId],
+        offer: Callable[[PeerId], Awaitable[Heads | NetworkDown | None]],
+        promising: Callable[[Heads], bool],
+    ) -> None:
+        self.donors = donors
+        self.down: NetworkDown | None = None
+        """The error, if our own network turned out to be down."""
+        self._offer = offer
+        self._promising = promising
+        self._said: dict[PeerId, Heads] = {}
+        self._hoped = asyncio.Event()
+        loop = asyncio.get_running_loop()
+        self._tasks = [loop.create_task(self._ask(peer), name=f"the head of {peer}") for peer in donors]
+
+    @property
+    def complete(self) -> bool:
+        """Whether every request has finished or failed."""
+        return all(task.done() for task in self._tasks)
+
+    def offers(self) -> dict[PeerId, Heads]:
+        """Return the answers so far, in the order of ``donors``."""
+        return {peer: self._said[peer] for peer in self.donors if peer in self._said}
+
+    def forget(self, peer: PeerId) -> None:
+        """Discard a peer's answer."""
+        self._said.pop(peer, None)
+
+    async def first(self, more: float) -> None:
+        """Wait for a promising answer and then ``more`` seconds for the rest, or until all requests have ended."""
+        while not self.complete:
+            self._hoped.clear()
+            if any(self._promising(offer) for offer in self._said.values()):
+                await asyncio.wait(self._tasks, timeout=more)
+                return
+            await self._hoped.wait()
+
+    async def all(self) -> None:
+        """Wait until every request has ended. Each has its own timeout."""
+        await asyncio.gather(*self._tasks)
+
+    async def close(self) -> None:
+        """Cancel the outstanding requests."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _ask(self, peer: PeerId) -> None:
+        try:
+            answer = await self._offer(peer)
+            if isinstance(answer, Heads):
+                self._said[peer] = answer
+            elif answer is not None:
+                self.down = self.down or answer
+        finally:
+            asyncio.get_running_loop().call_soon(self._hoped.set)  # runs after this task is done
+
+
+def _shown(
+    anchor: Anchor | None, below: Sequence[bytes] | None, steps: Sequence[Step], base: Head
+) -> tuple[bytes, list[bytes]]:
+    """Return a plan's ``anchored`` and ``lineage`` fields: the anchored commit, and the proof up to ``base``."""
+    if anchor is None or below is None:
+        return b"", []
+    inside = [
+        encode(step.commit.body) for step in steps if anchor.head.height < step.position.head.height <= base.height
+    ]
+    return anchor.head.id, [*below, *inside]
+
+
+def _rank(head: Head) -> tuple[int, int, bytes]:
+    """Sort key that puts the best head first, in the order of :func:`~atoll.protocol.wire.messages.better`."""
+    return -head.weight, -head.height, head.id
