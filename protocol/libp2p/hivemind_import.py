@@ -34,7 +34,7 @@ def open_package(name: str) -> ModuleType:
     if outer:
         open_package(outer)
     spec = importlib.util.find_spec(name)
-    found = _collected(name, Path(spec.origin)) if spec is not None and spec.origin is not None else None
+    found = _parse_init(name, Path(spec.origin)) if spec is not None and spec.origin is not None else None
     if spec is None or found is None:
         return importlib.import_module(name)
     sources, constants = found
@@ -61,7 +61,7 @@ def open_package(name: str) -> ModuleType:
     return module
 
 
-def _collected(name: str, init: Path) -> tuple[dict[str, tuple[str, str]], dict[str, object]] | None:
+def _parse_init(name: str, init: Path) -> tuple[dict[str, tuple[str, str]], dict[str, object]] | None:
     """Where each imported name of a package comes from, module and name there, and its constants.
 
     None for what is no package, or whose ``__init__.py`` does something else too, or names something like a module of
@@ -87,7 +87,7 @@ def _collected(name: str, init: Path) -> tuple[dict[str, tuple[str, str]], dict[
 
 
 @contextlib.contextmanager
-def _these_parts_alone() -> Iterator[None]:
+def _isolated_import() -> Iterator[None]:
     start_method = multiprocessing.get_start_method(allow_none=True)
     for package in ("hivemind", "hivemind.utils", "hivemind.dht"):
         open_package(package)
@@ -97,7 +97,7 @@ def _these_parts_alone() -> Iterator[None]:
     logging.addLevelName(logging.WARNING, "WARNING")
 
 
-with _these_parts_alone():
+with _isolated_import():
     import hivemind.hivemind_cli
     from hivemind.dht.node import DHTNode
     from hivemind.dht.protocol import DHTProtocol

@@ -22,523 +22,29 @@ cost of computing unless ``offload_seconds`` says so. Nothing is global: several
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import math
 import random
-import struct
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
-from typing import Any, ParamSpec, TypeVar
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from typing import Any, TypeVar
 
-from blake3 import blake3
+from atoll.protocol.base.errors import SimulationError
+from atoll.protocol.wire.transport import PeerId
 
-from atoll.protocol.base.errors import PeerUnreachable, SimulationError, TransportError
-from atoll.protocol.wire.stream_quota import StreamQuota
-from atoll.protocol.wire.transport import Dht, PeerId, Standing, Stream, Transport
-
-from .links import Link, Nic, SimStream, Wire, WireObserver
-from .loop import DEAD, FROZEN, RUNNING, SimLoop
+from .dht import Record, RecordStore, Validator
+from .host import EPOCH, Dial, Program, SimHost, SimTransport
+from .links import Link
+from .loop import SimLoop
 from .loop import run as run_loop
+from .stream import SimStream, Wire, WireObserver
+from .trace import Trace
 
-P = ParamSpec("P")
-R = TypeVar("R")
+__all__ = ["EPOCH", "Cut", "SimHost", "SimNetwork", "SimTransport"]
+
 T = TypeVar("T")
 
-EPOCH = 1_750_000_000.0
-"""Unix time at virtual second 0 on a host whose clock is right."""
 MIB = 1 << 20
 
-Program = Callable[["SimTransport"], Coroutine[Any, Any, Any]]
 EventHook = Callable[["SimHost", str, Mapping[str, Any]], None]
-Validator = Callable[[str, PeerId, bytes], bool]
-
-_log = logging.getLogger(__name__)
-_FRAME = struct.Struct("<dIQ?")
-_HASH_AT_ONCE = 1 << 16
-
-
-class Trace:
-    """A running BLAKE3 over everything that happened in a network: equal hashes, equal runs.
-
-    Status changes and delivered frames go in by themselves; ``add`` puts in more. With ``keep`` the records stay in
-    ``records`` as (time, kind, fields), frames by their length.
-    """
-
-    def __init__(self, loop: SimLoop, *, keep: bool = False) -> None:
-        self._loop = loop
-        self._hash = blake3()
-        self._hashed = bytearray()
-        """What is yet to be hashed: many small pieces cost more than one large one."""
-        self.keep = keep
-        self.records: list[tuple[float, str, tuple[Any, ...]]] = []
-        self.hook: Callable[[float, str, tuple[Any, ...]], None] | None = None
-        """Called with every record."""
-
-    def add(self, kind: str, *fields: Any) -> None:
-        """A record. Fields enter by their ``repr``; give it nothing that prints an address or a set."""
-        if self._loop.is_closing():
-            return  # the run is over; what its remains do is no part of it
-        now = self._loop.clock
-        self._hashed += f"{now!r} {kind} {fields!r}\n".encode()
-        self._note(now, kind, fields)
-
-    def frame(self, wire: int, back: bool, source: str, target: str, frame: bytes) -> None:
-        """A frame has arrived over a wire, whose ends :meth:`add` has named; ``back``: at the end that opened it."""
-        if self._loop._closing:
-            return
-        now, hashed = self._loop.clock, self._hashed
-        hashed += _FRAME.pack(now, wire, len(frame), back)
-        hashed += frame
-        if len(hashed) > _HASH_AT_ONCE:
-            self._flush()
-        if self.keep or self.hook is not None:
-            self._note(now, "frame", (source, target, wire, len(frame)))
-
-    def _note(self, now: float, kind: str, fields: tuple[Any, ...]) -> None:
-        if self.keep:
-            self.records.append((now, kind, fields))
-        if self.hook is not None:
-            self.hook(now, kind, fields)
-
-    def _flush(self) -> None:
-        self._hash.update(self._hashed)
-        self._hashed.clear()
-
-    def hexdigest(self) -> str:
-        self._flush()
-        return str(self._hash.hexdigest())
-
-
-class _Record:
-    __slots__ = ("expires", "holders", "value")
-
-    def __init__(self, value: bytes, expires: float, holders: set[str]) -> None:
-        self.value = value
-        self.expires = expires  # by the wall clock
-        self.holders = holders  # names of the hosts that store it
-
-
-class _Store:
-    """The DHT's records: key → publisher → versions. A host sees what the hosts that it reaches store."""
-
-    def __init__(self) -> None:
-        self._keys: dict[str, dict[PeerId, list[_Record]]] = {}
-
-    def put(self, key: str, peer: PeerId, record: _Record) -> None:
-        """Store; where a version that expires later is stored, that one stays."""
-        peers = self._keys.setdefault(key, {})
-        versions = peers.setdefault(peer, [])
-        for old in versions:
-            if old.expires <= record.expires:
-                old.holders -= record.holders
-            else:
-                record.holders -= old.holders
-        versions.append(record)
-        self._keep(peers, lambda record: bool(record.holders))
-
-    def read(self, key: str, visible: frozenset[str], wall: float) -> dict[PeerId, bytes]:
-        found: dict[PeerId, bytes] = {}
-        for peer, versions in self._keys.get(key, {}).items():
-            best = 0.0
-            for record in versions:
-                if record.expires > max(wall, best) and not visible.isdisjoint(record.holders):
-                    best = record.expires
-                    found[peer] = record.value
-        return found
-
-    def forget(self, host: str) -> None:
-        """A host has lost what it stored."""
-        for peers in self._keys.values():
-            for versions in peers.values():
-                for record in versions:
-                    record.holders.discard(host)
-            self._keep(peers, lambda record: bool(record.holders))
-
-    def expire(self, key: str, wall: float) -> None:
-        """Forget what expired before ``wall``, so that a long run does not fill the memory."""
-        if key in self._keys:
-            self._keep(self._keys[key], lambda record: record.expires > wall)
-
-    @staticmethod
-    def _keep(peers: dict[PeerId, list[_Record]], wanted: Callable[[_Record], bool]) -> None:
-        for peer in list(peers):
-            versions = peers[peer] = [record for record in peers[peer] if wanted(record)]
-            if not versions:
-                del peers[peer]
-
-
-class SimDht(Dht):
-    """One host's view of the simulated DHT.
-
-    Hosts behind NAT store nothing for others. A record is stored by every host that the publisher reaches and becomes
-    readable after ``dht_delay``; a reader sees what those store that it reaches then, unexpired by its own wall clock.
-    """
-
-    def __init__(self, transport: SimTransport) -> None:
-        self._transport = transport
-
-    async def publish(self, key: str, value: bytes, expires_in: float) -> bool:
-        transport = self._transport
-        network, host = transport.host.network, transport.host
-        if not await transport.pause(2 * network.latency_of(host.name, host.name)):
-            return False
-        expires = transport.wall() + expires_in
-        holders = set(network.reach(host))
-        if not holders or (network.validator is not None and not network.validator(key, transport.peer_id, value)):
-            return False
-        record = _Record(bytes(value), expires, holders)
-        network.loop.kernel_at(
-            network.loop.clock + network.dht_delay, network.store_record, key, transport.peer_id, record
-        )
-        return True
-
-    async def read(self, key: str) -> Mapping[PeerId, bytes]:
-        transport = self._transport
-        network, host = transport.host.network, transport.host
-        if not await transport.pause(2 * network.latency_of(host.name, host.name)):
-            return {}
-        return network.records.read(key, network.reach(host), transport.wall())
-
-
-class _Dial:
-    """One attempt to open a stream."""
-
-    def __init__(self, transport: SimTransport, protocol: str) -> None:
-        self.transport = transport
-        self.protocol = protocol
-        self.abandoned = False
-        self.answer: asyncio.Future[SimStream | str] = transport.nic.loop.create_future()
-
-    def tell(self, answer: SimStream | str) -> None:
-        if self.abandoned or self.answer.done():
-            if isinstance(answer, SimStream):
-                answer.shut()
-        else:
-            if isinstance(answer, SimStream):
-                answer.last_heard = answer.nic.host.monotonic()
-            self.answer.set_result(answer)
-
-    def abandon(self) -> None:
-        self.abandoned = True
-        if self.answer.done() and not self.answer.cancelled():
-            answer = self.answer.result()
-            if isinstance(answer, SimStream):
-                answer.shut()
-
-
-class SimTransport(Transport):
-    """The transport of one incarnation of a host. After a crash nothing that is awaited on it ever returns."""
-
-    def __init__(self, host: SimHost, incarnation: int) -> None:
-        network = host.network
-        self.host = host
-        self.incarnation = incarnation
-        self.process = network.loop.process(f"{host.name}#{incarnation}")
-        self.nic = Nic(host, self.process, network.loop, host.upload, host.download)
-        self.peer_id = host.peer_id
-        self.random = random.Random(f"{network.seed}/{host.name}/{incarnation}")
-        self.dht = SimDht(self)
-        self.known: dict[PeerId, list[str]] = {}
-        """What :meth:`learn` was told. Opening a stream does not depend on it."""
-        self.closed = False
-        self.corrected = 0.0
-        """Seconds that are added to the host's wall clock."""
-        self._handlers: dict[str, Callable[[Stream], Awaitable[None]]] = {}
-        self._tasks: dict[asyncio.Task[None], None] = {}
-        self._waiting: list[_Dial] = []
-        self._quota = StreamQuota()
-
-    def nonce(self) -> bytes:
-        return self.random.randbytes(16)  # it is seeded by the incarnation too
-
-    async def pause(self, seconds: float) -> bool:
-        """Sleep; then whether this transport is still in use. Never returns in a dead process."""
-        if self.process.state == DEAD:
-            await self._for_ever()
-        await asyncio.sleep(seconds)
-        if self.process.state == DEAD:
-            await self._for_ever()
-        return not self.closed
-
-    async def _for_ever(self) -> None:
-        """What anybody waits for in a dead process."""
-        await self.nic.loop.create_future()
-
-    def now(self) -> float:
-        return self.nic.loop.clock + self.host.boot_offset  # as SimHost.monotonic, without a call
-
-    def wall(self) -> float:
-        return EPOCH + self.nic.loop.clock + self.host.clock_offset + self.corrected
-
-    def correct(self, seconds: float) -> None:
-        self.corrected = seconds
-
-    def contacts(self) -> list[PeerId]:
-        network = self.host.network
-        others = sorted(network.reach(self.host) - {self.host.name})
-        return [network.hosts[name].peer_id for name in others]
-
-    async def open(self, peer: PeerId, protocol: str, *, timeout: float) -> Stream:
-        if self.process.state == DEAD:
-            await self._for_ever()
-        if self.closed:
-            raise PeerUnreachable(f"cannot reach {peer}: this transport is closed")
-        if peer == self.peer_id:
-            raise PeerUnreachable("a peer cannot open a stream to itself")
-        dial = _Dial(self, protocol)
-        self.host.network.dial(dial, peer)
-        try:
-            async with asyncio.timeout(timeout):
-                answer = await dial.answer
-        except TimeoutError:
-            dial.abandon()
-            raise PeerUnreachable(f"no answer from {peer} within {timeout:g} s") from None
-        except BaseException:
-            dial.abandon()
-            raise
-        if isinstance(answer, str):
-            raise PeerUnreachable(f"cannot open {protocol!r} to {peer}: {answer}")
-        return answer
-
-    async def serve(self, protocol: str, handler: Callable[[Stream], Awaitable[None]]) -> None:
-        self._handlers[protocol] = handler
-
-    def accept(self, dial: _Dial) -> None:
-        """A dial has arrived at this process."""
-        if self.process.state == FROZEN:
-            self._waiting.append(dial)
-            return
-        network, caller = self.host.network, dial.transport
-        if dial.abandoned or caller.process.state == DEAD:
-            return
-        handler = self._handlers.get(dial.protocol)
-        answer: SimStream | str
-        if self.process.state == DEAD or self.closed:
-            answer = "connection refused"
-        elif handler is None:
-            answer = "the peer does not serve this protocol"
-        elif not self._quota.take(caller.peer_id):
-            answer = "the peer takes no more streams"
-        else:
-            wire = network.connect(caller, self, dial.protocol)
-            answer = wire.near
-            task = self.process.create_task(self._handle(handler, wire.far), name=f"{dial.protocol}<{caller.host.name}")
-            self._tasks[task] = None
-            task.add_done_callback(self._handled)
-        back = network.link_between(self.host.name, caller.host.name)
-        back.carry(network.loop.clock + back.delay(), lambda: dial.tell(answer))
-
-    async def _handle(self, handler: Callable[[Stream], Awaitable[None]], stream: SimStream) -> None:
-        try:
-            await handler(stream)
-        except* TransportError as errors:
-            _log.debug("%s: a stream of %s failed: %s", self.host.name, stream.peer, errors.exceptions[0])
-        finally:
-            await stream.close()
-            self._quota.give(stream.peer)
-
-    def _handled(self, task: asyncio.Task[None]) -> None:
-        self._tasks.pop(task, None)
-        error = None if task.cancelled() else task.exception()
-        if error is not None:
-            self.nic.loop.call_exception_handler(
-                {"message": f"a stream handler of {self.host.name} failed", "exception": error}
-            )
-
-    async def offload(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Runs ``function`` here, half-way through the virtual seconds that ``SimNetwork.offload_seconds`` names."""
-        if self.process.state == DEAD:
-            await self._for_ever()
-        price = self.host.network.offload_seconds
-        half = 0.0 if price is None else price(function, args, kwargs) / 2
-        await asyncio.sleep(half)
-        if self.process.state == DEAD:
-            await self._for_ever()
-        result = function(*args, **kwargs)
-        if half:
-            await asyncio.sleep(half)
-            if self.process.state == DEAD:
-                await self._for_ever()
-        return result
-
-    def addresses(self) -> list[str]:
-        return [f"/dns4/{self.host.name}/tcp/31337"] if self.host.reachable else []
-
-    def guard(self, standing: Callable[[PeerId], Standing]) -> None:
-        self._quota.standing = standing
-
-    def learn(self, peer: PeerId, addresses: list[str]) -> None:
-        self.known[peer] = list(addresses)
-
-    async def close(self) -> None:
-        if self.process.state == DEAD:
-            await self._for_ever()
-        if self.closed:
-            return
-        self.closed = True
-        self._handlers.clear()
-        current = asyncio.current_task()
-        tasks = [task for task in self._tasks if task is not current]
-        for task in tasks:
-            task.cancel()
-        for wire in list(self.nic.wires.values()):
-            wire.end_at(self.nic).shut()
-        self.host.network.left(self.host)
-        if tasks:
-            await asyncio.wait(tasks, timeout=5.0)
-
-    def refuse_waiting(self) -> None:
-        """The process died frozen: its machine, if it has power, refuses who was waiting for an answer."""
-        waiting, self._waiting = self._waiting, []
-        if self.host.powered:
-            for dial in waiting:
-                self.accept(dial)
-
-    def thaw(self) -> None:
-        """What happened while the process was frozen reaches it."""
-        self.process.thaw()
-        self.nic.uplink.resume()
-        for wire in list(self.nic.wires.values()):
-            wire.end_at(self.nic).thawed()
-            wire.check_silence()
-        waiting, self._waiting = self._waiting, []
-        for dial in waiting:
-            self.accept(dial)
-
-
-class SimHost:
-    """A machine in the network. It comes up with its first incarnation; :meth:`run` starts code on it."""
-
-    def __init__(
-        self,
-        network: SimNetwork,
-        name: str,
-        peer_id: PeerId,
-        upload: float,
-        download: float,
-        reachable: bool,
-        clock_offset: float,
-        boot_offset: float,
-        program: Program | None,
-    ) -> None:
-        self.network = network
-        self.name = name
-        self.peer_id = peer_id
-        self.upload = upload
-        self.download = download
-        self._reachable = reachable
-        self.clock_offset = clock_offset
-        """Seconds that its wall clock is ahead. May be changed at any time: the clock jumps."""
-        self.boot_offset = boot_offset
-        """What its monotonic clock showed at virtual second 0."""
-        self.program = program
-        """What :meth:`restart` runs."""
-        self.powered = True
-        self.bytes_sent = 0
-        """Payload bytes of frames from this host that have been delivered."""
-        self.bytes_received = 0
-        self.transport = SimTransport(self, 0)
-
-    def monotonic(self) -> float:
-        """What its monotonic clock shows; :meth:`SimTransport.now`."""
-        return self.network.loop.clock + self.boot_offset
-
-    @property
-    def reachable(self) -> bool:
-        """False: behind NAT. Nobody opens a stream to it, but over a connection (any open stream) that exists."""
-        return self._reachable
-
-    @reachable.setter
-    def reachable(self, value: bool) -> None:
-        self._reachable = value
-        self.network.changed()
-
-    @property
-    def running(self) -> bool:
-        return self.transport.process.state == RUNNING
-
-    @property
-    def frozen(self) -> bool:
-        return self.transport.process.state == FROZEN
-
-    @property
-    def dead(self) -> bool:
-        return self.transport.process.state == DEAD
-
-    def run(
-        self, program: Callable[[SimTransport], Coroutine[Any, Any, T]], *, name: str | None = None
-    ) -> asyncio.Task[T]:
-        """Start ``program(transport)`` on this host. A task of a host that crashes never ends."""
-        if self.dead:
-            raise SimulationError(f"host {self.name} is dead; restart() it before running code on it")
-        task = self.transport.process.create_task(program(self.transport), name=name)
-        self.network.loop.watch(task)
-        return task
-
-    def crash(self, power_cut: bool = False) -> None:
-        """SIGKILL: nothing on it runs again. Its connections are reset at once; with ``power_cut`` it just goes silent.
-
-        Called by the host's own code (an event hook) it takes effect at that code's next suspension; what the code
-        sends until then goes nowhere.
-        """
-        if not self.dead:
-            self.network.trace.add("power cut" if power_cut else "crash", self.name)
-            self.powered = not power_cut
-            nic = self.transport.nic
-            self.transport.process.kill()
-            for wire in list(nic.wires.values()):
-                if power_cut:
-                    wire.end_at(nic).break_("its power was cut")
-                else:
-                    wire.killed(nic)
-                wire.check_silence()
-            self.network.left(self)
-            self.transport.refuse_waiting()
-        elif power_cut:
-            self.powered = False
-
-    def freeze(self) -> None:
-        """SIGSTOP, of the peer and of its p2p daemon: timers and arrivals wait, clocks go on, others hear nothing."""
-        if self.running:
-            self.network.trace.add("freeze", self.name)
-            self.transport.process.freeze()
-            self.transport.nic.uplink.pause()
-            for wire in list(self.transport.nic.wires.values()):
-                wire.check_silence()
-            self.network.changed()
-
-    def thaw(self) -> None:
-        """SIGCONT."""
-        if self.frozen:
-            self.network.trace.add("thaw", self.name)
-            self.transport.thaw()
-            self.network.changed()
-
-    def restart(self) -> SimTransport:
-        """A new incarnation with the same identity (a host that is still up crashes first); runs ``program``."""
-        self.crash()
-        self.powered = True
-        self.transport = SimTransport(self, self.transport.incarnation + 1)
-        self.network.trace.add("restart", self.name, self.transport.incarnation)
-        self.network.changed()
-        if self.program is not None:
-            self.run(self.program)
-        return self.transport
-
-    def bandwidth(self, *, upload: float | None = None, download: float | None = None) -> None:
-        """Change the host's bandwidths, in bytes per second, from the next piece on."""
-        if upload is not None:
-            self.upload = self.transport.nic.uplink.rate = upload
-        if download is not None:
-            self.download = self.transport.nic.downlink.rate = download
-
-    def event(self, name: str, fields: Mapping[str, Any] | None = None) -> None:
-        """Report what the code on this host does, for the trace and the hooks (see :meth:`SimNetwork.when`)."""
-        if not self.dead:
-            self.network.happened(self, name, {} if fields is None else fields)
-
-    def __repr__(self) -> str:
-        return f"<SimHost {self.name} {('running', 'frozen', 'dead')[self.transport.process.state]}>"
 
 
 class Cut:
@@ -599,7 +105,7 @@ class SimNetwork(WireObserver):
         self.validator = validator
         self.offload_seconds = offload_seconds
         self.dht_delay = dht_delay
-        self.records = _Store()
+        self.records = RecordStore()
         self._latency = latency
         self._jitter = jitter
         self._loss = loss
@@ -804,7 +310,7 @@ class SimNetwork(WireObserver):
         self.records.forget(host.name)
         self.changed()
 
-    def store_record(self, key: str, peer: PeerId, record: _Record) -> None:
+    def store_record(self, key: str, peer: PeerId, record: Record) -> None:
         record.holders = {name for name in record.holders if not self.hosts[name].dead}
         if record.holders:
             self.records.expire(key, EPOCH + self.loop.clock - 3600)
@@ -827,7 +333,7 @@ class SimNetwork(WireObserver):
             )
         return found
 
-    def dial(self, dial: _Dial, peer: PeerId) -> None:
+    def dial(self, dial: Dial, peer: PeerId) -> None:
         """Carry an attempt to open a stream to where ``peer`` is."""
         caller = dial.transport
         target = self._by_peer.get(peer)
@@ -842,7 +348,7 @@ class SimNetwork(WireObserver):
             when += self._handshake * (there.delay() + back.delay())
         there.carry(when, lambda: self._dialled(dial, target))
 
-    def _dialled(self, dial: _Dial, target: SimHost) -> None:
+    def _dialled(self, dial: Dial, target: SimHost) -> None:
         behind_nat = not target.reachable and not dial.transport.nic.connected(target.transport.nic)
         if target.powered and not behind_nat:
             target.transport.accept(dial)

@@ -31,8 +31,7 @@ from atoll.protocol.base.errors import (
     StreamClosed,
 )
 from atoll.protocol.libp2p import address_book as acquaintances
-from atoll.protocol.libp2p import frames
-from atoll.protocol.libp2p import transport as hivemind_transport
+from atoll.protocol.libp2p import discovery, frames, supervisor
 from atoll.protocol.libp2p.dht.messages import MAX_VALUE
 from atoll.protocol.libp2p.dht.node import _Handled
 from atoll.protocol.libp2p.p2pd import Daemon, Silence
@@ -174,7 +173,7 @@ def test_frames_both_ways(tmp_path: Path) -> None:
 def test_of_two_that_dial_each_other_one_gives_way(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, both: bool) -> None:
     """Over links with a delay two dials that cross fail, again and again; so one side waits for the other's, and
     dials after a while if none comes."""
-    monkeypatch.setattr(hivemind_transport, "_is_near", lambda address: False)  # loopback hides the delay, not the rule
+    monkeypatch.setattr(supervisor, "is_loopback", lambda address: False)  # loopback hides the delay, not the rule
     apart: dict[PeerId, bool] = {}
     original = Daemon.connect
 
@@ -395,7 +394,7 @@ def test_who_closed_reads_on_until_the_other_has_closed(tmp_path: Path) -> None:
 PEER = """
 import asyncio, json, sys
 from pathlib import Path
-from atoll.protocol import hivemind_transport
+from atoll.protocol.libp2p import supervisor
 from atoll.protocol.libp2p.transport import HivemindTransport
 
 async def echo(stream):
@@ -512,8 +511,8 @@ def test_the_daemon_dies_alone(tmp_path: Path) -> None:
 def test_streams_of_a_dead_daemon_do_not_pass_for_a_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The seed had spoken lately, on a stream that nobody had closed yet; so it was left alone, for 10 s or more,
     by a new daemon that had no connection to it."""
-    monkeypatch.setattr(hivemind_transport, "_SEED_EVERY", 600.0)
-    monkeypatch.setattr(hivemind_transport, "_EXPLORE_AT", (600.0,))
+    monkeypatch.setattr(discovery, "SEED_EVERY", 600.0)
+    monkeypatch.setattr(discovery, "_EXPLORE_AT", (600.0,))
 
     async def run() -> None:
         server = await make(tmp_path, "server")
@@ -542,7 +541,7 @@ def test_a_seed_that_has_moved_is_greeted_where_it_is_now(tmp_path: Path) -> Non
         server = await make(tmp_path, "server")
         client = await make(tmp_path, "client", [server], require_seed=True)
         try:
-            (seed,), before = client._seeds, server.addresses()
+            (seed,), before = client._discovery.seeds, server.addresses()
             await server.close()
             await until(lambda: seed.reason is not None, 20)
             server = await make(tmp_path, "server")
@@ -564,7 +563,7 @@ def test_a_seed_that_others_cannot_reach_stays_one(tmp_path: Path, monkeypatch: 
         server = await make(tmp_path, "server")
         client = await make(tmp_path, "client", [server], require_seed=True)
         greeted = 0
-        ask = client._ask_dht
+        ask = client._discovery._ask_dht
 
         async def asked(peer: PeerId) -> str | None:
             nonlocal greeted
@@ -576,10 +575,10 @@ def test_a_seed_that_others_cannot_reach_stays_one(tmp_path: Path, monkeypatch: 
             await server.serve("echo", echo)
             await until(lambda: client.seed_status() == {server.peer_id: "reached"}, 10)
             stream = await client.open(server.peer_id, "echo", timeout=5)
-            monkeypatch.setattr(client, "_ask_dht", asked)
+            monkeypatch.setattr(client._discovery, "_ask_dht", asked)
             await server.serve_dht(False)
-            monkeypatch.setattr(hivemind_transport, "_SEED_EVERY", 0.1)
-            client._seeds[0].wake.set()
+            monkeypatch.setattr(discovery, "SEED_EVERY", 0.1)
+            client._discovery.seeds[0].wake.set()
             await until(lambda: greeted > 2, 20)
             await stream.send(b"x")
             assert await stream.receive() == b"x"
@@ -601,7 +600,7 @@ def test_a_late_answer_of_the_dht_ends_no_connection_over_which_something_comes(
         await server.serve("echo", echo)
         client = await make(tmp_path, "client", [server], require_seed=True)
         try:
-            (seed,), ping, late = client._seeds, client._dht.ping, [0]
+            (seed,), ping, late = client._discovery.seeds, client._dht.ping, [0]
             await until(lambda: seed.reason is None, 10)
             stream = await client.open(server.peer_id, "echo", timeout=5)
 
@@ -622,7 +621,7 @@ def test_a_late_answer_of_the_dht_ends_no_connection_over_which_something_comes(
             await greeted_late()
             await stream.send(b"z")
             assert await stream.receive() == b"z"
-            monkeypatch.setattr(hivemind_transport, "_SEED_EVERY", 0.0)  # as if nothing had come for long
+            monkeypatch.setattr("atoll.protocol.libp2p.transport.SEED_EVERY", 0.0)  # as if nothing had come for long
             await greeted_late()
             with pytest.raises(StreamClosed):
                 await stream.receive()
@@ -726,7 +725,7 @@ def test_it_comes_back_when_its_folder_has_been_cleaned_away(tmp_path: Path, gon
         client = await make(tmp_path, "client", [server], require_seed=True)
         try:
             await server.serve("echo", echo)
-            before, folder = server.daemon_pid, server._folder.path
+            before, folder = server.daemon_pid, server._supervisor.folder.path
             assert before is not None
             if gone:
                 (folder / gone).unlink()
@@ -734,7 +733,7 @@ def test_it_comes_back_when_its_folder_has_been_cleaned_away(tmp_path: Path, gon
                 shutil.rmtree(folder)
             os.kill(before, signal.SIGKILL)
             await until(lambda: server.daemon_pid not in (None, before), 20)
-            assert (server._folder.path / "lock").exists()
+            assert (server._supervisor.folder.path / "lock").exists()
 
             async def works() -> bool:
                 try:
@@ -755,9 +754,9 @@ def test_it_comes_back_when_its_folder_has_been_cleaned_away(tmp_path: Path, gon
 
 def test_a_daemon_that_hangs_is_ended_and_started_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its process lives, so nothing but its silence tells."""
-    assert hivemind_transport._ASK_EVERY + Silence.MOST * hivemind_transport._ASK_TIMEOUT <= 30
-    monkeypatch.setattr(hivemind_transport, "_ASK_EVERY", 0.5)
-    monkeypatch.setattr(hivemind_transport, "_ASK_TIMEOUT", 1.0)
+    assert supervisor._ASK_EVERY + Silence.MOST * supervisor._ASK_TIMEOUT <= 30
+    monkeypatch.setattr(supervisor, "_ASK_EVERY", 0.5)
+    monkeypatch.setattr(supervisor, "_ASK_TIMEOUT", 1.0)
 
     async def run() -> None:
         server = await make(tmp_path, "server")
@@ -768,7 +767,7 @@ def test_a_daemon_that_hangs_is_ended_and_started_again(tmp_path: Path, monkeypa
             assert before[1] is not None
             stream = await client.open(server.peer_id, "echo", timeout=5)
             stop(before[1])
-            await until(lambda: server._silence.questions > 0, 10)
+            await until(lambda: server._supervisor.silence.questions > 0, 10)
             with pytest.raises(NetworkDown, match="does not answer"):  # and no peer is blamed
                 await server.open(client.peer_id, "echo", timeout=0.5)
             with pytest.raises(StreamClosed):  # by what notices
@@ -795,7 +794,7 @@ def test_a_daemon_that_hangs_is_ended_and_started_again(tmp_path: Path, monkeypa
 
 QUESTIONS = """
 from atoll.protocol.libp2p.p2pd import Daemon, Silence
-hivemind_transport._ASK_EVERY, hivemind_transport._ASK_TIMEOUT, Silence.MOST = 0.1, {allowed}, 1
+supervisor._ASK_EVERY, supervisor._ASK_TIMEOUT, Silence.MOST = 0.1, {allowed}, 1
 notes, ask = open({notes!r}, "a"), Daemon.identify
 
 def note(what):
@@ -996,9 +995,9 @@ def test_four_find_each_other_and_a_restarted_seed_merges(tmp_path: Path) -> Non
 
 def test_halves_that_lost_each_other_merge_without_a_seed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The seed is dead for good, the DHT of either half has forgotten the other, and neither is alone."""
-    monkeypatch.setattr(hivemind_transport, "_MISSED_EVERY", 0.5)
+    monkeypatch.setattr(discovery, "_MISSED_EVERY", 0.5)
     monkeypatch.setattr(acquaintances, "MISSED_AFTER", 3.0)
-    monkeypatch.setattr(hivemind_transport, "_SEED_RETRY", (0.5, 1.0))
+    monkeypatch.setattr(discovery, "_SEED_RETRY", (0.5, 1.0))
 
     async def tell(*peers: HivemindTransport) -> None:
         for peer in peers:

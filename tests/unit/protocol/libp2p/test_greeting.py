@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.libp2p import transport as hivemind_transport
-from atoll.protocol.libp2p.transport import _TRIED_AT_ONCE, _try_ports
+from atoll.protocol.libp2p import tcp_probe
+from atoll.protocol.libp2p.tcp_probe import _TRIED_AT_ONCE, try_ports
 from atoll.protocol.wire.address import Multiaddr
 
 
@@ -33,13 +33,13 @@ def hole() -> Iterator[str]:
 
 
 def test_one_that_answers_is_found_behind_those_that_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hivemind_transport, "_DIAL_TIMEOUT", 60.0)
+    monkeypatch.setattr(tcp_probe, "DIAL_TIMEOUT", 60.0)
 
     async def run(dead: list[str]) -> None:
         server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0)
         async with server, asyncio.timeout(20):
             port = server.sockets[0].getsockname()[1]
-            assert await _try_ports([*dead, f"/ip4/127.0.0.1/tcp/{port}"]) is None
+            assert await try_ports([*dead, f"/ip4/127.0.0.1/tcp/{port}"]) is None
             assert not [task for task in asyncio.all_tasks() if "_try_port" in repr(task)], "the others are given up"
 
     with hole() as one, hole() as two, hole() as three:
@@ -59,7 +59,7 @@ def test_a_few_are_tried_at_a_time_and_each_tells_why_it_failed(monkeypatch: pyt
 
     monkeypatch.setattr(asyncio, "open_connection", refuse)
     addresses = [f"/ip4/192.0.2.{number}/tcp/4001" for number in range(1, 17)]
-    problem = asyncio.run(_try_ports(addresses))
+    problem = asyncio.run(try_ports(addresses))
     assert problem == "; ".join(f"{address}: connection refused, nobody listens there" for address in addresses)
     assert most == _TRIED_AT_ONCE
 
@@ -74,7 +74,7 @@ def test_nobody_waits_for_a_resolver_when_leaving(monkeypatch: pytest.MonkeyPatc
         raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
     async def run() -> None:
-        trying = asyncio.create_task(_try_ports(["/dns4/run.example.org/tcp/31330"]))
+        trying = asyncio.create_task(try_ports(["/dns4/run.example.org/tcp/31330"]))
         await asyncio.to_thread(asked.wait, 10)
         trying.cancel()
 
@@ -97,9 +97,9 @@ def test_all_addresses_of_a_host_name_are_tried_at_once(monkeypatch: pytest.Monk
         return None, SimpleNamespace(close=lambda: None)
 
     monkeypatch.setattr(asyncio, "open_connection", connect)
-    monkeypatch.setattr(hivemind_transport, "_DIAL_TIMEOUT", 60.0)
+    monkeypatch.setattr(tcp_probe, "DIAL_TIMEOUT", 60.0)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_: [(0, 0, 0, "", (host, 31330)) for host in hosts])
-    found = asyncio.run(asyncio.wait_for(_try_ports(["/dns/run.example.org/tcp/31330"]), 20))
+    found = asyncio.run(asyncio.wait_for(try_ports(["/dns/run.example.org/tcp/31330"]), 20))
     assert found is None
 
 
@@ -114,7 +114,7 @@ def test_what_answers_at_an_own_address_is_no_other_peer(listens: str) -> None:
             found = []
             for own in (port, port + 1):
                 there = [Multiaddr.parse(f"/ip4/{listens}/tcp/{own}", listen=True)]
-                found.append(await _try_ports([f"/ip4/127.0.0.1/tcp/{port}"], there))
+                found.append(await try_ports([f"/ip4/127.0.0.1/tcp/{port}"], there))
             return found
 
     itself, other = asyncio.run(run())

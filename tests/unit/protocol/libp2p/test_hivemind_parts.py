@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from atoll.protocol.base.errors import PeerUnreachable
+from atoll.protocol.libp2p import discovery, supervisor
 from atoll.protocol.libp2p import transport as hivemind_transport
 from atoll.protocol.libp2p.dht import node as hivemind_dht
 from atoll.protocol.libp2p.dht.node import HivemindDht
@@ -75,14 +76,14 @@ def test_an_address_that_cannot_be_dialled_makes_its_peer_unreachable() -> None:
     async def run() -> None:
         one = transport()
         daemon: Any = Dials()
-        one._daemon = daemon
-        one._up.set()
+        one._supervisor.daemon = daemon
+        one._supervisor.up.set()
         one._book.heard(PEER, [ODD], one.now())
         with pytest.raises(PeerUnreachable, match="_x"):
             await one.open(PEER, "dialback/1", timeout=1.0)
-        assert await one._greet_known(PEER) is False
-        item = hivemind_transport._Seed(PEER, [ODD])
-        assert "_x" in str(await one._greet(item))
+        assert await one._discovery._greet_known(PEER) is False
+        item = discovery.BootstrapPeer(PEER, [ODD])
+        assert "_x" in str(await one._discovery._greet(item))
         await one.close()
 
     asyncio.run(run())
@@ -240,8 +241,8 @@ def test_a_daemon_that_dies_while_friends_are_greeted_is_started_again(monkeypat
         started = asyncio.Queue[Any]()
 
         async def start() -> None:
-            one._daemon = started_now = daemons.pop(0)  # type: ignore[assignment]
-            one._up.set()
+            one._supervisor.daemon = started_now = daemons.pop(0)  # type: ignore[assignment]
+            one._supervisor.up.set()
             started.put_nowait(started_now)
 
         async def drop(*_: Any) -> None:
@@ -250,16 +251,17 @@ def test_a_daemon_that_dies_while_friends_are_greeted_is_started_again(monkeypat
         async def greet() -> None:
             await asyncio.Event().wait()
 
-        for name, double in {"_start": start, "_drop": drop, "_call_friends": greet}.items():
-            monkeypatch.setattr(one, name, double)
+        for name, double in {"start": start, "_drop": drop}.items():
+            monkeypatch.setattr(one._supervisor, name, double)
+        monkeypatch.setattr(one._discovery, "ping_recent", greet)
         await start()
-        one._spawn(one._supervise(), "supervise")
+        one._spawn(one._supervisor.restart_on_exit(), "supervise")
         try:
             async with asyncio.timeout(2):
                 for _ in range(2):
                     (await started.get()).dead.set()
                 await started.get()
-            assert {task.get_name() for task in one._tasks} >= {"atoll transport: call friends"}
+            assert {task.get_name() for task in one._tasks} >= {"atoll transport: ping recent peers"}
         finally:
             await one.close()
         assert not one._tasks, "what it greets ends with it"
@@ -278,16 +280,16 @@ def test_a_daemon_that_dies_as_soon_as_it_is_up_leaves_the_next_one_watched() ->
                 asked.set()
 
         daemon: Any = Answers()
-        one._spawn(one._look_after(), "look after")
+        one._spawn(one._supervisor.monitor(), "look after")
         await asyncio.sleep(0)
-        one._daemon = daemon
-        one._up.set()
-        one._daemon = None
-        one._up.clear()
+        one._supervisor.daemon = daemon
+        one._supervisor.up.set()
+        one._supervisor.daemon = None
+        one._supervisor.up.clear()
         for _ in range(3):
             await asyncio.sleep(0)
-        one._daemon = daemon
-        one._up.set()
+        one._supervisor.daemon = daemon
+        one._supervisor.up.set()
         try:
             async with asyncio.timeout(2):
                 await asked.wait()
@@ -299,7 +301,7 @@ def test_a_daemon_that_dies_as_soon_as_it_is_up_leaves_the_next_one_watched() ->
 
 def test_what_this_machine_lacks_for_a_moment_does_not_end_the_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a descriptor for its port a daemon cannot be started; later there is one."""
-    monkeypatch.setattr(hivemind_transport, "_RESTART_DELAYS", (0.0,))
+    monkeypatch.setattr(supervisor, "_RESTART_DELAYS", (0.0,))
 
     async def run() -> None:
         one, daemons, back = transport(), [Dials(), Dials()], asyncio.Event()
@@ -308,16 +310,17 @@ def test_what_this_machine_lacks_for_a_moment_does_not_end_the_restarts(monkeypa
         async def start() -> None:
             if failures:
                 raise failures.pop()
-            one._daemon = daemons[1]  # type: ignore[assignment]
+            one._supervisor.daemon = daemons[1]  # type: ignore[assignment]
             back.set()
 
         async def nothing(*_: Any) -> None:
             pass
 
-        for name, double in {"_start": start, "_drop": nothing, "_call_friends": nothing}.items():
-            monkeypatch.setattr(one, name, double)
-        one._daemon = daemons[0]  # type: ignore[assignment]
-        one._spawn(one._supervise(), "supervise")
+        for name, double in {"start": start, "_drop": nothing}.items():
+            monkeypatch.setattr(one._supervisor, name, double)
+        monkeypatch.setattr(one._discovery, "ping_recent", nothing)
+        one._supervisor.daemon = daemons[0]  # type: ignore[assignment]
+        one._spawn(one._supervisor.restart_on_exit(), "supervise")
         daemons[0].dead.set()
         try:
             async with asyncio.timeout(2):
@@ -367,8 +370,8 @@ def test_a_connection_that_leads_nowhere_is_ended_by_who_opens_a_stream(monkeypa
 
     async def run() -> None:
         one, daemon = transport(), Quiet()
-        one._daemon = daemon  # type: ignore[assignment]
-        one._up.set()
+        one._supervisor.daemon = daemon  # type: ignore[assignment]
+        one._supervisor.up.set()
         stream = await one.open(PEER, "echo", timeout=5)
         async with asyncio.timeout(5):
             await daemon.ended.wait()

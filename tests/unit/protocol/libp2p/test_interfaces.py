@@ -12,9 +12,8 @@ from typing import Any
 import pytest
 
 from atoll.bootstrap.entry import BootstrapOptions, Run, run_address
-from atoll.protocol.libp2p import transport as hivemind_transport
+from atoll.protocol.libp2p import supervisor
 from atoll.protocol.libp2p.interfaces import networks_at
-from atoll.protocol.libp2p.transport import HivemindTransport
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS
@@ -27,10 +26,10 @@ def noted(
     monkeypatch: pytest.MonkeyPatch, found: list[str], announce: tuple[str, ...] = (), outside: tuple[str, ...] = ()
 ) -> list[str]:
     """The addresses that a transport gives to others, when its daemon has found these."""
-    monkeypatch.setattr(hivemind_transport, "inner_networks", lambda: INNER)
-    one: Any = SimpleNamespace(_announce=announce, _outside=outside)
-    HivemindTransport._note_addresses(one, found)
-    return list(one._addresses)
+    monkeypatch.setattr(supervisor, "inner_networks", lambda: INNER)
+    one: Any = SimpleNamespace(options=SimpleNamespace(announce=announce), outside=outside)
+    supervisor.Supervisor.note_addresses(one, found)
+    return list(one.addresses)
 
 
 def test_with_ten_networks_of_docker_others_learn_the_public_address(

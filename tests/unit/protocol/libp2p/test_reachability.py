@@ -197,7 +197,7 @@ def test_what_is_near_depends_on_where_a_peer_listens(
     listen: list[str], near: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hivemind_transport, "default_gateways", lambda: {"172.17.0.1"})
-    one: Any = SimpleNamespace(_listen=listen)
+    one: Any = SimpleNamespace(_supervisor=SimpleNamespace(options=SimpleNamespace(listen=listen)))
     hosts = ("127.0.0.1", "127.0.0.9", "172.17.0.1", "192.0.2.7", "2001:db8::7")
     assert {host for host in hosts if HivemindTransport._says_nothing(one, host)} == near
 
