@@ -1,8 +1,8 @@
-"""Peers that were met or told of, with their addresses, and which of them are to be looked for. No I/O.
+"""The address book: known peers, their addresses, and which of them to look for. It does no I/O.
 
-Two halves of a swarm that lost each other for long have forgotten each other in the DHT: nobody in either half would
-ever ask anybody in the other again, and what they publish stays in their half. What still leads across is the memory of
-addresses, so those who have not been heard of lately are greeted now and then, a few at a time.
+After a long partition, the two halves of a swarm have dropped each other from their DHT tables, so neither would
+contact the other again or see its records. Remembered addresses are the only way back. The transport therefore
+periodically pings a few peers that it has not heard from recently.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from atoll.protocol.wire.transport import PeerId
 
 MOST = 4096
-"""Peers remembered; who was heard of longest ago goes first."""
+"""The maximum number of peers. The least recently heard one is evicted first."""
 MISSED_AFTER = 120.0
-"""Seconds without news of a peer after which it counts as missed: two lives of a DHT record."""
+"""Seconds without news after which a peer counts as missing. This is twice the lifetime of a DHT record."""
 
 
 @dataclass
@@ -25,11 +25,11 @@ class _Known:
     addresses: list[str]
     heard: float
     tries: int = 0
-    """Greetings in vain since it was last heard of."""
+    """Failed pings since the peer was last heard from."""
 
 
 class Acquaintances:
-    """Addresses by peer, and who is missed. Times are of any one clock, in seconds."""
+    """Stores the addresses of peers and tracks which peers are missing. All times are seconds on one clock."""
 
     def __init__(self, most: int = MOST) -> None:
         self._most = most
@@ -39,45 +39,45 @@ class Acquaintances:
         return len(self._known)
 
     def heard(self, peer: PeerId, addresses: list[str], now: float) -> None:
-        """There is news of a peer, and where it is."""
+        """Record that ``peer`` was seen at ``addresses`` at time ``now``."""
         self._known[peer] = _Known(addresses, now)
         self._known.move_to_end(peer)
         if len(self._known) > self._most:
             self._known.popitem(last=False)
 
     def of_old(self, peer: PeerId, addresses: list[str]) -> None:
-        """It was known at an earlier time, as a file has it: what has been heard since counts more."""
+        """Add a peer from a previous start as the oldest entry, unless it is already known or the book is full."""
         if peer not in self._known and len(self._known) < self._most:
             self._known[peer] = _Known(addresses, float("-inf"))
             self._known.move_to_end(peer, last=False)
 
     def addresses(self, peer: PeerId) -> list[str]:
-        """Where it is, as far as is known."""
+        """Return the peer's known addresses, or an empty list."""
         known = self._known.get(peer)
         return [] if known is None else list(known.addresses)
 
     def in_vain(self, peer: PeerId) -> None:
-        """It was greeted, and did not answer."""
+        """Record a failed ping to ``peer``."""
         known = self._known.get(peer)
         if known is not None:
             known.tries += 1
 
     def answered(self, peer: PeerId, now: float) -> None:
-        """It was greeted, and answered."""
+        """Record a successful ping to ``peer``."""
         known = self._known.get(peer)
         if known is not None:
             known.heard, known.tries = now, 0
 
     def newest(self, count: int, but: Container[PeerId]) -> list[PeerId]:
-        """Those heard of last."""
+        """Return the ``count`` most recently heard peers, excluding those in ``but``."""
         return [peer for peer in reversed(self._known) if peer not in but][:count]
 
     def missed(self, now: float, but: Container[PeerId], count: int, chance: random.Random) -> list[PeerId]:
-        """At most ``count`` peers without news for :data:`MISSED_AFTER`, but those in ``but``, to be greeted next.
+        """Choose up to ``count`` missing peers to ping next, excluding those in ``but``.
 
-        Half of them are those greeted in vain the fewest times, and of these who was heard of last: after a partition,
-        the other half of the swarm. The rest are drawn by chance from all, so that nobody is out of the question:
-        short-lived peers without number, never greeted yet, may stand before those that live.
+        Half are the peers with the fewest failed pings, most recently heard first. After a partition, these are the
+        other half of the swarm. The rest are drawn at random, so that a steady supply of short-lived peers that were
+        never pinged cannot crowd out the live ones.
         """
         missed = [
             peer for peer, known in self._known.items() if now - known.heard > MISSED_AFTER and peer not in but

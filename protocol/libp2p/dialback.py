@@ -1,9 +1,9 @@
-"""Who answers at a TCP address: a libp2p peer proves its id there, by no more than a handshake.
+"""Identifies the libp2p peer that listens at a TCP address, using only a handshake.
 
-A fresh connection beside libp2p's own, from another port: libp2p would use the one that it has to that peer, and prove
-nothing of the way in. The listener speaks multistream-select, then TLS 1.3, and its certificate carries the peer's key
-and that key's signature under the certificate's (libp2p's specification of TLS). The handshake proves that it holds the
-latter. We show no certificate and go.
+The check opens its own connection from another port. libp2p would reuse an existing connection, which proves nothing
+about whether the peer accepts new ones. The listener speaks multistream-select and then TLS 1.3. As libp2p's TLS
+specification requires, its certificate carries the peer's public key and that key's signature over the certificate's
+key. The handshake proves that the listener holds the certificate's key. We send no certificate and disconnect.
 """
 
 from __future__ import annotations
@@ -22,23 +22,26 @@ from atoll.protocol.wire.transport import PeerId
 log = logging.getLogger(__name__)
 
 PATIENCE = 4.0
-"""Seconds for the connection, and as many for the rest."""
+"""Seconds allowed for connecting, and again for the handshake."""
 
 _HELLO = b"\x13/multistream/1.0.0\n"
 _TLS = b"\x0b/tls/1.0.0\n"
 _EXTENSION = x509.ObjectIdentifier("1.3.6.1.4.1.53594.1.1")
 _SIGNED_KEY = bytes.fromhex("3068 0424 08011220")
-"""DER: a sequence of two octet strings, the first with libp2p's public key of Ed25519: 32 bytes follow …"""
+"""The DER prefix of a sequence of two octet strings. The 32 bytes of the peer's Ed25519 public key follow it."""
 _SIGNATURE = bytes.fromhex("0440")
-"""… and then the second, of 64."""
+"""The DER prefix of the second octet string, which holds the 64-byte signature."""
 _SIGNS = b"libp2p-tls-handshake:"
 
 
 async def who_answers(host: str, port: int, patience: float = PATIENCE) -> PeerId | None:
-    """The peer that listens at a TCP port of an IP address; None when nobody does, or what is no peer.
+    """Return the id of the peer that listens at ``host`` and ``port``, or None if no libp2p peer does.
 
-    Raises TimeoutError when a connection is made and nothing is heard: the way is open, and who is there is busy; and
-    OSError when this machine itself could not try (no descriptors, no way out), which says nothing about the other.
+    Raises:
+        TimeoutError: The connection was accepted, but the handshake timed out. The port is open and the listener is
+            busy.
+        OSError: This machine could not make the attempt, for example for lack of descriptors or a route. That says
+            nothing about the other side.
     """
     try:
         async with asyncio.timeout(patience):
@@ -64,7 +67,7 @@ async def who_answers(host: str, port: int, patience: float = PATIENCE) -> PeerI
         writer.transport.abort()
     try:
         return _peer_of(certificate)
-    except Exception as error:  # of many kinds, by what a stranger has put into it
+    except Exception as error:  # an untrusted certificate can raise many kinds of error
         log.debug("the certificate at %s, port %d, cannot be read: %r", host, port, error)
         return None
 
@@ -72,7 +75,7 @@ async def who_answers(host: str, port: int, patience: float = PATIENCE) -> PeerI
 def _context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # libp2p's certificates are signed by themselves and bear no name: what they prove stands in their extension.
+    # libp2p certificates are self-signed and carry no host name. The proof of identity is in an extension.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["libp2p"])
@@ -80,7 +83,10 @@ def _context() -> ssl.SSLContext:
 
 
 def _peer_of(certificate: bytes) -> PeerId | None:
-    """Whose certificate it is; None when it is none of libp2p's with an Ed25519 key. Raises what cryptography does."""
+    """Return the peer id that a certificate proves, or None if it is not a libp2p certificate with an Ed25519 key.
+
+    Parsing errors from the ``cryptography`` package propagate.
+    """
     parsed = x509.load_der_x509_certificate(certificate)
     try:
         extension = parsed.extensions.get_extension_for_oid(_EXTENSION).value

@@ -27,19 +27,19 @@ from .tcp_probe import DIAL_TIMEOUT, can_be_tried, try_ports
 log = logging.getLogger(__name__)
 
 SEED_EVERY = 10.0
-"""Seconds between two greetings of a seed that answers."""
+"""Seconds between pings to a bootstrap peer that answers."""
 _SEED_RETRY = (0.5, 10.0)
-"""Seconds until the next try at one that does not: at first, at most."""
+"""Initial and maximum seconds between attempts to reach a bootstrap peer that does not answer."""
 _EXPLORE_AT = (1.0, 5.0, 15.0)
 _EXPLORE_EVERY = 60.0
 _MISSED_EVERY = 30.0
-"""Seconds between two greetings of peers that were known once and have not been heard of lately …"""
+"""Seconds between rounds of pings to known peers that have not been heard from recently."""
 _MISSED_AT_ONCE = 4
-"""… and how many of them are greeted each time."""
+"""The number of missing peers that are pinged in each round."""
 _FRIENDS = 8
-"""Peers that are greeted when nobody is known any more, or all connections are gone."""
+"""The number of recently seen peers to ping after a daemon restart, or when the DHT has no neighbours."""
 _GREET_TIMEOUT = 20.0
-"""Seconds for one greeting of such a peer, at all of its addresses."""
+"""Seconds allowed for pinging one known peer, across all of its addresses."""
 _WHICH_TIMEOUT = 3.0
 
 
@@ -47,9 +47,9 @@ _WHICH_TIMEOUT = 3.0
 class BootstrapPeer:
     peer: PeerId
     addresses: list[str]
-    """Without the ``/p2p/`` part."""
+    """Multiaddresses without the ``/p2p/`` part."""
     reason: str | None = ""
-    """Why it was not reached; None when it was."""
+    """Why the peer was not reached. It is empty before the first attempt, and None after a success."""
     wake: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -97,23 +97,23 @@ class Discovery:
             item.wake.set()
 
     async def keep(self, item: BootstrapPeer) -> None:
-        """Greet a seed for ever."""
+        """Ping one bootstrap peer until cancelled, with exponential backoff while it does not answer."""
         delay = _SEED_RETRY[0]
         while True:
             await self._supervisor.up.wait()
             item.wake.clear()
             before, reason = item.reason, await self._greet(item)
             if reason is None or NOT_YET not in reason or not before:
-                item.reason = reason  # else the one before says more
+                item.reason = reason  # otherwise keep the previous reason, which is more informative
             if item.reason is None:
                 if before is not None:
-                    log.info("reached the seed %s", item.peer)
+                    log.info("reached the bootstrap peer %s", item.peer)
                     await self._dht.explore()
                 delay = _SEED_RETRY[0]
                 pause = SEED_EVERY
             else:
                 if before != item.reason:
-                    log.info("the seed %s is not reached: %s", item.peer, item.reason)
+                    log.info("cannot reach the bootstrap peer %s: %s", item.peer, item.reason)
                 pause = delay
                 delay = min(2 * delay, _SEED_RETRY[1])
             try:
@@ -123,16 +123,16 @@ class Discovery:
                 pass
 
     async def _greet(self, item: BootstrapPeer) -> str | None:
-        """One attempt; None, or why it did not work."""
+        """Ping a bootstrap peer once. Return None on success, or the reason for the failure."""
         try:
-            # Whoever is asked without a connection is dialled, wherever libp2p remembers it to have been.
+            # Check for a connection first. Without one, libp2p would dial whatever address it remembers for the peer.
             if item.reason is None and item.peer in await self._supervisor.current().peers():
                 reason = await self._ask_dht(item.peer)
                 if reason in (None, NO_PART) or self._is_active(item.peer):
                     return None
-                # libp2p may take a dead connection for a live one for minutes: begin anew
+                # libp2p can mistake a dead connection for a live one for minutes, so reconnect.
                 await self._supervisor.current().disconnect(item.peer)
-            # It may have moved since; what it has told of itself lately comes first.
+            # The peer may have moved, so try its most recently published addresses first.
             addresses = list(dict.fromkeys([*filter(can_be_tried, self._book.addresses(item.peer)), *item.addresses]))
             problem = await self._try_ports(addresses)
             if problem is not None:
@@ -144,20 +144,22 @@ class Discovery:
         return reason and f"{', '.join(item.addresses)}: {reason}"
 
     async def _ask_first(self, peer: PeerId) -> str | None:
-        """As :meth:`_ask_dht`, of a peer that was just dialled. Calls of the DHT are the same in all versions of atoll,
-        and would succeed where no other stream does."""
+        """Check the run and version of a newly dialled peer, then call :meth:`_ask_dht`.
+
+        DHT calls are the same in all versions of atoll, so they would succeed even where no other stream works.
+        """
         reason = await self._what_it_serves(peer)
         return await self._ask_dht(peer) if reason in (NO_PART, NOT_SERVED) else reason
 
     async def _ask_dht(self, peer: PeerId) -> str | None:
-        """Greet a peer as a node of the run's DHT; None, or why that did not work."""
+        """Ping a peer through the run's DHT. Return None on success, or the reason for the failure."""
         reason = await self._dht.ping(peer)
-        # libp2p remembers what a peer has served: a call of what it no longer does may be reset, not refused.
+        # libp2p caches a peer's protocols, so a call to a withdrawn protocol may be reset instead of refused.
         refused = reason is not None and (reason == NOT_SERVED or "stream reset" in reason)
         return await self._what_it_serves(peer) if refused else reason
 
     async def _what_it_serves(self, peer: PeerId) -> str:
-        """Why a peer that answers does not serve this run, as far as it says so itself."""
+        """Ask a connected peer which run it serves, and return why it is of no use to our run's DHT."""
         try:
             async with asyncio.timeout(_WHICH_TIMEOUT):
                 pipe = await self._supervisor.current().open(peer, WHICH, _WHICH_TIMEOUT)
@@ -176,12 +178,14 @@ class Discovery:
             await self._dht.explore()
 
     async def ping_recent(self) -> None:
-        """Greet some peers whose addresses are known: the seeds may all be gone."""
+        """Ping the most recently seen peers in the address book, in case all bootstrap peers are gone."""
         await self._greet_all(self._book.newest(_FRIENDS, self._in_contact()))
 
     async def look_for_missed(self) -> None:
-        """Greet now and then some that were known once: the DHT forgets who is away, and with a whole half of the
-        swarm forgotten nobody is left to be asked for it."""
+        """Periodically ping a few known peers that have gone missing, until cancelled.
+
+        The DHT forgets absent peers, so after a long partition it holds no route to the other half of the swarm.
+        """
         while True:
             await asyncio.sleep(_MISSED_EVERY * self._jitter.uniform(0.8, 1.2))
             await self._supervisor.up.wait()
@@ -190,17 +194,17 @@ class Discovery:
                 await self._dht.explore()
 
     def _in_contact(self) -> set[PeerId]:
-        """Those who need no greeting: the DHT's neighbours, and the seeds, which have theirs."""
+        """Return the peers that need no extra ping: DHT neighbours, and bootstrap peers, which have their own task."""
         return {*self._dht.neighbours(), *(item.peer for item in self.seeds)}
 
     async def _greet_all(self, peers: list[PeerId]) -> bool:
-        """Greet peers, all at once; whether any of them answered."""
+        """Ping ``peers`` concurrently, and return whether any of them answered."""
         async with asyncio.TaskGroup() as group:
             greetings = [group.create_task(self._greet_known(peer)) for peer in peers]
         return any(greeting.result() for greeting in greetings)
 
     async def _greet_known(self, peer: PeerId) -> bool:
-        """Greet a peer by the addresses that were told of it; whether it answered."""
+        """Ping a peer at its addresses in the address book, and return whether it answered."""
         addresses = self._book.addresses(peer)
         try:
             async with asyncio.timeout(_GREET_TIMEOUT):
@@ -210,30 +214,34 @@ class Discovery:
                     problem = await self._ask_first(peer)
         except TimeoutError:
             problem = f"no answer within {_GREET_TIMEOUT:g} s"
-        except AtollError as error:  # an address that nobody can dial, for one: others have told it
+        except AtollError as error:  # for example, an unusable address that came from another peer
             problem = str(error)
         if problem is not None:
-            log.debug("%s, known once, is not reached: %s", peer, problem)
+            log.debug("cannot reach the previously known peer %s: %s", peer, problem)
             self._book.in_vain(peer)
             return False
-        log.info("%s, known once, answers again", peer)
+        log.info("the previously known peer %s answers again", peer)
         self._book.answered(peer, self._clock())
         return True
 
     async def _try_ports(self, addresses: list[str]) -> str | None:
-        """As :func:`_try_ports`, for another peer than this one."""
+        """Run :func:`.tcp_probe.try_ports`, rejecting the addresses on which this peer itself listens."""
         own = [Multiaddr.parse(address, listen=True) for address in self._supervisor.options.listen]
         return await try_ports(addresses, own)
 
 
 def by_peer(addresses: Iterable[str]) -> dict[PeerId, list[str]]:
-    """Addresses, each with a peer's id at its end, by peer and without it. Raises AddressError."""
+    """Group multiaddresses by the peer id at their end, and strip that id.
+
+    Raises:
+        AddressError: An address is malformed or has no peer id.
+    """
     found: dict[PeerId, list[str]] = {}
     for text in addresses:
         parsed = Multiaddr.parse(text)
         if parsed.peer is None:
             raise AddressError(
-                f"seed {text!r}: expected the peer's id at its end (…/p2p/12D3KooW…); "
+                f"bootstrap peer {text!r}: expected the peer's id at its end (…/p2p/12D3KooW…); "
                 "without it another machine could answer"
             )
         found.setdefault(parsed.peer, []).append(str(parsed.at(None)))

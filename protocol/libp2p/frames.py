@@ -1,9 +1,8 @@
-"""Frames over segments: the :class:`Stream` of the libp2p transport.
+"""Length-prefixed frames: the :class:`Stream` of the libp2p transport.
 
-A frame is a big-endian uint32 length and that many bytes. What is big is read straight into its own memory, piece
-by piece, after its length was checked, and takes no more memory than what has come; only up to 64 KiB are ever read
-ahead. Below it :mod:`.segments` bounds what is
-under way, and makes sure that what was sent arrives though the stream is closed.
+A frame is a big-endian uint32 length followed by that many bytes. Once its length has been checked, a large frame is
+read directly into its own buffer, which uses memory only for the bytes that have arrived. At most 64 KiB are read
+ahead. The layer below, :mod:`.segments`, limits the data in flight and delivers sent data even after a close.
 """
 
 from __future__ import annotations
@@ -22,17 +21,25 @@ from .segments import Segments, Windows
 _AHEAD = 1 << 16
 _HEADER = 4
 _FRAMES = 64
-"""Frames handed over until other tasks have their turn: what is read ahead holds thousands of small ones."""
+"""Frames to deliver before yielding to other tasks. The read-ahead buffer can hold thousands of small ones."""
 LINGER = 10.0
-"""Seconds a closed stream may take to hand over what was sent."""
+"""Seconds that a closed stream may take to deliver the data already sent."""
 LINGER_BYTES = 16 << 20
-"""Bytes that are still read, and thrown away, meanwhile: who sees the end stops, and what was under way is less."""
+"""Bytes that a closed stream still reads and discards. A correct peer stops sending when it sees the close, and has
+less than this in flight.
+"""
 
 
 class FrameStream(Stream):
-    """One stream. ``clock`` is ``Transport.now``; ``on_moved`` is told (sent, received) payload bytes as they move.
+    """A stream of frames to one peer.
 
-    ``on_closed`` gets the task that finishes the stream in the background after :meth:`close`.
+    Args:
+        pipe: The daemon's socket for this stream.
+        peer: The peer at the other end.
+        clock: ``Transport.now``.
+        on_moved: Called with the payload bytes (sent, received) as they are transferred.
+        on_closed: Called by :meth:`close` with the stream and the background task that finishes it.
+        windows: The send windows that all streams of the transport share.
     """
 
     def __init__(
@@ -47,7 +54,7 @@ class FrameStream(Stream):
     ) -> None:
         self.peer = peer
         self.where = b""
-        """Binary multiaddress that the connection of a stream opened by the other side comes from."""
+        """For an incoming stream, the binary multiaddress that its connection comes from. Otherwise empty."""
         self.bytes_sent = 0
         self.bytes_received = 0
         self.last_heard = clock()
@@ -65,19 +72,19 @@ class FrameStream(Stream):
         self._broken: str | None = None
         self._unreadable = False
         self._sent = False
-        """Whether a frame was sent, so that there is something that the other side may still have to read."""
+        """Whether any frame was sent, in which case the other side may still have data to read."""
         self._closing: asyncio.Task[None] | None = None
 
     @property
     def acknowledged(self) -> float:
-        """When the other side last acknowledged what was sent."""
+        """The time of the other side's latest acknowledgement."""
         return self._pipe.acknowledged
 
     async def send(self, *parts: bytes | bytearray | memoryview) -> None:
         views = [memoryview(part).cast("B") for part in parts]
         size = sum(view.nbytes for view in views)
         if size >= 1 << 32:
-            raise ValueError(f"a frame has less than 4 GiB, not {size} bytes")
+            raise ValueError(f"a frame must be smaller than 4 GiB, but this one has {size} bytes")
         async with self._sending:
             self._check()
             written = 0
@@ -92,7 +99,7 @@ class FrameStream(Stream):
             try:
                 await self._pipe.write(memoryview(size.to_bytes(_HEADER, "big")), *views, on_progress=progress)
             except asyncio.CancelledError:
-                if 0 < written < _HEADER + size:  # the rest would be read as the next frame
+                if 0 < written < _HEADER + size:  # the receiver would take the next frame for the rest of this one
                     self._broken = "an earlier send was cancelled in the middle of a frame"
                     self._pipe.close()
                 raise
@@ -130,7 +137,7 @@ class FrameStream(Stream):
             return frame
 
     async def _begun(self, limit: int) -> memoryview:
-        """The next frame's memory as soon as its length is there, with what has been read of it."""
+        """Wait for the next frame's length, and return the frame's buffer with the bytes read so far."""
         self._check()
         if self._unreadable:
             raise StreamClosed("the stream cannot be read any more: an earlier frame was above the limit")
@@ -144,7 +151,7 @@ class FrameStream(Stream):
             self._check_size(size, limit)
             self._start += _HEADER
             ready = min(size, self._end - self._start)
-            # Not cleared: what was announced and never comes costs nothing.
+            # A large buffer is left uninitialised, so bytes that are announced but never sent use no memory.
             frame = memoryview(bytearray(size)) if size <= _AHEAD else np.empty(size, np.uint8).data
             frame[:ready] = memoryview(self._ahead)[self._start : self._start + ready]
             self._start += ready
@@ -196,7 +203,7 @@ class FrameStream(Stream):
 
     def _check_size(self, size: int, limit: int) -> None:
         if size > limit:
-            self._unreadable = True  # only that: whoever sends meanwhile is not to hide this error
+            self._unreadable = True  # leave sending intact, so that a concurrent send cannot hide this error
             raise FrameTooLarge(
                 f"a frame of {size} bytes from {self.peer}, where at most {limit} are allowed", self.peer
             )

@@ -1,10 +1,10 @@
-"""Packages that import their parts when these are asked for, not all of them at once.
+"""Imports the parts of hivemind that atoll uses, without side effects on the rest of the process.
 
-The parts of hivemind that atoll uses, imported so that the import changes nothing else in the process.
+Importing all of hivemind loads torch and scipy, which costs 3 s and 240 MB. Its networking modules need neither and
+load in 0.2 s, so :func:`open_package` makes the enclosing packages lazy.
 
-All of hivemind brings torch and scipy with it: 3 s and 240 MB for every node, in which its parts for the network
-need neither. So only these are imported (0.2 s). That also fixes the start method of ``multiprocessing``, renames the
-log level WARNING, and puts a handler of its own on hivemind's loggers; all three are undone here.
+Importing hivemind also fixes the start method of ``multiprocessing``, renames the log level WARNING, and installs a log
+handler. This module undoes all three.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ from types import ModuleType
 
 
 def open_package(name: str) -> ModuleType:
-    """Import the package ``name`` (and those that it lies in) so that what its ``__init__.py`` imports from elsewhere
-    is imported at its first use.
+    """Import the package ``name`` and its parents, deferring the imports in each ``__init__.py`` until first use.
 
-    For packages that are collections of names: nothing but a docstring, ``from … import …`` and constants. Any other,
-    or one that is imported already, is imported as ever. Raises ModuleNotFoundError.
+    This works for an ``__init__.py`` that contains only a docstring, ``from … import …`` statements and constants. Any
+    other package, or one that is already loaded, is imported normally.
+
+    Raises:
+        ModuleNotFoundError: The package does not exist.
     """
     if name in sys.modules:
         return sys.modules[name]
@@ -46,7 +48,7 @@ def open_package(name: str) -> ModuleType:
             origin, original = sources[wanted]
             value = getattr(importlib.import_module(origin), original)
         else:
-            # a module of the package: there as soon as all is imported, which is how others come to rely on it
+            # A normal import would expose submodules as attributes, and other code relies on that.
             path = f"{name}.{wanted}"
             if wanted.startswith("__") or importlib.util.find_spec(path) is None:
                 raise AttributeError(f"module {name!r} has no attribute {wanted!r}")
@@ -62,10 +64,10 @@ def open_package(name: str) -> ModuleType:
 
 
 def _parse_init(name: str, init: Path) -> tuple[dict[str, tuple[str, str]], dict[str, object]] | None:
-    """Where each imported name of a package comes from, module and name there, and its constants.
+    """Parse an ``__init__.py`` into its re-exports, as a map from name to (module, original name), and its constants.
 
-    None for what is no package, or whose ``__init__.py`` does something else too, or names something like a module of
-    the package, whose import would take the name's place.
+    Return None if the package cannot be made lazy: it is a plain module, its ``__init__.py`` runs other code, or it
+    exports a name that importing a submodule of the same name would overwrite.
     """
     if init.name != "__init__.py":
         return None
@@ -108,10 +110,10 @@ with _isolated_import():
     from hivemind.utils.multiaddr import Multiaddr
 
 use_hivemind_log_handler("nowhere")
-logging.getLogger("hivemind").setLevel(logging.ERROR)  # its warnings are about what any stranger may send
+logging.getLogger("hivemind").setLevel(logging.ERROR)  # any remote peer can trigger its warnings
 
 P2PD = Path(hivemind.hivemind_cli.__path__[0]) / "p2pd"
-"""The p2p daemon that comes with hivemind: a Go program around go-libp2p."""
+"""The path of hivemind's p2p daemon, a Go program built on go-libp2p."""
 
 
 __all__ = [

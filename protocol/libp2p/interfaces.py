@@ -1,4 +1,4 @@
-"""Which IP addresses are this machine's own, which are of its gateways, and by which others find it."""
+"""Inspects this machine's IP addresses, gateways and local networks, and ranks the addresses to announce."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from pathlib import Path
 _ROUTES = (Path("/proc/net/route"), Path("/proc/net/ipv6_route"))
 _INTERFACES = Path("/sys/class/net")
 _IS_GATEWAY = 0x2
-"""RTF_GATEWAY of Linux."""
+"""Linux's RTF_GATEWAY route flag."""
 
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 def is_own(host: str) -> bool:
-    """Whether an IP address is one of this machine, loopback among them: whether what is sent there comes from there.
-    Nothing is sent."""
+    """Return whether an IP address belongs to this machine, including loopback.
+
+    The check asks the kernel which source address it would use for ``host``. No packet is sent.
+    """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -31,7 +33,7 @@ def is_own(host: str) -> bool:
 
 
 def default_gateways() -> set[str]:
-    """The IP addresses of this machine's default gateways; none where the system does not tell them as Linux does."""
+    """Return the IP addresses of the default gateways. The set is empty without Linux's ``/proc/net``."""
     return gateways_in(*_routes())
 
 
@@ -44,7 +46,7 @@ def _routes() -> list[str]:
 
 
 def gateways_in(routes: str, routes6: str) -> set[str]:
-    """The default gateways in the texts of ``/proc/net/route`` and ``/proc/net/ipv6_route``."""
+    """Parse the default gateways from the contents of ``/proc/net/route`` and ``/proc/net/ipv6_route``."""
     found: set[str] = set()
     for line in routes.splitlines()[1:]:
         words = line.split()
@@ -58,15 +60,15 @@ def gateways_in(routes: str, routes6: str) -> set[str]:
 
 
 def inner_networks() -> list[Network]:
-    """Those that this machine has made itself, for its containers and virtual machines: nobody else has a way there."""
+    """Return the bridge networks of this machine's containers and virtual machines, which other hosts cannot reach."""
     bridges: set[str] = set()
-    with contextlib.suppress(OSError):  # no descriptors are left, for one
+    with contextlib.suppress(OSError):  # for example, out of file descriptors
         bridges = {path.parent.name for path in _INTERFACES.glob("*/bridge")}
     return networks_at(bridges, *_routes()) if bridges else []
 
 
 def networks_at(bridges: Collection[str], routes: str, routes6: str) -> list[Network]:
-    """The networks of these interfaces, but those through which the machine itself goes out: it is a guest there."""
+    """Return the networks routed over ``bridges``. A bridge with a gateway is the machine's uplink, and is skipped."""
     found: dict[str, list[Network]] = {name: [] for name in bridges}
     for line in routes.splitlines()[1:]:
         words = line.split()
@@ -86,21 +88,21 @@ def networks_at(bridges: Collection[str], routes: str, routes6: str) -> list[Net
 
 
 def _ip4(text: str) -> str:
-    # The four bytes as they lie in memory, read as a number of this machine.
+    # The kernel prints the four address bytes as one integer in native byte order.
     return str(ipaddress.IPv4Address(struct.pack("=I", int(text, 16))))
 
 
 def best_first(addresses: Iterable[str], inner: Collection[Network]) -> list[str]:
-    """Multiaddresses of this machine by how many others can dial them, for whoever has room for a few only.
+    """Sort our multiaddresses so that the most widely reachable come first, since a record holds only a few.
 
-    First those of the Internet, then of private networks, then of the ``inner`` ones, of one wire, and of loopback.
+    The order is: public addresses and host names, private networks, the ``inner`` networks, link-local, loopback.
     """
 
     def fewer(address: str) -> int:
         try:
             ip = ipaddress.ip_address(address.split("/")[2])
         except ValueError:
-            return 0  # a name, which somebody has chosen
+            return 0  # a host name, which the user chose deliberately
         if ip.is_global:
             return 0
         if ip.is_loopback or ip.is_link_local:

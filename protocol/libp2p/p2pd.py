@@ -1,11 +1,11 @@
-"""Start, watch and speak to one p2p daemon: the Go process that holds a peer's libp2p host.
+"""Starts and controls one p2p daemon, the Go process that runs a peer's libp2p host.
 
-hivemind starts the daemon in our process group, where Ctrl-C kills it before anybody could say goodbye, and leaves
-it behind when we are killed. Here it gets a session of its own and dies with us (``PR_SET_PDEATHSIG``, on Linux),
-and its unix sockets live in a private folder that goes with it.
+hivemind's launcher puts the daemon in our process group, where Ctrl-C kills it before the peer can leave cleanly, and
+orphans it if we are killed. Here the daemon gets its own session and dies with its parent (``PR_SET_PDEATHSIG`` on
+Linux). Its Unix sockets live in a private folder that is removed afterwards.
 
-Requests to it are messages of libp2p's daemon protocol on fresh connections to its control socket, each with a
-deadline: a daemon that hangs or dies never hangs its peer.
+Each request uses libp2p's daemon protocol on a new connection to the control socket. Every request has a deadline, so a
+hung or dead daemon never hangs its peer.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ _MAX_MESSAGE = 4 * 1024 * 1024
 _START_TIMEOUT = 20.0
 _REQUEST_TIMEOUT = 10.0
 NOT_YET = "is not tried again yet"
-"""Part of the reason when libp2p did not even try, because an attempt failed seconds or minutes before."""
+"""Appears in a failure reason when libp2p skipped the dial because a recent attempt had failed."""
 _WITH_VALUE = ("ip4", "ip6", "dns", "dns4", "dns6", "tcp", "udp")
 _P2P_CODE = b"\xa5\x03"
-"""421 as a varint: the multiaddress component ``/p2p/``."""
+"""The varint 421, which is the code of the multiaddress component ``/p2p/``."""
 
 _DIE_WITH_PARENT = """
 import ctypes, os, sys
@@ -66,23 +66,22 @@ For want of memory the kernel kills it first: it is back in a second, and its li
 without a limit."""
 
 Accept = Callable[[str, PeerId, Pipe, bytes], Awaitable[None]]
-"""Called with (protocol, peer, pipe, where its connection comes from: a binary multiaddress) for every stream that a
-peer opens."""
+"""Called for each incoming stream with (protocol, peer, pipe, binary multiaddress of the connection's origin)."""
 
 
 @dataclass(frozen=True)
 class DaemonOptions:
-    """What a daemon is started with. ``listen`` names real ports, none of them 0."""
+    """The settings of a daemon. By the time it starts, ``listen`` must name actual ports, not 0."""
 
     identity: Path
     listen: tuple[str, ...]
     announce: tuple[str, ...] = ()
     client: bool = False
-    """Ask libp2p's own peer routing, but do not serve it."""
+    """Use libp2p's own peer routing as a client, without serving it."""
     relays: tuple[str, ...] = ()
-    """Relays (multiaddresses with ``/p2p/``) to be reachable through, for a peer behind NAT."""
+    """Multiaddresses, ending in ``/p2p/ID``, of the relays through which a peer behind NAT can be reached."""
     relay_service: bool = False
-    """Relay between other peers."""
+    """Whether to relay traffic between other peers."""
     extra: tuple[str, ...] = field(default=())
 
     def arguments(self, control: str) -> list[str]:
@@ -97,11 +96,11 @@ class DaemonOptions:
             "relayDiscovery": 0,
             "autoRelay": int(bool(self.relays)),
             "connManager": 1,
-            # From the upper number on it cuts connections down to the lower one, whether they are in use or not.
+            # At connHi connections the daemon closes some until connLo remain, even if they are in use.
             "connLo": 1024,
             "connHi": 2048,
             "idleTimeout": "30s",
-            # TLS alone: the daemon prefers Noise where it has both, which takes a third more of its CPU time.
+            # Offer only TLS. Given both, the daemon prefers Noise, which needs a third more CPU time.
             "tls": 1,
             "noise": 0,
             "b": 0,
@@ -119,7 +118,7 @@ class DaemonOptions:
 
 
 class PrivateFolder:
-    """A folder for a daemon's unix sockets that only we may enter, locked while we live."""
+    """A folder for the daemon's Unix sockets that only this user can access. It is locked while this process lives."""
 
     def __init__(self) -> None:
         parent = temporary_home()
@@ -142,7 +141,7 @@ class PrivateFolder:
         return str(self.path / f"{name}.sock")
 
     def intact(self) -> bool:
-        """Whether it is there, with its lock: what cleans temporary folders takes what has long lain unread."""
+        """Return whether the folder and its lock file still exist. Temporary-file cleaners remove idle files."""
         return (self.path / "lock").exists()
 
     def remove(self) -> None:
@@ -153,7 +152,7 @@ class PrivateFolder:
 
 
 def sweep(parent: Path) -> list[Path]:
-    """Remove our folders in ``parent`` whose owner is dead; returns those removed."""
+    """Remove this user's socket folders in ``parent`` whose process has died, and return their paths."""
     removed = []
     for folder in parent.glob(_PREFIX + "*"):
         try:
@@ -180,12 +179,12 @@ def sweep(parent: Path) -> list[Path]:
 
 
 class _Watch(asyncio.SubprocessProtocol):
-    """Follows what the process writes, and its end."""
+    """Collects the daemon's output and reports its exit."""
 
     def __init__(self) -> None:
         self.lines: deque[str] = deque(maxlen=20)
         self.ready = asyncio.Event()
-        """It listens, or never will."""
+        """Set when the daemon is listening, or has exited."""
         self.exited = asyncio.Event()
         self._rest = b""
 
@@ -206,37 +205,37 @@ class _Watch(asyncio.SubprocessProtocol):
 
 
 class Silence:
-    """Whether a daemon hangs: it left several questions in a row without an answer.
+    """Detects a hung daemon by counting consecutive unanswered health checks.
 
-    A question counts only when the asking process itself ran as it should meanwhile. After it was stopped, starved, or
-    suspended with the whole machine, the time for an answer may be over before the daemon could give one.
+    A check counts only if this process ran normally while waiting. If it was stopped, starved of CPU, or suspended with
+    the machine, the timeout may have expired before the daemon had a chance to answer.
     """
 
     MOST = 4
-    """Questions; a daemon that is merely slow answers one of them."""
+    """Consecutive unanswered checks that indicate a hang. A daemon that is merely slow answers one of them."""
     LATE = 2.5
-    """Seconds by which the asking process may be late with its own timer."""
+    """Seconds by which our own timeout may fire late before the check is disregarded."""
 
     def __init__(self) -> None:
         self.questions = 0
-        """Those in a row that have not been answered."""
+        """The number of consecutive unanswered checks."""
 
     def over(self) -> None:
-        """There was an answer, or there is another daemon."""
+        """Reset the count, because the daemon answered or was replaced."""
         self.questions = 0
 
     def lasts(self, took: float, allowed: float) -> bool:
-        """A question was given up after ``took`` seconds, ``allowed`` were meant; whether the daemon hangs."""
+        """Record a check that timed out after ``took`` of ``allowed`` seconds, and return whether the daemon hangs."""
         self.questions = self.questions + 1 if took <= allowed + self.LATE else 0
         return self.questions >= self.MOST
 
 
 class Daemon:
-    """One running daemon. :meth:`start` it, :meth:`wait` for its death, :meth:`stop` it."""
+    """One running daemon. Create it with :meth:`start`, watch it with :meth:`wait`, and end it with :meth:`stop`."""
 
     peer_id: PeerId
     addresses: list[str]
-    """Where it can be reached, as of the last :meth:`identify`; without ``/p2p/``."""
+    """The daemon's multiaddresses, without ``/p2p/``, as of the last :meth:`identify`."""
 
     def __init__(
         self, process: asyncio.SubprocessTransport, watch: _Watch, folder: PrivateFolder, control: str
@@ -253,7 +252,8 @@ class Daemon:
     async def start(cls, options: DaemonOptions, folder: PrivateFolder) -> Daemon:
         """Start the daemon and wait until it listens.
 
-        Raises ResourceError when it does not start, with what it said.
+        Raises:
+            ResourceError: The daemon did not start. The message includes its output.
         """
         control = folder.socket("p2pd")
         _unlink(control)
@@ -297,16 +297,16 @@ class Daemon:
         return self._process.get_pid()
 
     def last_words(self) -> str:
-        """The last lines it wrote, for an error message."""
+        """Return the daemon's last lines of output, for use in an error message."""
         return " | ".join(self._watch.lines)[-1000:] or "nothing"
 
     async def wait(self) -> int:
-        """Wait until the process is dead; its exit status."""
+        """Wait for the process to exit, and return its exit status."""
         await self._watch.exited.wait()
         return self._process.get_returncode() or 0
 
     async def stop(self, grace: float) -> None:
-        """End the process: SIGTERM, SIGKILL after ``grace`` seconds. Idempotent."""
+        """Send SIGTERM, then SIGKILL after ``grace`` seconds, and remove the sockets. Safe to call repeatedly."""
         if self._acceptor is not None:
             self._acceptor.cancel()
         for task in self._arrivals:
@@ -330,7 +330,7 @@ class Daemon:
         _unlink(self._listen_path)
 
     def kill(self) -> None:
-        """End the process at once; whoever waits for it is told."""
+        """Send SIGKILL. Pending calls to :meth:`wait` return once the process has exited."""
         if not self._watch.exited.is_set():
             self._signal(signal.SIGKILL)
 
@@ -349,7 +349,11 @@ class Daemon:
         self.addresses = [text for address in answer.identify.addrs if (text := _text_of(address))]
 
     async def connect(self, peer: PeerId, addresses: list[str], timeout: float) -> None:
-        """Have a connection to ``peer``, dialled at ``addresses`` if there is none. Raises PeerUnreachable."""
+        """Dial ``peer`` at ``addresses`` unless it is already connected.
+
+        Raises:
+            PeerUnreachable: The dial failed.
+        """
         request = p2pd_pb2.Request(
             type=p2pd_pb2.Request.CONNECT,
             connect=p2pd_pb2.ConnectRequest(
@@ -368,12 +372,16 @@ class Daemon:
         await self._ask(request, _REQUEST_TIMEOUT, peer)
 
     async def peers(self) -> list[PeerId]:
-        """Those connected now."""
+        """Return the currently connected peers."""
         answer = await self._ask(p2pd_pb2.Request(type=p2pd_pb2.Request.LIST_PEERS), _REQUEST_TIMEOUT)
         return [PeerId(base58_encode(info.id)) for info in answer.peers]
 
     async def open(self, peer: PeerId, protocol: str, timeout: float) -> Pipe:
-        """Open a stream; the pipe carries its bytes from here on. Raises PeerUnreachable."""
+        """Open a stream to ``peer``, and return the pipe that carries its bytes.
+
+        Raises:
+            PeerUnreachable: The stream could not be opened.
+        """
         request = p2pd_pb2.Request(
             type=p2pd_pb2.Request.STREAM_OPEN,
             streamOpen=p2pd_pb2.StreamOpenRequest(
@@ -384,7 +392,7 @@ class Daemon:
         return pipe
 
     async def listen(self, accept: Accept) -> None:
-        """Begin to take in streams for the protocols given to :meth:`register`."""
+        """Start passing incoming streams to ``accept``, for the protocols given to :meth:`register`."""
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         _unlink(self._listen_path)
         listener.bind(self._listen_path)
@@ -393,7 +401,7 @@ class Daemon:
         self._acceptor = asyncio.create_task(self._accept(listener, accept))
 
     async def register(self, protocol: str) -> None:
-        """From now on streams for ``protocol`` arrive here."""
+        """Ask the daemon to forward incoming streams for ``protocol`` to us."""
         request = p2pd_pb2.Request(
             type=p2pd_pb2.Request.STREAM_HANDLER,
             streamHandler=p2pd_pb2.StreamHandlerRequest(
@@ -406,12 +414,12 @@ class Daemon:
         with listener:
             while True:
                 try:
-                    # Not by the loop's sock_accept: a cancellation at the moment of success would lose the socket.
+                    # Avoid loop.sock_accept(), which leaks the socket if it is cancelled just as it succeeds.
                     sock, _ = listener.accept()
                 except BlockingIOError:
                     await _readable(listener)
-                except OSError as error:  # out of descriptors, for one
-                    log.warning("cannot take in a stream: %s", error)
+                except OSError as error:  # for example, out of file descriptors
+                    log.warning("cannot accept a stream: %s", error)
                     await asyncio.sleep(0.5)
                 else:
                     self._take_in(Pipe(sock), accept)
@@ -422,7 +430,7 @@ class Daemon:
 
         def ended(task: asyncio.Task[None]) -> None:
             self._arrivals.discard(task)
-            if task.cancelled():  # perhaps before it began, and then nobody else closes it
+            if task.cancelled():  # a task cancelled before it starts never closes the pipe itself
                 pipe.close()
 
         task.add_done_callback(ended)
@@ -445,7 +453,7 @@ class Daemon:
         return answer
 
     async def _exchange(self, request: Any, timeout: float, peer: PeerId | None = None) -> tuple[Any, Pipe]:
-        """Send one request on a connection of its own, read the answer, and hand over both."""
+        """Send one request on a new connection, and return the response and the open connection."""
         try:
             async with asyncio.timeout(timeout):
                 try:
@@ -467,13 +475,13 @@ class Daemon:
 
 
 def explain(message: str, peer: PeerId | None) -> str:
-    """What libp2p says, in a line a user can act on."""
+    """Translate a libp2p error message into one line that a user can act on."""
     who = peer or "the p2p daemon"
     mismatch = re.search(r"peer id mismatch: expected (\w+), but remote key matches (\w+)", message)
     if mismatch:
         return (
-            f"another peer id answers: {mismatch[2]}, not {mismatch[1]} as the address says. What runs there has "
-            "another identity: ask for the newest address"
+            f"another peer id answers: {mismatch[2]}, not {mismatch[1]} as the address says. The peer there has "
+            "a different identity; ask for the newest address"
         )
     dialled = sorted(set(re.findall(r"\[(/(?:ip|dns)[^\]\s]+)\]", message)))
     where = f" at {', '.join(dialled[:4])}" if dialled else ""
@@ -492,7 +500,7 @@ def explain(message: str, peer: PeerId | None) -> str:
         ("failed to find any peer", "no address of it is known"),
         (
             "failed to negotiate security protocol",
-            "no handshake: both dialled at one moment, or what is there is no peer",
+            "the handshake failed: both sides dialled at once, or the listener is not a libp2p peer",
         ),
         ("dial backoff", f"it could not be dialled a moment ago, and {NOT_YET}"),
         ("deadline exceeded", "no answer in time"),
@@ -505,7 +513,7 @@ def explain(message: str, peer: PeerId | None) -> str:
 
 
 def multiaddr_bytes(address: str) -> bytes:
-    """The binary form of a multiaddress (hivemind writes Ed25519 ids in a form that the daemon cannot read)."""
+    """Encode a multiaddress in binary. hivemind's encoder writes Ed25519 peer ids that the daemon cannot read."""
     try:
         first, *words = address.split("/")
         if first or not words:
@@ -525,17 +533,17 @@ def multiaddr_bytes(address: str) -> bytes:
 
 
 def host_of(address: bytes) -> str:
-    """The IP address in a binary multiaddress; empty when there is none, or a relay is in between."""
+    """Return the IP address in a binary multiaddress, or an empty string if it has none or is relayed."""
     words = _text_of(address).split("/")
     return words[2] if len(words) > 2 and words[1] in ("ip4", "ip6") and "p2p-circuit" not in words else ""
 
 
 def _text_of(address: bytes) -> str:
-    """A binary multiaddress as text; empty where it cannot be read (a host name of another alphabet, for one)."""
+    """Decode a binary multiaddress. Return an empty string if that fails, for example for a non-ASCII host name."""
     try:
         return str(Multiaddr(address))
     except Exception as error:
-        log.debug("an address of the p2p daemon is not understood: %r", error)
+        log.debug("cannot decode an address from the p2p daemon: %r", error)
         return ""
 
 
@@ -557,7 +565,7 @@ async def _read_message(pipe: Pipe) -> bytes:
         if byte < 128:
             break
         if shift > 28:
-            raise StreamClosed("the p2p daemon sent what is no message")
+            raise StreamClosed("the p2p daemon sent a malformed message")
     if size > _MAX_MESSAGE:
         raise StreamClosed(f"the p2p daemon sent a message of {size} bytes")
     return bytes(await pipe.read_exactly(size))
@@ -580,7 +588,7 @@ def _unlink(path: str) -> None:
 
 
 async def _readable(sock: socket.socket) -> None:
-    """Wait until something can be read, or accepted."""
+    """Wait until the socket has data to read or a connection to accept."""
     loop, number = asyncio.get_running_loop(), sock.fileno()
     ready = loop.create_future()
 

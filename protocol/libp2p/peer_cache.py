@@ -1,13 +1,13 @@
-"""Peers of the run that this one has met, kept on disk, so that it finds the run again without its well-known peers.
+"""Saves known peers to disk, so that a restarted peer can rejoin the run without its bootstrap peers.
 
-A well-known peer needs it most: whoever comes back at another address is looked for at the old one by all others.
+Bootstrap peers need this most: if one restarts at a new address, all other peers keep dialling the old one.
 
-A text file with one multiaddress a line. What stands there is dialled besides the address's own peers; whether who
-answers is that peer, and of this run, is seen then.
+The file holds one multiaddress per line. These addresses are dialled in addition to the run's bootstrap peers, and the
+connection then verifies the peer's identity and run.
 
-Some places belong to those who are away: in a partition the peers of one's own half are many, and those of the other
-half are the ones to be found again. The first places belong to those who are there: who is greeted often after a start
-is taken from these, and the dead, of whom few ever lose their places, would fill those for ever.
+Some entries are reserved for absent peers. In a partition, the many peers on our side would otherwise displace those on
+the other side, which are the ones to find again. The first entries go to present peers, because those entries are
+pinged most often after a restart, and dead peers, which are rarely evicted, would otherwise hold them forever.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from atoll.protocol.wire.transport import PeerId
 
 FILE = "peers"
 OFTEN = 8
-"""Peers of the book that are greeted every few seconds, as well-known peers are; the others now and then."""
+"""The number of entries that are pinged every few seconds, like bootstrap peers. The rest are pinged occasionally."""
 KEPT = 64
-"""Peers that are kept."""
+"""The maximum number of peers in the file."""
 AWAY = 16
-"""How many of these may be away and keep their places, however many others are there."""
+"""The number of absent peers that keep their entries, no matter how many peers are present."""
 _MAX_BYTES = 1 << 17
 
 
 class PeerBook:
-    """The file in the state folder ``folder``. Neither a damaged file nor a full disk is an error."""
+    """The peer cache in the state folder ``folder``. A damaged file or a full disk is tolerated silently."""
 
     def __init__(self, folder: Path, chance: random.Random | None = None) -> None:
         self._path = folder / FILE
@@ -45,7 +45,7 @@ class PeerBook:
             self._kept.setdefault(peer, []).append(address)
 
     def seeds(self) -> tuple[list[str], list[str]]:
-        """Multiaddresses of an earlier start: of those to be greeted often, and of all others."""
+        """Return the cached multiaddresses as two lists: those to ping often, and all others."""
         often = list(self._kept)[:OFTEN]
         parts: tuple[list[str], list[str]] = [], []
         for peer, addresses in self._kept.items():
@@ -53,7 +53,7 @@ class PeerBook:
         return parts
 
     def load(self) -> list[str]:
-        """Multiaddresses with ``/p2p/`` of an earlier start."""
+        """Read the file, and return its valid multiaddresses that end in ``/p2p/ID``."""
         found: list[str] = []
         with contextlib.suppress(OSError):
             with self._path.open("rb") as file:
@@ -65,10 +65,11 @@ class PeerBook:
         return found
 
     def note(self, reachable: Mapping[str, Sequence[str]]) -> None:
-        """Keep some of these peers (id to addresses). Who was kept stays, until somebody who is there needs the place:
+        """Update the cache from ``reachable``, which maps the ids of present peers to their addresses.
 
-        in an outage most are away, and they are those to be found again afterwards. Who of them goes is drawn by
-        chance: any order would leave the places to one kind, those who died last or those who died first.
+        An absent peer stays until a present peer needs its entry, because during an outage most peers are absent and
+        must be found again afterwards. The entry to evict is chosen at random: a fixed order would keep only the peers
+        that disappeared first, or only those that disappeared last.
         """
         there = {peer: list(addresses) for peer, addresses in reachable.items() if addresses}
         kept = {peer: there.get(peer, addresses) for peer, addresses in self._kept.items()}

@@ -1,8 +1,8 @@
-"""A connected unix socket as the event loop uses it: two independent directions, no buffer, safe to cancel.
+"""An unbuffered, cancellation-safe wrapper around a connected Unix socket, with independent directions.
 
-asyncio's own streams tie the two directions together (a failed write throws away what could still be read) and
-keep data in buffers that grow; here every byte is moved by the task that wants it, so back-pressure is the
-kernel's, and a cancelled read or write has lost nothing that it did not report.
+asyncio's streams couple the two directions (a failed write discards unread data) and keep growing buffers. Here the
+calling task moves every byte itself. Backpressure therefore comes from the kernel, and a cancelled read or write has
+reported every byte that it transferred.
 """
 
 from __future__ import annotations
@@ -15,18 +15,19 @@ from typing import Any
 from atoll.protocol.base.errors import StreamClosed
 
 _TURN = 1 << 20
-"""Bytes moved without a wait after which other tasks get a turn."""
+"""Bytes to transfer without blocking before yielding to other tasks."""
 _PIECE = 1 << 18
-"""Bytes asked for in one system call at most, so that every piece counts as a sign of life."""
+"""The maximum bytes per buffer in one system call, so that a large transfer reports progress regularly."""
 
 
 class Pipe:
-    """Takes over ``sock``. At most one task may read and one may write at a time."""
+    """Owns the socket ``sock``. At most one task may read and one may write at a time."""
 
     def __init__(self, sock: socket.socket) -> None:
         sock.setblocking(False)
         self._socket = sock
-        # For the event loop: given the socket, it makes a text of it, with two system calls, whenever it looks in vain.
+        # Give the event loop the descriptor number. Given a socket, it builds the socket's repr on every failed lookup,
+        # which costs two system calls.
         self._number = sock.fileno()
         self._loop = asyncio.get_running_loop()
         self._waiting: set[asyncio.Future[None]] = set()
@@ -37,7 +38,11 @@ class Pipe:
 
     @classmethod
     async def connect(cls, path: str) -> Pipe:
-        """Connect to the unix socket at ``path``. Raises OSError."""
+        """Connect to the Unix socket at ``path``.
+
+        Raises:
+            OSError: The connection failed.
+        """
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             sock.setblocking(False)
@@ -48,10 +53,13 @@ class Pipe:
             raise
 
     async def pull(self, step: Callable[[], bool | None]) -> bool:
-        """Call ``step``, which calls :meth:`take`, now and whenever something is there, until it answers.
+        """Call ``step`` now and whenever data arrives, until it returns something other than None, and return that.
 
-        The daemon hands over 32 KiB or less at a time: pieces are read by the loop's callback, since waking a task
-        for each would cost more than moving the bytes. Raises StreamClosed, and what ``step`` raises.
+        ``step`` reads with :meth:`take`. It runs in the loop's reader callback, because the daemon delivers at most 32
+        KiB at a time, and waking a task for each piece would cost more than copying it. Errors from ``step`` propagate.
+
+        Raises:
+            StreamClosed: The pipe broke or was closed locally.
         """
         if self._listener is not None:
             self._listener = None
@@ -59,25 +67,29 @@ class Pipe:
         return await self._move(step, self._loop.add_reader, self._loop.remove_reader)
 
     def take(self, *into: memoryview | None) -> int | None:
-        """Read what is there, into one piece of memory after the other; None when nothing is, 0 at the end."""
+        """Read into the buffers in order. Return the byte count, 0 at the end, or None if no data is ready."""
         try:
             count = self._socket.recvmsg_into([view for view in into if view is not None])[0]
         except (BlockingIOError, InterruptedError):
             return None
         except OSError as error:
             raise StreamClosed(f"the stream broke: {error.strerror or error}") from None
-        self._moved += count + 64  # many tiny pieces need a turn as well
+        self._moved += count + 64  # the overhead makes many tiny reads yield too
         return count
 
     def give(self, data: bytes) -> int:
-        """Write what can be written without waiting; how many bytes that were. Not while :meth:`write` is."""
+        """Write as much as fits without blocking, and return the byte count. Do not call this during :meth:`write`."""
         try:
             return self._socket.send(data)
         except OSError:
-            return 0  # no room; or it broke, as whoever reads or writes is told
+            return 0  # The socket is full or broken. The next read or write reports a break.
 
     async def wait_for(self, news: asyncio.Future[None]) -> None:
-        """Wait for ``news`` from elsewhere. Raises StreamClosed when it broke or was closed here."""
+        """Wait for the future ``news``, which another task completes.
+
+        Raises:
+            StreamClosed: The pipe was interrupted or closed.
+        """
         self._check()
         self._waiting.add(news)
         try:
@@ -87,7 +99,7 @@ class Pipe:
         self._check()
 
     async def listen(self, news: asyncio.Future[None]) -> None:
-        """:meth:`wait_for`, and for something to be there; whoever begins to read takes over."""
+        """Like :meth:`wait_for`, but also return when data arrives. A new reader takes over the socket."""
         self._check()
         self._listener = news
         self._loop.add_reader(self._number, _wake, news)
@@ -100,7 +112,11 @@ class Pipe:
                     self._loop.remove_reader(self._number)
 
     async def read_exactly(self, count: int) -> bytearray:
-        """Read ``count`` bytes. Raises StreamClosed when it ends before."""
+        """Read exactly ``count`` bytes.
+
+        Raises:
+            StreamClosed: The stream ended first.
+        """
         data, filled = bytearray(count), 0
 
         def step() -> bool | None:
@@ -117,7 +133,11 @@ class Pipe:
         return data
 
     async def write(self, *parts: memoryview, on_progress: Callable[[int], None] | None = None) -> None:
-        """Write all parts, one after another; ``on_progress`` is told of every piece. Raises StreamClosed."""
+        """Write ``parts`` in order, calling ``on_progress`` with the size of each piece written.
+
+        Raises:
+            StreamClosed: The pipe broke or was closed locally.
+        """
         left = [part for part in parts if part]
 
         def step() -> bool | None:
@@ -142,23 +162,23 @@ class Pipe:
         await self._move(step, self._loop.add_writer, self._loop.remove_writer)
 
     def interrupt(self) -> None:
-        """Make every read and write that is under way or begins later raise StreamClosed."""
+        """Make all pending and future reads and writes raise StreamClosed."""
         self._interrupted = True
         for future in self._waiting:
             if not future.done():
                 future.set_result(None)
 
     def end_writing(self) -> None:
-        """Tell the other side that no more comes; what was written still arrives."""
+        """Shut down the sending direction. Data that was already written is still delivered."""
         try:
             self._socket.shutdown(socket.SHUT_WR)
         except OSError:
-            pass  # it is gone already
+            pass  # the other side has already closed
 
     async def drain(self, timeout: float, most: int) -> None:
-        """Read and throw away until the other side ends, for at most ``timeout`` seconds and ``most`` bytes.
+        """Discard incoming data until the other side closes, for at most ``timeout`` seconds and ``most`` bytes.
 
-        A socket closed with unread data in it resets the stream, and the daemon then forgets what it still holds.
+        Closing a socket with unread data resets the stream, and the daemon then drops the data it has not yet sent.
         """
         try:
             async with asyncio.timeout(timeout):
@@ -167,9 +187,16 @@ class Pipe:
             pass
 
     async def part(self, last: bytes, over: Callable[[memoryview], bool], timeout: float, most: int) -> None:
-        """Write ``last`` after all that was written, and throw away what comes, until ``over``, which sees it, says
-        that this was all, or the other side ends; for at most ``timeout`` seconds and ``most`` bytes. To be called
-        after :meth:`interrupt`, when nobody else reads or writes any more."""
+        """Write final bytes, and discard incoming data until the other side has finished.
+
+        Call this after :meth:`interrupt`, when no other task reads or writes.
+
+        Args:
+            last: The bytes to write after everything already written.
+            over: Receives the discarded data, and returns True once the other side has finished.
+            timeout: The maximum seconds to wait.
+            most: The maximum bytes to discard.
+        """
         writing = self._loop.create_task(self._write_last(last))
         try:
             async with asyncio.timeout(timeout):
@@ -198,13 +225,13 @@ class Pipe:
             except (BlockingIOError, InterruptedError):
                 await self._ready(self._loop.add_writer, self._loop.remove_writer)
             except OSError:
-                return  # the other side is gone, as reading will tell
+                return  # the other side has closed, which the reader will notice
 
     def close(self) -> None:
-        """Let go of the socket at once. Idempotent."""
+        """Close the socket immediately. Safe to call repeatedly."""
         if not self.closed:
             self.closed = True
-            self._listener = None  # the number may soon be another's
+            self._listener = None  # the descriptor number may soon be reused
             self.interrupt()
             if not self._loop.is_closed():
                 self._loop.remove_reader(self._number)
@@ -230,7 +257,7 @@ class Pipe:
     async def _move(
         self, step: Callable[[], bool | None], add: Callable[..., Any], remove: Callable[[int], Any]
     ) -> bool:
-        """Call ``step`` now, and whenever the socket is ready, until it answers; a cancellation loses nothing."""
+        """Call ``step`` now and whenever the socket is ready, until it returns a result. Cancellation loses no data."""
         await self._pace()
         self._check()
         answer = step()
@@ -266,15 +293,17 @@ class Pipe:
         return answer
 
     async def _pace(self) -> None:
-        """Give other tasks a turn; before a piece is moved, since a cancellation here must not lose one."""
+        """Yield to other tasks if due. Call this before a transfer, so that a cancellation here loses no data."""
         if self._moved >= _TURN:
             self._moved = 0
             await asyncio.sleep(0)
 
 
 def _together(parts: list[memoryview]) -> list[memoryview]:
-    """What is small goes out together with what follows, not as a packet of its own; nothing follows a part that is
-    not whole."""
+    """Choose the buffers for one system call, so that a small part shares a packet with the parts after it.
+
+    A part that has to be truncated ends the list.
+    """
     ready = []
     for part in parts[:4]:
         ready.append(part[:_PIECE])

@@ -1,10 +1,10 @@
-"""Take the ports of a peer before its p2p daemon does.
+"""Reserves a peer's listen ports before its p2p daemon starts.
 
-libp2p listens with SO_REUSEPORT, so a second daemon on the same port starts without a word and the kernel hands
-each of the two half of the connections. Therefore the port is bound here first, without that option, which fails
-when anybody listens there. The bound socket is kept until the daemon listens itself (SO_REUSEPORT is set on it
-after the bind, which lets the daemon in and nobody else who binds the plain way), so that of two nodes started at
-once on one port exactly one gets it, and so that a port chosen by the kernel (``/tcp/0``) stays ours.
+libp2p listens with SO_REUSEPORT, so a second daemon on the same port would start silently and receive half of the
+connections. This module first binds the port without that option, which fails if anything listens there. It then sets
+SO_REUSEPORT, which admits the daemon but no ordinary bind, and holds the socket until the daemon listens. As a result,
+exactly one of two nodes that start at once on the same port gets it, and a port that the kernel chose for ``/tcp/0``
+stays ours.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from atoll.protocol.base.errors import AddressError, ResourceError
 
 
 class Reservation:
-    """Ports held for a daemon that is about to start. Use as a context manager; leaving it lets them go."""
+    """Ports held for a daemon that is about to start. Leaving the context manager releases them."""
 
     addresses: list[str]
-    """The multiaddresses as asked for, with ``0`` replaced by the port that was chosen."""
+    """The reserved multiaddresses, with port 0 replaced by the chosen port."""
 
     def __init__(self) -> None:
         self.addresses = []
@@ -33,17 +33,17 @@ class Reservation:
         self.release()
 
     def release(self) -> None:
-        """Let the ports go (the daemon listens by now, or never will)."""
+        """Release the ports. Call this once the daemon listens or has failed to start."""
         while self._sockets:
             self._sockets.pop().close()
 
 
 def reserve(listen: list[str]) -> Reservation:
-    """Bind every port in ``listen`` (multiaddresses such as ``/ip4/0.0.0.0/tcp/4001``).
+    """Bind every port in ``listen``, a list of multiaddresses such as ``/ip4/0.0.0.0/tcp/4001``.
 
     Raises:
-        AddressError: not a multiaddress of an IP address and a TCP or UDP port.
-        ResourceError: a port is taken, or may not be used, or the IP address is not this machine's.
+        AddressError: An entry is not a multiaddress with an IP address and a TCP or UDP port.
+        ResourceError: A port is taken or not permitted, or the IP address does not belong to this machine.
     """
     reservation = Reservation()
     try:
@@ -69,13 +69,13 @@ def reserve(listen: list[str]) -> Reservation:
 
 
 def _bind(sock: socket.socket, kind: socket.SocketKind, host: str, port: int) -> None:
-    """Bind; past connections of a daemon that died (they keep a port for a minute) are no obstacle."""
+    """Bind the socket, even if connections of a dead daemon still hold the port, as they do for a minute."""
     try:
         sock.bind((host, port))
     except OSError as error:
         if error.errno != errno.EADDRINUSE or kind != socket.SOCK_STREAM:
             raise
-        # Only now: of two who both set it from the start, both would get the port.
+        # Set this only after a failure. If two processes both set it from the start, both would get the port.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind((host, port))
 
@@ -105,7 +105,7 @@ def _explain(address: str, host: str, port: int, error: OSError) -> str:
             "stop that one, or listen on another port"
         )
     if error.errno in (errno.EACCES, errno.EPERM):
-        return f"may not listen on port {port}; choose a port above 1023"
+        return f"no permission to listen on port {port}; choose a port above 1023"
     if error.errno == errno.EADDRNOTAVAIL:
         return f"cannot listen at {address}: {host} is not an address of this machine; use one of its own, or 0.0.0.0"
     return f"cannot listen at {address}: {error.strerror or error}"

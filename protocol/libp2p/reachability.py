@@ -1,9 +1,9 @@
-"""Whether others can open connections to this peer: it asks some of them to try.
+"""Finds out whether other peers can connect to this one, by asking some of them to dial back.
 
-A peer behind NAT or a firewall does not know it: whatever it dials works. Announced all the same, it stands in
-everybody's DHT table, holds records that nobody can ask for, and is chosen as a reducer whom others dial in vain. So
-peers ask peers that they are connected to (as AutoNAT of libp2p and Petals do): "dial me back". Who is asked dials
-nothing but the address that the question came from.
+A peer behind NAT or a firewall cannot tell by itself, because its outgoing connections all work. If it announced itself
+anyway, it would fill DHT tables, store records that nobody can fetch, and be chosen as a reducer that nobody can dial.
+So, as in libp2p's AutoNAT and in Petals, a peer asks connected peers to dial it. They only ever dial the IP address
+that the request came from.
 """
 
 from __future__ import annotations
@@ -29,74 +29,75 @@ from .interfaces import is_own
 
 PROTOCOL = "dialback/1"
 FRAME_LIMIT = 96
-"""Bytes of either frame."""
+"""The maximum size in bytes of a request or a reply."""
 MAX_PORTS = 2
-"""Ports that a peer may have dialled."""
+"""The maximum number of ports in a request."""
 PATIENCE = 10.0
-"""Seconds for a question, its answer and what is between them."""
+"""Seconds allowed for the whole exchange, including the dial-back."""
 
-# What is asked of others
+# Settings of the asking side
 
 ASKED = 5
-"""Peers asked at once …"""
+"""The number of peers asked in one check."""
 NEAR = 3
-"""… and how many of them are neighbours in the DHT, where there are so many: those can be asked for certain."""
+"""How many of the asked peers are DHT neighbours, if there are enough. Neighbours are known to be reachable."""
 ENOUGH = 2
-"""Answers that must count for a "no", where so many peers are known at all."""
+"""Valid answers needed to conclude "unreachable", provided that this many peers are known."""
 TURNS = 2
-"""Checks in a row that must find the same, for what is believed to change."""
+"""Consecutive checks that must agree before the belief changes."""
 AGAIN = 15.0
-"""Seconds until the next check while this one has found something new."""
+"""Seconds until the next check when the last one contradicted the belief."""
 UNANSWERED = (5.0, 120.0)
-"""… while nobody has answered: doubling from the first to the second. Older versions never do."""
+"""Initial and maximum seconds between inconclusive checks; the delay doubles. Older versions never answer."""
 EVERY = 300.0
-"""… when it has found what the last one did: forwardings and firewalls do not change by the minute."""
+"""Seconds until the next check when the belief was confirmed. Port forwarding and firewalls rarely change."""
 HELD_UP = 1.0
-"""Seconds for which this process may not have run during a check that is to count."""
+"""A check is discarded if this process stalls for longer than this many seconds during it."""
 MOST_INNER = 3
-"""Private IP addresses told beside what the daemon finds: a record has room for eight in all."""
+"""The maximum private addresses announced beyond those the daemon finds. A record holds eight addresses in total."""
 LOOK = 5.0
-"""Seconds between two looks whether this peer has other addresses, and needs a check at once."""
+"""Seconds between polls of our own addresses. A change triggers a check at once."""
 
-# What others may ask
+# Rate limits of the answering side
 
 AT_ONCE = 4
-"""Questions that are looked into at one time; others are not."""
+"""The maximum number of concurrent dial-backs. Further requests are answered with "not tried"."""
 PEER_EVERY = 10.0
-"""Seconds between two questions of one peer."""
+"""The minimum seconds between dial-backs for one peer."""
 HOST_EVERY = 2.0
-"""… of all peers at one IP address."""
+"""The minimum seconds between dial-backs for one IP address."""
 _REMEMBERED = 1024
 
 Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
 
 
 class Dial(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="dial"):
-    """ "Dial me at these TCP ports of the address that you see me at." """
+    """A request to dial the sender at these TCP ports, on the IP address that the request comes from."""
 
     ports: Annotated[tuple[Port, ...], msgspec.Meta(min_length=1, max_length=MAX_PORTS)]
 
 
 class Dialled(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="dialled"):
-    """What came of it."""
+    """The reply to a :class:`Dial` request."""
 
     found: bool | None
-    """Whether the asking peer answered at one of them; None: it was not tried, or who is there did not say in time who
-    it is."""
+    """Whether the asking peer answered at one of the ports. None if no dial was made, or if the listener did not
+    identify itself in time.
+    """
     seen: Annotated[str, msgspec.Meta(max_length=45)]
-    """The IP address that the question came from; empty when it came through a relay."""
+    """The IP address that the request came from, or an empty string if it was relayed."""
 
     def __post_init__(self) -> None:
-        """It is shown to people, so nothing else passes: a zone of IPv6 could be any text."""
+        """Accept only a plain IP address. The value is shown to users, and an IPv6 zone could hold any text."""
         if self.seen and ("%" in self.seen or not _version(self.seen)):
             raise ValueError("seen: expected an IP address")
 
 
-# The one who is asked
+# The answering side
 
 
 class _Pace:
-    """At most one thing of a kind in so many seconds."""
+    """A rate limiter that allows one action per key every ``every`` seconds."""
 
     def __init__(self, every: float) -> None:
         self._every = every
@@ -113,10 +114,13 @@ class _Pace:
 
 
 class DialBack:
-    """Answers others' questions.
+    """Answers dial-back requests from other peers.
 
-    who: who answers at a host and a port. near: whether an IP address is this machine's own, or of what translates for
-    it: to dial it would say nothing of the way to who asks, and knock at a neighbour for strangers.
+    Args:
+        clock: Returns monotonic time in seconds.
+        who: Returns the id of the peer that listens at a host and port.
+        near: Tells whether an IP address belongs to this machine or its NAT gateway. Such an address is never dialled:
+            the result would say nothing about the asking peer, and strangers could use us to probe our neighbours.
     """
 
     def __init__(
@@ -132,12 +136,12 @@ class DialBack:
         self._looking = 0
 
     async def answer(self, stream: Stream, seen: str) -> None:
-        """Serve one stream, whose connection comes from the IP address ``seen``."""
+        """Answer the request on ``stream``, whose connection comes from the IP address ``seen``."""
         try:
             async with asyncio.timeout(PATIENCE):
                 question = decode(await stream.receive(FRAME_LIMIT), Dial, stream.peer)
                 await stream.send(encode(Dialled(await self._try(stream.peer, seen, question.ports), seen)))
-                await stream.receive(FRAME_LIMIT)  # the other side closes, or the answer could be lost
+                await stream.receive(FRAME_LIMIT)  # wait for the other side to close, or the answer could be lost
         except (TransportError, TimeoutError) as error:
             if isinstance(error, PeerMisbehaved):
                 raise
@@ -156,7 +160,7 @@ class DialBack:
                 tries = [group.create_task(self._is_there(peer, seen, port)) for port in sorted({*ports})]
         finally:
             self._looking -= 1
-        if self._clock() - now > PATIENCE:  # this process did not run, and what it heard too late is lost
+        if self._clock() - now > PATIENCE:  # this process stalled, so a timeout proves nothing
             return None
         found = {task.result() for task in tries}
         return True if True in found else None if None in found else False
@@ -164,16 +168,16 @@ class DialBack:
     async def _is_there(self, peer: PeerId, host: str, port: int) -> bool | None:
         try:
             return await self._who(host, port) == peer
-        except OSError:  # TimeoutError is one
+        except OSError:  # includes TimeoutError
             return None
 
 
-# The one who asks
+# The asking side
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What one peer found."""
+    """One peer's result: whether it reached us (``found``), and the IP address at which it saw us (``seen``)."""
 
     found: bool
     seen: str
@@ -182,13 +186,15 @@ class Answer:
 def what_counts(
     answers: Iterable[Answer], own: Collection[str], versions: Collection[int] = (4, 6)
 ) -> list[Answer]:  # fmt: skip
-    """Those by which to go.
+    """Return the answers that are valid evidence.
 
-    own: the IP addresses of this machine. versions: of the Internet protocol, at which it listens: who sees it by
-    another one has tried what could not work.
+    A success always counts. A failure counts only if the peer saw us at a public address or at one of our own. Any
+    other address was translated on the way, perhaps by a container at the other end, and says nothing about our side.
 
-    A "no" counts from who sees this machine under a public address or one that it has. Under another one something in
-    between has translated, perhaps at the other's end (containers), which says nothing about this one's.
+    Args:
+        answers: The answers of one check.
+        own: The IP addresses of this machine.
+        versions: The IP versions on which we listen. A dial over another version could not have succeeded.
     """
     return [
         answer for answer in answers
@@ -197,12 +203,16 @@ def what_counts(
 
 
 def judge(counted: Collection[Answer], enough: int = 1) -> bool | None:
-    """Whether this peer can be reached by others; None when the answers that count do not tell.
+    """Return whether other peers can reach us, or None if the answers are inconclusive.
 
-    Who sees it under a public address and got through is proof enough: a firewall may let some in, and who falsely says
-    so changes nothing. Else it goes by half of those who tried: in a swarm of one network everybody gets through but a
-    well-known peer outside, and a peer with one neighbour at home is of no use to all others. enough: answers for a
-    "no": one alone may be wrong, or a lie.
+    One success at a public address is enough: a firewall may admit only some peers, and a false claim only preserves
+    the default. Otherwise at least half of the answers must be successes. In a swarm on one private network, everyone
+    except an outside bootstrap peer gets through, whereas a peer that only one neighbour at home can reach is of no use
+    to the rest.
+
+    Args:
+        counted: The answers that :func:`what_counts` accepted.
+        enough: The number of answers needed to return False. A single answer may be wrong or dishonest.
     """
     if not counted:
         return None
@@ -221,7 +231,7 @@ def _public(host: str) -> bool:
 
 
 def _private(host: str) -> bool:
-    """Whether it is an IP address of some network that is neither the Internet nor this machine's loopback."""
+    """Return whether ``host`` is an IP address that is neither public nor loopback."""
     return _version(host) != 0 and not _public(host) and not ipaddress.ip_address(host).is_loopback
 
 
@@ -234,16 +244,16 @@ def _version(host: str) -> int:
 
 @dataclass
 class Belief:
-    """What a peer believes of itself: reachable at first, and it takes :data:`TURNS` checks to change that."""
+    """Whether this peer considers itself reachable. It starts as True, and changes after :data:`TURNS` checks."""
 
     reachable: bool = True
     sure: bool = False
-    """Whether a check has ever decided."""
+    """Whether any check has confirmed or changed the belief yet."""
     _against: int = field(default=0, repr=False)
     _silent: float = field(default_factory=lambda: UNANSWERED[0], repr=False)
 
     def take(self, found: bool | None) -> bool:
-        """A check has found this; whether there is something new to tell."""
+        """Record the result of a check, and return whether the belief changed or was confirmed for the first time."""
         if found is None:
             return False
         if found != self.reachable:
@@ -258,7 +268,7 @@ class Belief:
         return True
 
     def pause(self, found: bool | None) -> float:
-        """Seconds until the next check, after one that has found this."""
+        """Return the seconds until the next check, given the result of the last one."""
         if found is None:
             pause, self._silent = self._silent, min(2 * self._silent, UNANSWERED[1])
             return pause
@@ -267,7 +277,7 @@ class Belief:
 
 
 class _Asker(Protocol):
-    """What of a transport is needed to ask."""
+    """The part of a transport that :class:`ReachabilityWatch` uses."""
 
     def now(self) -> float: ...
     def contacts(self) -> list[PeerId]: ...
@@ -278,24 +288,26 @@ class _Asker(Protocol):
 
 @dataclass(frozen=True)
 class Finding:
-    """Something new about this peer."""
+    """A change in this peer's reachability, or in the addresses at which it was reached."""
 
     reachable: bool
     ports: tuple[int, ...]
     seen: tuple[str, ...]
-    """IP addresses under which those saw it whose answers count and say so."""
+    """The IP addresses at which the peers that support this finding saw us."""
     answers: int
-    """How many they are."""
+    """The number of answers that support this finding."""
     outside: tuple[str, ...] = ()
-    """Multiaddresses at which others got through to it, and which it cannot find by itself: of a router, or a VPN."""
+    """Multiaddresses at which others reached us and which the daemon cannot find, such as a router's or a VPN's."""
 
 
 class ReachabilityWatch:
-    """Asks now and then, and tells what is new.
+    """Periodically checks this peer's reachability and reports changes.
 
-    known: peers that can perhaps be asked beside the DHT's neighbours; clients of the DHT are only found here.
-    admits: whom to ask at all: the DHT's neighbours may be strangers to the run.
-    told: awaited before the next check.
+    Args:
+        transport: Used to contact other peers.
+        known: Returns further peers to ask besides the DHT neighbours. This is the only source of DHT clients.
+        told: Called with each new finding, and awaited before the next check.
+        admits: Tells whether a peer may be asked. DHT neighbours may be strangers to the run.
     """
 
     def __init__(
@@ -312,26 +324,27 @@ class ReachabilityWatch:
         self._chance = random.Random()
         self.belief = Belief()
         self._outside: dict[int, str] = {}
-        """The public IP address of what stands before this peer and lets others through; by version."""
+        """For each IP version, the public address of the router that forwards connections to us."""
         self._inner: list[str] = []
-        """Private IP addresses of this machine at which others got through, beside that of the usual way out, the only
-        one that the daemon finds: of a VPN or a second network."""
+        """Our private IP addresses, on a VPN or a second network, at which others reached us. The daemon finds only the
+        address of the default route.
+        """
         self._last_told: tuple[str, ...] = ()
 
     @property
     def ports(self) -> tuple[int, ...]:
-        """Those it asks others to dial."""
+        """The ports that other peers are asked to dial."""
         return tuple(dict.fromkeys(port for _, port in self._transport.listening()))[:MAX_PORTS]
 
     async def run(self) -> None:
-        """Until cancelled. Only where this peer listens for others at all."""
+        """Run checks until cancelled. Call this only if the peer listens on an address other than loopback."""
         while True:
             own, found = self._own(), None
             try:
                 found = await self._look(own)
-            except Exception as error:  # a defect, and none for which a peer should stop
+            except Exception as error:  # a bug, but not one that should stop the peer
                 asyncio.get_running_loop().call_exception_handler(
-                    {"message": "defect in a check whether this peer can be reached", "exception": error}
+                    {"message": "defect in the reachability check", "exception": error}
                 )
             due = self._transport.now() + self.belief.pause(found) * self._chance.uniform(0.8, 1.2)
             while (left := due - self._transport.now()) > 0:
@@ -340,11 +353,11 @@ class ReachabilityWatch:
                     break
 
     def _own(self) -> set[str]:
-        """The IP addresses of this machine."""
+        """Return the announced IP addresses, except those learned from dial-backs."""
         return _hosts(self._transport.addresses()).difference(self._outside.values(), self._inner)
 
     async def _look(self, own: Collection[str]) -> bool | None:
-        """Ask once, and tell what is new; what this check has found."""
+        """Run one check, report any new finding, and return the check's result."""
         enough = min(ENOUGH, len({*self._contacts(), *self._others()}))
         versions = {version for version, _ in self._transport.listening()}
         answers = await self.check()
@@ -357,7 +370,7 @@ class ReachabilityWatch:
             self._outside.clear()
         elif found:
             self._note_outside([answer.seen for answer in counted if answer.found and answer.seen not in own])
-        # While its belief is about to change, the next check tells all at once.
+        # If the belief is about to change, leave new addresses for the next check to report along with the change.
         if news or (found is self.belief.reachable and self._proven() != self._last_told):
             self._last_told = self._proven()
             say_so = [answer for answer in counted if answer.found is found]
@@ -366,21 +379,28 @@ class ReachabilityWatch:
         return found
 
     def _note_outside(self, seen: Collection[str]) -> None:
-        """Others got through at these IP addresses. One that was known stays while any of them names it, since they may
-        be wrong, or lie."""
+        """Record the public address at which others reached us.
+
+        Answers may be wrong or dishonest, so the current address stays as long as any answer still names it.
+        """
         for version in (4, 6):
             public = [host for host in seen if _public(host) and _version(host) == version]
             if public and self._outside.get(version) not in public:
                 self._outside[version] = mode(public)
 
     def _note_inner(self, seen: Collection[str]) -> None:
-        """Others got through at these. They are told like those that the daemon finds, whether this peer is believed to
-        be reachable or not, for as long as the machine has them."""
+        """Record private addresses at which others reached us.
+
+        They are announced for as long as the machine has them, whether or not we consider ourselves reachable.
+        """
         known = [host for host in self._inner if is_own(host)]
         self._inner = [*known, *sorted(set(seen).difference(known))][-MOST_INNER:]
 
     def _proven(self) -> tuple[str, ...]:
-        """Where others got through; nothing where it listens at several ports, of which they have not said which."""
+        """Return the multiaddresses at which others reached us.
+
+        An IP version with several listen ports is skipped, because the answers do not say which port worked.
+        """
         ports: dict[int, set[int]] = {4: set(), 6: set()}
         for version, port in self._transport.listening():
             ports[version].add(port)
@@ -398,8 +418,10 @@ class ReachabilityWatch:
         return [peer for peer in self._known() if self._admits(peer)]
 
     async def check(self) -> list[Answer]:
-        """Ask once. Nothing counts of a check during which this process did not run: the others' patience was over
-        before it could answer."""
+        """Ask a sample of peers to dial back, and return their answers.
+
+        If this process stalled meanwhile, the result is empty, because the dials may have timed out on our account.
+        """
         contacts = self._contacts()
         asked = self._chance.sample(contacts, min(NEAR, len(contacts)))
         others = sorted({*contacts, *self._others()}.difference(asked))
@@ -410,7 +432,7 @@ class ReachabilityWatch:
         try:
             async with asyncio.TaskGroup() as group:
                 tasks = [group.create_task(self._ask(peer)) for peer in asked]
-            await asyncio.sleep(0)  # what has become late by the last of it is told
+            await asyncio.sleep(0)  # let the stall detector report a stall that has just ended
         finally:
             watch.stop()
         return [] if late else [answer for task in tasks if (answer := task.result()) is not None]
@@ -425,10 +447,10 @@ class ReachabilityWatch:
                 finally:
                     await stream.close()
         except (AtollError, TimeoutError):
-            return None  # an older version, for one
+            return None  # for example, an older version without this protocol
         return None if answer.found is None else Answer(answer.found, answer.seen)
 
 
 def _hosts(addresses: Iterable[str]) -> set[str]:
-    """The IP addresses in multiaddresses."""
+    """Return the IP addresses contained in the multiaddresses."""
     return {address.split("/")[2] for address in addresses if address.startswith(("/ip4/", "/ip6/"))}

@@ -1,7 +1,7 @@
-"""Which run a peer serves, for those who come with the address of another one.
+"""A handshake that tells which run a peer serves, used to explain a wrong or outdated run address.
 
-All other streams bear the run's id in their names, so a peer that serves another run only says that it does not know
-them. This one does not. It tells no more than any peer learns of libp2p from whom it connects to: the names.
+All other protocol names contain the run id, so a peer of another run can only reject them as unknown. This protocol has
+a fixed name. It reveals nothing new, because libp2p already lists a peer's protocol names to anyone who connects.
 """
 
 from __future__ import annotations
@@ -17,35 +17,35 @@ from atoll.protocol.wire.messages import decode, encode
 from atoll.protocol.wire.transport import Stream
 
 STREAMS = 5
-"""The version in the names of all other streams."""
+"""The version number in the names of all other protocols."""
 WHICH = "/atoll/run/1"
-"""The name of this stream, whole."""
+"""The full name of this protocol."""
 FRAME_LIMIT = 64
-"""Bytes of the largest frame."""
+"""The maximum frame size in bytes."""
 PATIENCE = 5.0
-"""Seconds that a peer waits for the one who asks."""
-NOT_SERVED = "a peer answers, and does not serve this run: it serves another one, or is another version of atoll"
+"""Seconds that the answering peer waits for the asking peer to close the stream."""
+NOT_SERVED = "a peer answers but does not serve this run: it serves another run, or uses another version of atoll"
 
-NO_PART = "it serves this run, and holds no part of its DHT, for others cannot open connections to it"
+NO_PART = "it serves this run but is only a DHT client, because other peers cannot connect to it"
 
 
 class Serves(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="run"):
-    """The run that a peer serves, as in the names of its streams."""
+    """The answer: the version and run that appear in the peer's protocol names."""
 
     streams: Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]
-    """Their version."""
+    """The peer's :data:`STREAMS` version."""
     run: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{16}$")]
     """The first 16 hex digits of the run id."""
 
 
 def which_handler(run: str) -> Callable[[Stream], Awaitable[None]]:
-    """What answers whoever opens the stream."""
+    """Return a stream handler that answers with ``run``, the first 16 hex digits of our run id."""
 
     async def handle(stream: Stream) -> None:
         try:
             async with asyncio.timeout(PATIENCE):
                 await stream.send(encode(Serves(STREAMS, run)))
-                await stream.receive(FRAME_LIMIT)  # the other side closes, or the answer could be lost
+                await stream.receive(FRAME_LIMIT)  # wait for the other side to close, or the answer could be lost
         except (StreamClosed, TimeoutError, PeerMisbehaved):
             pass
 
@@ -53,9 +53,12 @@ def which_handler(run: str) -> Callable[[Stream], Awaitable[None]]:
 
 
 async def ask_which(stream: Stream, run: str) -> str:
-    """Why the peer at the other end does not serve ``run`` (16 hex digits), in words; closes the stream.
+    """Read a peer's answer, close the stream, and return why the peer is of no use to ``run`` (16 hex digits).
 
-    Raises :class:`~atoll.protocol.base.errors.TransportError` when it says nothing that can be read.
+    The result is :data:`NO_PART` if both the run and the version match.
+
+    Raises:
+        TransportError: The peer sent no valid answer.
     """
     try:
         answer = decode(await stream.receive(FRAME_LIMIT), Serves, stream.peer)
@@ -69,7 +72,7 @@ async def ask_which(stream: Stream, run: str) -> str:
     if answer.streams != STREAMS:
         newer = answer.streams > STREAMS
         return (
-            f"another version of atoll answers: its streams are of version {answer.streams}, and this one's of "
-            f"{STREAMS}; " + ("update atoll" if newer else "the one there needs an update")
+            f"another version of atoll answers: its streams are of version {answer.streams}, but ours are of version "
+            f"{STREAMS}; " + ("update atoll" if newer else "the other peer needs an update")
         )
     return NO_PART

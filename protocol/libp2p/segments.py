@@ -1,24 +1,26 @@
-"""Segments over a pipe: one stream's bytes, cut so that what is under way stays as little as the link needs.
+"""Flow control for one stream: splits its bytes into segments and limits how many are in flight.
 
-A stream shares its connection with all others to the same peer: heartbeats, votes, and the credits that libp2p's own
-flow control sends for what comes the other way. Left alone, the daemon puts as much into the connection's send buffer
-as that takes, megabytes, which is seconds on a home's uplink; behind them everything waits, and since the credits do,
-the other direction comes to a half of its rate. So the sender asks for acknowledgements and keeps so little under way
-that the queues on the path add little more than :data:`QUEUE` seconds, as LEDBAT does (RFC 6817): as long as
-acknowledgements come about as quickly as the quickest did, more; when they take much longer, less. It asks a few times
-for what may be under way, so that they are rare where that is much: each is a packet of its own, and a turn of both
-daemons.
+A stream shares its connection with all other traffic to the same peer: heartbeats, votes, and libp2p's flow-control
+credits for the opposite direction. Left alone, the daemon fills the connection's send buffer with megabytes, which take
+seconds to drain on a home uplink. Everything else waits behind them, and the delayed credits halve the rate of the
+opposite direction.
 
-A segment is its kind u8, a value u32 big-endian, and for data that many bytes:
- 0 data: value is the length, 1 or more
- 1 acknowledgement: value is the number of data bytes up to the end of a segment that asked, modulo 2**32; all are taken
- 2 the sender's last word: it has closed the stream, and neither sends nor takes anything any more; value is 0
- 3 data that asks to be acknowledged when all of it is taken; it ends :data:`_ASK_LEAST` bytes or more beyond the one
-   before it that did, so that nobody makes others answer everything
+The sender therefore requests acknowledgements and sizes its window so that queues on the path add little more than
+:data:`QUEUE` seconds, as LEDBAT does (RFC 6817). The window grows while acknowledgements arrive about as fast as the
+fastest one so far, and shrinks when they take much longer. Only a few are requested per window, because each costs a
+packet and a wake-up of both daemons.
 
-Why a last word: libp2p closes a stream's two directions one after the other, and its daemon, when the first is closed,
-now and then resets the stream before it comes to the second, which throws away what the other side has not read yet.
-So a stream is let go only when the other side has closed it too, which it does when it reads the last word.
+A segment is a u8 kind, a big-endian u32 value and, for data, that many bytes. The kinds are:
+- 0, data. The value is the length, at least 1.
+- 1, acknowledgement. The value is the number of data bytes consumed, up to the end of a segment of kind 3, modulo
+  2**32.
+- 2, close. The sender will neither send nor read any more data. The value is 0.
+- 3, data that requests an acknowledgement once it is fully consumed. It must end at least :data:`_ASK_LEAST` bytes
+  after the previous request, so that a peer cannot demand a reply to every byte.
+
+The close segment works around the daemon. libp2p closes the two directions of a stream one after the other, and the
+daemon sometimes resets the stream in between, which discards data that the other side has not read. A stream is
+therefore released only after the other side has closed too, which it does on reading the close segment.
 """
 
 from __future__ import annotations
@@ -38,38 +40,43 @@ _DATA, _TAKEN, _LAST, _ASKING = 0, 1, 2, 3
 _MOD = 1 << 32
 
 _LONGEST = 1 << 18
-"""Data bytes in a segment that we send; a reader takes any length."""
+"""The maximum data bytes in a segment that we send. The reader accepts any length."""
 _FIRST_WINDOW = 1 << 18
 _LEAST_WINDOW = 3 << 16
 _MOST_WINDOW = 1 << 24
 _MOST_AT_FIRST = 1 << 20
-"""However much the last stream had under way: the link may have become slower since."""
+"""The maximum initial window of a stream. The link may have slowed down since the previous stream."""
 _KNOWN = 4096
-"""Peers whose windows are remembered."""
+"""The number of peers whose window is remembered."""
 QUEUE = 0.1
-"""Seconds that data may wait on its way beyond the shortest time seen, and once that time, up to as much again, before
-less is kept under way: what is far away needs more to keep the link full."""
+"""The queueing delay in seconds, above the shortest round trip seen, at which the window shrinks.
+
+The shortest round trip is added to this limit, up to doubling it, because a distant peer needs more data in flight to
+fill the link.
+"""
 _ASKS = 4
-"""Acknowledgements that are asked for in a window."""
+"""The number of acknowledgements requested per window."""
 _ASK_LEAST = 1 << 14
-"""Data bytes from one that is asked for to the next, at least."""
+"""The minimum data bytes between two requests for an acknowledgement."""
 _STALE = QUEUE / 5
-"""Seconds without a look at the socket after which what lies there says nothing about the way."""
+"""If the socket was not polled for this many seconds, the acknowledgements in it are not used to measure delay."""
 _TURN = 8
-"""Looks at the socket until others have their turn."""
+"""Socket reads before yielding to other tasks."""
 _HEADS = 4096
-"""Segments that are still passed over once the stream is closed here."""
+"""The maximum number of segments to skip after the stream was closed locally."""
 
 
 class Windows:
-    """What may be under way to each peer: a stream begins where the last one to it has come to, for a round is over
-    before windows have grown again."""
+    """Remembers the send window for each peer.
+
+    A new stream starts with the window of the previous one, because a round would be over before a window regrew.
+    """
 
     def __init__(self) -> None:
         self._known: dict[PeerId, int] = {}
 
     def of(self, peer: PeerId) -> int:
-        """Bytes."""
+        """Return the initial window in bytes for a new stream to ``peer``."""
         return min(self._known.get(peer, _FIRST_WINDOW), _MOST_AT_FIRST)
 
     def keep(self, peer: PeerId, window: int) -> None:
@@ -80,9 +87,15 @@ class Windows:
 
 
 class Segments:
-    """Takes over a pipe; has its interface. At most one task may read and one may write at a time.
+    """Wraps a pipe with flow control. At most one task may read and one may write at a time.
 
-    clock: seconds, monotonic. Raises :class:`PeerMisbehaved` where the other side breaks the form.
+    Reads and writes raise :class:`PeerMisbehaved` if the other side violates the segment format.
+
+    Args:
+        pipe: The pipe, which this object then owns.
+        peer: The peer at the other end.
+        clock: Returns monotonic time in seconds.
+        windows: The send windows shared with other streams.
     """
 
     def __init__(self, pipe: Pipe, peer: PeerId, clock: Callable[[], float], windows: Windows | None = None) -> None:
@@ -90,36 +103,36 @@ class Segments:
         self._peer = peer
         self._clock = clock
         self.over = False
-        """The other side has said its last word."""
+        """Whether the other side's close segment has arrived."""
         self.acknowledged = float("-inf")
-        """When the other side last acknowledged something."""
-        # What comes
-        self._left = 0  # bytes of the data segment that has begun
-        self._asks = False  # whether that asks to be acknowledged
+        """The time of the other side's latest acknowledgement."""
+        # Receiving state
+        self._left = 0  # bytes remaining in the current data segment
+        self._asks = False  # whether that segment requests an acknowledgement
         self._head = bytearray(_HEAD.size)
-        self._headed = 0  # bytes of the next head that are there
-        self._heads = 0  # heads passed over since the stream was closed here
+        self._headed = 0  # bytes of the next header received so far
+        self._heads = 0  # headers skipped since the local close
         self._taken = 0
-        self._asked_for = 0  # the end of the last segment that asked
+        self._asked_for = 0  # the end offset of the last segment that requested an acknowledgement
         self._reading = False
-        # What goes
+        # Sending state
         self._sent = 0
-        self._written = 0  # of them, up to the end of the last segment that is written whole
+        self._written = 0  # the end offset of the last fully written segment
         self._acknowledged = 0
-        self._asked = 0  # where an acknowledgement was last asked for
+        self._asked = 0  # the offset of our last request for an acknowledgement
         self._windows = Windows() if windows is None else windows
         self._window = self._windows.of(peer)
         self._shortest = float("inf")
         self._steady_until = clock()
-        # What is asked for: (bytes sent up to there, when that segment began to go)
+        # Outstanding requests, as (end offset, time at which the segment's write began).
         self._awaited: deque[tuple[int, float]] = deque()
-        self._due: int | None = None  # what is to be acknowledged next
-        self._rest = b""  # what is not written yet of the acknowledgement before it
-        self._writing = asyncio.Lock()  # for a segment
+        self._due: int | None = None  # the offset to acknowledge next
+        self._rest = b""  # the unwritten remainder of the previous acknowledgement
+        self._writing = asyncio.Lock()  # held while a segment is being written
         self._paying: asyncio.Task[None] | None = None
-        self._news: asyncio.Future[None] | None = None  # for a writer without room
+        self._news: asyncio.Future[None] | None = None  # wakes a writer that is waiting for window space
         self._prompt = (
-            False  # acknowledgements are seen when they come: the socket was found empty, and looked at since
+            False  # whether acknowledgements are read on arrival: the socket was found empty and polled ever since
         )
         self._looked = clock()
 
@@ -129,19 +142,26 @@ class Segments:
 
     @property
     def whole(self) -> bool:
-        """Whether nothing is half written, so that a last word would be read as one."""
+        """Whether no segment is partly written, so that a close segment would be parsed correctly."""
         return not self._writing.locked()
 
     @property
     def window(self) -> int:
-        """Bytes that may be under way."""
+        """The number of bytes that may be in flight."""
         return self._window
 
     # Reading
 
     async def read(self, into: memoryview, on_progress: Callable[[int], None]) -> bool:
-        """Read some bytes into ``into``; False at the end. ``on_progress`` is told how many, which a cancellation that
-        comes at the same moment cannot lose. Raises StreamClosed, PeerMisbehaved."""
+        """Read some bytes into ``into``. Return False at the end of the stream.
+
+        The count goes to ``on_progress`` instead of the return value, so that a simultaneous cancellation cannot lose
+        it.
+
+        Raises:
+            StreamClosed: The pipe broke or was closed locally.
+            PeerMisbehaved: A segment is malformed.
+        """
 
         def step() -> bool | None:
             for _ in range(_TURN):
@@ -156,7 +176,7 @@ class Segments:
         return await self._pull(step)
 
     async def fill(self, into: memoryview, on_progress: Callable[[int], None]) -> bool:
-        """Read until ``into`` is full; False when the stream ended before. ``on_progress`` is told of every piece."""
+        """Fill ``into``, calling ``on_progress`` for each piece. Return False if the stream ends first."""
         filled = 0
 
         def step() -> bool | None:
@@ -177,7 +197,7 @@ class Segments:
     async def _pull(self, step: Callable[[], bool | None]) -> bool:
         self._begin_to_look()
         self._reading = True
-        self._tell()  # a writer that listens for acknowledgements leaves that to us
+        self._tell()  # take over the socket from a writer that is waiting for acknowledgements
         try:
             return await self._pipe.pull(step)
         finally:
@@ -186,23 +206,25 @@ class Segments:
             self._tell()
 
     def _begin_to_look(self) -> None:
-        """What lies there after a while in which nobody looked may have been there for long."""
+        """Stop measuring delay if the socket has not been polled recently, because its contents may be old."""
         if self._clock() - self._looked > _STALE:
             self._prompt = False
 
     def _found_nothing(self) -> None:
-        """What comes from now on is seen when it comes."""
+        """Resume measuring delay: the socket is empty, so whatever comes next is seen on arrival."""
         self._prompt, self._looked = True, self._clock()
 
     def _piece(self, into: memoryview) -> int | None:
-        """Bytes put into ``into`` with one look at the socket; 0 when that was only a head, -1 at the end, None when
-        nothing is there."""
+        """Read from the socket once, and return the number of data bytes put into ``into``.
+
+        The result is 0 if only header bytes were read, -1 at the end of the stream, and None if no data is ready.
+        """
         if self.over:
             return -1
         if not self._left:
             return self._look()
         want = min(self._left, len(into))
-        # The next head comes with the end of this segment.
+        # Read the next header in the same system call as the end of this segment.
         count = self._pipe.take(into[:want], memoryview(self._head) if want == self._left else None)
         if count is None:
             self._found_nothing()
@@ -215,7 +237,7 @@ class Segments:
         return data
 
     def _look(self) -> int | None:
-        """Read the head of the next segment, and deal with it; what :meth:`_piece` answers."""
+        """Read and process the next segment header. The return value is as for :meth:`_piece`."""
         if self._headed < _HEAD.size:
             count = self._pipe.take(memoryview(self._head)[self._headed :])
             if count is None:
@@ -242,7 +264,7 @@ class Segments:
             self._tell()
             return -1
         else:
-            raise PeerMisbehaved(f"a segment of kind {kind} with {value}", self._peer)
+            raise PeerMisbehaved(f"an invalid segment of kind {kind} with value {value}", self._peer)
         return 0
 
     def _took(self, count: int) -> None:
@@ -250,20 +272,20 @@ class Segments:
         self._left -= count
         if self._asks and not self._left:
             self._asks = False
-            self._due = self._taken  # in place of what is due and not written
+            self._due = self._taken  # supersedes any acknowledgement that is not yet written
             self._pay()
 
     def _pay(self) -> None:
-        """Write what is owed, here and now if that takes no waiting and nobody is in the middle of a segment."""
+        """Send pending acknowledgements: now if that does not block or interrupt a segment, otherwise later."""
         if self._writing.locked() or self._pipe.closed:
-            return  # the writer takes it along
+            return  # the current writer sends them
         if owed := self._owed():
             self._rest = owed[self._pipe.give(owed) :]
         if self._owed() and self._paying is None:
             self._paying = asyncio.get_running_loop().create_task(self._pay_later())
 
     def _owed(self) -> bytes:
-        """Acknowledgements to be written now."""
+        """Return the acknowledgement bytes that are waiting to be written."""
         if not self._rest and self._due is not None:
             self._rest, self._due = _HEAD.pack(_TAKEN, self._due % _MOD), None
         return self._rest
@@ -273,7 +295,7 @@ class Segments:
             async with self._writing:
                 await self._settle()
         except StreamClosed:
-            pass  # who reads or writes is told
+            pass  # the next read or write reports it
         finally:
             self._paying = None
 
@@ -282,12 +304,17 @@ class Segments:
             self._rest = self._rest[count:]
 
         while owed := self._owed():
-            await self._pipe.write(memoryview(owed), on_progress=progress)  # a cancellation leaves the rest to others
+            # after a cancellation, another task writes the rest
+            await self._pipe.write(memoryview(owed), on_progress=progress)
 
     # Writing
 
     async def write(self, *parts: memoryview, on_progress: Callable[[int], None] | None = None) -> None:
-        """Write all parts, one after another; ``on_progress`` is told of every piece. Raises StreamClosed."""
+        """Write ``parts`` in order, calling ``on_progress`` with the size of each piece written.
+
+        Raises:
+            StreamClosed: The pipe broke or was closed locally.
+        """
         left = deque(part for part in parts if part)
         while left:
             await self._room()
@@ -305,7 +332,7 @@ class Segments:
                     await self._settle()
                     await self._segment(size, pieces, on_progress)
             finally:
-                if self._owed():  # since; the other side may be waiting for it, as we are about to
+                if self._owed():  # became due during the write; if both sides waited for one, they would deadlock
                     self._pay()
 
     async def _segment(self, size: int, pieces: list[memoryview], on_progress: Callable[[int], None] | None) -> None:
@@ -320,7 +347,7 @@ class Segments:
             if on_progress is not None and data:
                 on_progress(data)
 
-        # Before it is written: its acknowledgement may come while a part of it still waits.
+        # Update the counters first, because the acknowledgement may arrive before the write returns.
         self._sent += size
         asks = self._sent - asked >= max(self._window // _ASKS, _ASK_LEAST)
         if asks:
@@ -331,7 +358,7 @@ class Segments:
             await self._pipe.write(memoryview(head), *pieces, on_progress=progress)
         except asyncio.CancelledError:
             if written < _HEAD.size + size:
-                if written:  # the rest would be read as what it is not
+                if written:  # after a partial segment, the receiver would misparse whatever follows
                     self._pipe.close()
                 else:
                     self._sent -= size
@@ -341,8 +368,10 @@ class Segments:
             raise
 
     async def _room(self) -> None:
-        """Wait until more may be under way; not where acknowledgements cannot be seen, behind data that nobody reads:
-        then the sockets' own buffers are the bound."""
+        """Wait until the window has room.
+
+        If unread incoming data hides the acknowledgements, return at once and let the socket buffers limit the sender.
+        """
         if not self._reading:
             self._begin_to_look()
         while not self._has_room() and not self.over:
@@ -355,11 +384,12 @@ class Segments:
                 await self._pipe.listen(self._news)
 
     def _has_room(self) -> bool:
-        # Who awaits nothing would wait for ever: the window may have shrunk below what went since it last asked.
+        # With no request outstanding, waiting would never end. That happens when the window shrinks below the amount
+        # sent since the last request.
         return not self._awaited or self._sent - self._acknowledged < self._window
 
     def _look_for_news(self) -> bool:
-        """Deal with what has come while nobody reads, up to data; whether more of it may come."""
+        """Process control segments while no task reads. Return False if data or the stream's end comes next."""
         for _ in range(_TURN):
             if self._left or self.over:
                 return False
@@ -368,10 +398,10 @@ class Segments:
                 return True
             if found < 0:
                 return False
-        return True  # and is looked at in the next turn
+        return True  # the next call reads the rest
 
     def _heard(self, value: int) -> None:
-        """The other side has taken all up to there."""
+        """Process an acknowledgement up to the offset ``value``, and adjust the window."""
         new = (value - self._acknowledged) % _MOD
         now, end, began = self._clock(), 0, 0.0
         full = 2 * (self._sent - self._acknowledged) >= self._window
@@ -380,7 +410,7 @@ class Segments:
         while self._awaited and end < self._acknowledged <= self._written:
             end, began = self._awaited.popleft()
         if not new or end != self._acknowledged:
-            raise PeerMisbehaved("an acknowledgement of what was not asked for", self._peer)
+            raise PeerMisbehaved("an acknowledgement that was not requested", self._peer)
         if self._prompt:
             took = now - began
             self._shortest = min(self._shortest, took)
@@ -393,42 +423,45 @@ class Segments:
                 share = max((self._shortest + queue) / took, 0.5)
                 self._window = max(int(self._window * share), _LEAST_WINDOW)
                 self._windows.keep(self._peer, self._window)
-                self._steady_until = now + took  # until then acknowledgements speak of what was
+                self._steady_until = now + took  # acknowledgements before then reflect the old window
         self._tell()
 
     def _tell(self) -> None:
         if self._news is not None and not self._news.done():
             self._news.set_result(None)
 
-    # The end
+    # Closing
 
     def interrupt(self) -> None:
-        """Make every read and write that is under way or begins later raise StreamClosed."""
+        """Make all pending and future reads and writes raise StreamClosed."""
         self._pipe.interrupt()
         self._tell()
 
     def end_writing(self) -> None:
-        """Tell the other side that no more comes; what was written still arrives."""
+        """Shut down the sending direction. Data that was already written is still delivered."""
         self._pipe.end_writing()
 
     async def part(self, timeout: float, most: int) -> None:
-        """Say the last word, and throw away what comes, until the other side's, or its end; for at most ``timeout``
-        seconds and ``most`` bytes. After :meth:`interrupt`, with nobody in the middle of a segment."""
+        """Send the close segment, and discard input until the other side closes too.
+
+        This takes at most ``timeout`` seconds and discards at most ``most`` bytes. Call it after :meth:`interrupt`, and
+        only if no segment is partly written.
+        """
         await self._pipe.part(self._rest + _HEAD.pack(_LAST, 0), self._skim, timeout, most)
 
     async def drain(self, timeout: float, most: int) -> None:
-        """Throw away what comes until the other side ends; for at most ``timeout`` seconds and ``most`` bytes."""
+        """Discard input until the other side closes, for at most ``timeout`` seconds and ``most`` bytes."""
         await self._pipe.drain(timeout, most)
 
     def close(self) -> None:
-        """Let go of the pipe at once. Idempotent."""
+        """Close the pipe immediately. Safe to call repeatedly."""
         if self._paying is not None:
             self._paying.cancel()
         self._pipe.close()
         self._tell()
 
     def _skim(self, data: memoryview) -> bool:
-        """Whether the last word is in ``data``, the next bytes that came."""
+        """Skip over the incoming bytes ``data``, and return whether the other side's close segment has arrived."""
         while data and not self.over:
             if self._left:
                 passed = min(self._left, len(data))

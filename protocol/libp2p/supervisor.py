@@ -27,12 +27,12 @@ from .ports import reserve
 log = logging.getLogger(__name__)
 
 _ASK_EVERY = 5.0
-"""Seconds between an answer of the daemon and the next question, for its addresses and whether it answers at all."""
+"""Seconds between health checks of the daemon. Each check also refreshes its addresses."""
 _ASK_TIMEOUT = 5.0
-"""Seconds for one answer."""
+"""Seconds that the daemon has to answer one health check."""
 _RESTART_DELAYS = (0.0, 0.5, 1.0, 2.0, 5.0, 10.0)
 _GIVE_WAY = 0.3
-"""Seconds for which one of two peers leaves it to the other to dial; more than a packet takes between any two."""
+"""Seconds that the peer with the larger id waits for the other to dial. This exceeds any usual one-way latency."""
 
 
 class Supervisor:
@@ -90,20 +90,23 @@ class Supervisor:
 
     def current(self) -> Daemon:
         if self.daemon is None:
-            raise NetworkDown("the own p2p daemon is restarting")
+            raise NetworkDown("this peer's p2p daemon is restarting")
         return self.daemon
 
     def check(self) -> None:
-        """Raises NetworkDown while the own daemon answers nothing: no peer is to blame then."""
+        """Raise NetworkDown if our own daemon is unresponsive, so that callers do not blame a remote peer."""
         if self.silence.questions:
-            raise NetworkDown("the own p2p daemon does not answer")
+            raise NetworkDown("this peer's p2p daemon does not answer")
 
     async def dial(self, daemon: Daemon, peer: PeerId, addresses: list[str], timeout: float) -> None:
-        """Have a connection to ``peer``; of two that dial each other, the one with the larger id gives way.
+        """Connect to ``peer`` if necessary. The peer with the larger id briefly waits for the other to dial.
 
-        libp2p dials from the port it listens on, so that two SYNs that cross make one connection of which either side
-        takes itself for the client. Both handshakes fail then, and both daemons try no more for 5 s, to fail again in
-        the same way: members of a roster, who all begin at once, would never meet. Raises PeerUnreachable.
+        libp2p dials from its listening port, so two SYNs that cross form one connection on which both sides act as the
+        client. Both handshakes fail, both daemons back off for 5 s, and then they collide again. Members of a roster
+        all dial at the same moment, so without the wait they would never connect.
+
+        Raises:
+            PeerUnreachable: No address worked.
         """
         if self.peer_id > peer and not self.options.client and not all(is_loopback(address) for address in addresses):
             for _ in range(10):
@@ -113,7 +116,11 @@ class Supervisor:
         await daemon.connect(peer, addresses, timeout)
 
     async def start(self) -> None:
-        """Start a daemon, and attach all that goes through it. Raises AtollError, leaving nothing behind."""
+        """Start a daemon, register our protocols with it, and attach the DHT.
+
+        Raises:
+            AtollError: The daemon did not start. No process or socket is left behind.
+        """
         if not self.folder.intact():
             self.folder.remove()
             self.folder = PrivateFolder()
@@ -132,7 +139,7 @@ class Supervisor:
                 kind: Any = type("FolderP2P", (P2P,), {"_UNIX_SOCKET_PREFIX": f"/unix{self.folder.path}/"})
                 p2p = await kind.replicate(HivemindMultiaddr(f"/unix{daemon.control}"))
                 await self._dht.attach(p2p)
-                await self._register(daemon, told)  # what came meanwhile
+                await self._register(daemon, told)  # protocols added while the DHT was attaching
         except (TimeoutError, OSError, TransportError, asyncio.IncompleteReadError) as error:
             await self._drop(daemon, p2p)
             raise ResourceError(
@@ -160,21 +167,21 @@ class Supervisor:
         await self._drop(daemon, p2p, grace)
 
     async def _register(self, daemon: Daemon, told: set[str]) -> None:
-        """Tell a daemon of all protocols served here that it has not been told of. More may come while it is."""
+        """Register each protocol that is not yet in ``told``, including any that are added during this call."""
         while left := self._protocols - told:
             name = min(left)
             await daemon.register(name)
             told.add(name)
 
     def _rpc_ended(self, daemon: Daemon, task: asyncio.Task[None]) -> None:
-        """hivemind's connection to the daemon is gone: with the daemon, as a rule."""
+        """Handle the end of hivemind's connection to the daemon, which usually means that the daemon has died."""
         error = None if task.cancelled() else task.exception()
         if not task.cancelled() and self.daemon is daemon:
             log.debug("the connection to the p2p daemon ended: %r", error)
-            daemon.kill()  # and all begins anew, see restart_on_exit
+            daemon.kill()  # restart_on_exit() starts a new one
 
     async def _drop(self, daemon: Daemon | None, p2p: Any, grace: float = 0.0) -> None:
-        """Let go of a daemon, alive or dead, without asking hivemind, which would wait for answers."""
+        """Stop a daemon, alive or dead. This bypasses hivemind's shutdown, which would wait for an answer."""
         self._dht.detach()
         if p2p is not None:
             p2p._terminate()
@@ -185,7 +192,7 @@ class Supervisor:
         while True:
             daemon, p2p = self.current(), self._p2p
             status = await daemon.wait()
-            log.warning("the p2p daemon ended with status %d and is started again; it said: %s",
+            log.warning("the p2p daemon exited with status %d and is being restarted; it said: %s",
                         status, daemon.last_words())  # fmt: skip
             self.up.clear()
             self.daemon = self._p2p = None
@@ -196,54 +203,53 @@ class Supervisor:
                 tries += 1
                 try:
                     await self.start()
-                except Exception as error:  # no descriptors are left, for one; without a daemon this peer is nobody
-                    log.warning(
-                        "the p2p daemon cannot be started again, the next try follows: %s", str(error) or repr(error)
-                    )
-            # Not awaited: the next daemon may die while they are greeted, and its death must be seen.
+                # For example, out of file descriptors. A peer is useless without a daemon, so keep trying.
+                except Exception as error:
+                    log.warning("could not restart the p2p daemon, retrying: %s", str(error) or repr(error))
+            # The callback must not block: the new daemon may die while peers are pinged, and this loop must notice.
             self._on_restarted()
 
     async def monitor(self) -> None:
-        """Note changed addresses; end a daemon that hangs (:class:`Silence`), and all begins anew as when it dies."""
+        """Poll the daemon for address changes, and force a restart if it hangs (see :class:`Silence`)."""
         while True:
             await self.up.wait()
             daemon, asked = self.daemon, self._clock()
-            if daemon is None:  # it died before this task ran, and the next one is on its way
+            if daemon is None:  # it died before this task woke up, and is being restarted
                 continue
             before = daemon.addresses
             try:
                 await daemon.identify(_ASK_TIMEOUT)
             except TransportError:
-                # Perhaps at once, where its socket takes nobody in any more: as silent as no answer, and no sooner.
+                # The request fails at once if the socket's backlog is full. Count that like a timeout, and no sooner.
                 await asyncio.sleep(max(0.0, asked + _ASK_TIMEOUT - self._clock()))
                 if self.daemon is daemon and self.silence.lasts(self._clock() - asked, _ASK_TIMEOUT):
                     log.warning(
-                        "the p2p daemon hangs: %d questions in a row, with %g s for each, got no answer; it is ended, "
-                        "and started again", self.silence.questions, _ASK_TIMEOUT,
+                        "the p2p daemon hangs: %d health checks in a row got no answer within %g s; "
+                        "restarting it", self.silence.questions, _ASK_TIMEOUT,
                     )  # fmt: skip
                     daemon.kill()
                     await daemon.wait()
             else:
                 self.silence.over()
                 self.note_addresses(daemon.addresses)
-                if not set(before) <= set(daemon.addresses):  # what was connected from there is so no more
+                if not set(before) <= set(daemon.addresses):  # connections from a lost address are dead
                     self._on_address_lost()
                 await asyncio.sleep(_ASK_EVERY)
 
     def note_addresses(self, found: list[str]) -> None:
-        # The daemon sorts them by their bytes, which would put the Internet's behind those of Docker's networks.
+        # The daemon sorts addresses by their bytes, which would put Docker's networks before public addresses.
         found = list(dict.fromkeys(self.options.announce or best_first([*self.outside, *found], inner_networks())))
         away = [address for address in found if not is_loopback(address)]
-        self.addresses = away or found  # nobody elsewhere can use a loopback address
+        self.addresses = away or found  # other machines cannot use a loopback address
 
 
 def _give_up(patience: asyncio.Timeout, death: asyncio.Task[int]) -> None:
-    """A daemon has died while it was being asked: nobody need wait for its answer."""
+    """Expire the timeout ``patience`` at once, because the daemon died while we were waiting for its answer."""
     if not death.cancelled():
-        with suppress(RuntimeError):  # nobody does any more
+        with suppress(RuntimeError):  # the wait is already over
             patience.reschedule(asyncio.get_running_loop().time())
 
 
 def is_loopback(address: str) -> bool:
-    """Whether packets to an address take no time in which others could cross them."""
+    """Return whether a multiaddress is on loopback, where the latency is too low for two dials to cross."""
     return address.startswith(("/ip4/127.", "/ip6/::1/"))

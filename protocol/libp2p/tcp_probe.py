@@ -15,15 +15,18 @@ from .interfaces import is_own
 
 DIAL_TIMEOUT = 8.0
 _TRIED_AT_ONCE = 8
-"""Addresses of one peer to which a connection is tried at one time."""
+"""The number of a peer's addresses that are probed concurrently."""
 
 
 async def try_ports(addresses: list[str], own: Collection[Multiaddr] = ()) -> str | None:
-    """Whether any of the addresses takes a TCP connection; None, or what stands in the way. own: where this peer itself
-    listens; others may have the same address in a network of their own, as Docker's.
+    """Return None if any of the addresses accepts a TCP connection, or else the reason why each one failed.
 
-    libp2p answers "dial backoff" for up to five minutes to whoever dials a dead address again and again; so for a
-    greeting it is only asked to dial when somebody listens there.
+    After repeated dials to a dead address, libp2p answers "dial backoff" for up to five minutes. Callers that retry
+    therefore use this check first, and ask libp2p to dial only when something is listening.
+
+    Args:
+        addresses: The peer's multiaddresses. If one is relayed or not TCP, nothing is checked and the result is None.
+        own: Our own listen addresses. Another peer may have the same address in a separate network, such as Docker's.
     """
     if not all(map(can_be_tried, addresses)):
         return None
@@ -38,7 +41,7 @@ def can_be_tried(address: str) -> bool:
 
 
 async def _until_one_works(tries: Iterable[Coroutine[Any, Any, str | None]]) -> str | None:
-    """Run all at once, until one has nothing to complain of; None then, or what all said."""
+    """Run the attempts concurrently. Return None as soon as one succeeds, or else all of their reasons."""
     tasks = [asyncio.create_task(one) for one in tries]
     try:
         for done in asyncio.as_completed(tasks):
@@ -52,17 +55,18 @@ async def _until_one_works(tries: Iterable[Coroutine[Any, Any, str | None]]) -> 
 
 
 async def _try_port(address: Multiaddr, room: asyncio.Semaphore, own: Collection[Multiaddr]) -> str | None:
-    """Whether there is an IP address of this multiaddress that takes a connection; None, or what stands in the way."""
+    """Return None if any IP address of the multiaddress accepts a connection, or else the reason."""
     if address.host in ("ip4", "ip6"):
         return await _try_host(address, address.name, room, own)
     family = {"dns4": socket.AF_INET, "dns6": socket.AF_INET6}.get(address.host, socket.AF_UNSPEC)
     ask = functools.partial(socket.getaddrinfo, address.name, address.port, family, socket.SOCK_STREAM)
     try:
         async with asyncio.timeout(DIAL_TIMEOUT):
-            # Not by the loop, whose end waits for its threads: a resolver that is silent keeps one for half a minute.
+            # Avoid the loop's executor: shutdown waits for its threads, and a silent resolver blocks one for half a
+            # minute.
             found = await aside(ask)
     except TimeoutError:
-        return f"{address}: no answer within {DIAL_TIMEOUT:g} s for the host name"
+        return f"{address}: the DNS lookup got no answer within {DIAL_TIMEOUT:g} s"
     except OSError:
         return f"{address}: the host name is unknown"
     hosts = dict.fromkeys(str(place[0]) for *_, place in found)

@@ -1,12 +1,16 @@
-"""The transport over libp2p: streams through a p2p daemon of our own, records in hivemind's DHT.
+"""The Transport over libp2p: streams go through our own p2p daemon, and records live in hivemind's DHT.
 
-Importing this module imports hivemind and torch (2 to 3 s): import it where it is used.
+Importing this module imports hivemind, which is slow, so import it where it is used.
 
-What is promised: the daemon may die at any moment and comes back within a second with the same identity and port;
-streams in flight raise :class:`StreamClosed`, handlers and the DHT go on. Seeds are dialled for ever, so a swarm
-that loses all of them goes on, and merges again when one returns; and peers that were known once are greeted now and
-then, so that halves of a swarm that lost each other merge without a seed. Opening a stream to a peer whose process
-stands still may succeed (its daemon answers for it): only what is received proves life.
+The transport guarantees the following:
+- If the daemon dies, a new one starts within a second with the same identity and port. Open streams raise
+  :class:`StreamClosed`, while handlers and the DHT keep working.
+- Bootstrap peers (``seeds`` in the code) are redialled forever. A swarm that loses all of them keeps running, and its
+  parts merge when one returns.
+- Previously known peers are pinged periodically, so a partitioned swarm also merges without a bootstrap peer.
+
+Opening a stream to a stalled process may succeed, because its daemon answers for it. Only received data proves that a
+peer is alive.
 """
 
 from __future__ import annotations
@@ -57,25 +61,27 @@ log = logging.getLogger(__name__)
 
 DEFAULT_LISTEN = ("/ip4/127.0.0.1/tcp/0",)
 JOIN_TIMEOUT = 30.0
-"""Seconds that :meth:`HivemindTransport.create` waits for a seed when one is required."""
+"""Seconds that :meth:`HivemindTransport.create` waits for a bootstrap peer when ``require_seed`` is set."""
 
 _CLOSE_STREAMS = 1.5
 _CLOSE_DAEMON = 1.5
 _PING = "/ipfs/ping/1.0.0"
-"""libp2p's own: 32 bytes come back …"""
+"""libp2p's built-in ping protocol, which echoes 32 bytes."""
 _PONG_TIMEOUT = 5.0
-"""… within so many seconds, or the connection is dead …"""
+"""Seconds to wait for the echo before treating the connection as dead."""
 _PONG_TIMEOUT_MOVED = 2.0
-"""… and where the peer comes from another address already: what it begins there ends with the old connection."""
+"""The timeout for a peer that has already connected from a new address. It is shorter because closing the old
+connection also ends the streams that the peer has opened on the new one.
+"""
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 class HivemindTransport(Transport):
-    """One peer on libp2p. Made by :meth:`create`; several may live in one process."""
+    """One peer's connection to the libp2p network. Use :meth:`create`; a process may hold several."""
 
     bytes_sent: int
-    """Stream payload bytes over all streams so far."""
+    """The total payload bytes sent on all streams."""
     bytes_received: int
 
     def __init__(
@@ -96,7 +102,7 @@ class HivemindTransport(Transport):
         relays: list[str] | None,
         relay_service: bool,
     ) -> None:
-        """Use :meth:`create`, which starts what is only described here."""
+        """Set up the components without starting them. Call :meth:`create` instead of this constructor."""
         self.peer_id = peer_id
         self.random = random.Random(seed)
         self.bytes_sent = self.bytes_received = 0
@@ -162,29 +168,31 @@ class HivemindTransport(Transport):
         relay_service: bool = False,
         known: Iterable[str] = (),
     ) -> HivemindTransport:
-        """Start the daemon, listen, and begin to look for the run.
+        """Start the daemon, listen for connections, and begin looking for the run's peers.
 
-        identity_path: file of the libp2p Ed25519 key; made when there is none.
-        run_id: 32 bytes; peers of other runs are neither heard nor found.
-        listen: multiaddresses to listen on, port 0 for any; ``/ip4/127.0.0.1/tcp/0`` when None.
-        announce: multiaddresses to give to others instead of those found out.
-        seeds: multiaddresses with ``/p2p/`` of well-known peers of the run; dialled and greeted for ever.
-        validator: decides which DHT entries are kept: a :class:`~atoll.protocol.wire.peer_records.RecordGate`, or a
-        function of
-            (SHA-1 of the key, peer, value, expiry in unix seconds).
-        client_mode: this peer cannot be reached from outside: it asks the DHT but holds no part of it.
-        seed: of :attr:`random`.
-        threads: size of the pool of :meth:`offload`.
-        require_seed: wait until a seed has answered, see :meth:`wait_joined`.
-        keys: the DHT keys of the run; those of its peer records when None.
-        relays: relays to be reachable through, for a peer behind NAT. relay_service: be one.
-        known: multiaddresses with ``/p2p/`` of peers met at an earlier time; greeted now and then, a few at a time.
+        Args:
+            identity_path: The file that holds the libp2p Ed25519 key. It is created if missing.
+            run_id: The 32-byte run id. Peers of other runs are ignored.
+            seeds: Multiaddresses of the bootstrap peers, each ending in ``/p2p/ID``. They are redialled forever.
+            validator: Decides which DHT entries to keep. Either a :class:`~atoll.protocol.wire.peer_records.RecordGate`
+                or a function of (SHA-1 of the key, peer, value, expiry in Unix seconds).
+            listen: Multiaddresses to listen on; port 0 picks a free port. The default is ``/ip4/127.0.0.1/tcp/0``.
+            announce: Multiaddresses to give to other peers instead of the detected ones.
+            client_mode: Query the DHT without storing a part of it. Use this for a peer that others cannot reach.
+            seed: The seed of :attr:`random`.
+            threads: The size of the thread pool behind :meth:`offload`.
+            require_seed: Wait until a bootstrap peer answers; see :meth:`wait_joined`.
+            keys: The run's DHT keys. The default is the keys of its peer records.
+            relays: Relays through which a peer behind NAT can be reached.
+            relay_service: Act as a relay for other peers.
+            known: Multiaddresses, ending in ``/p2p/ID``, of peers from a previous start. A few at a time are pinged
+                periodically.
 
         Raises:
-            AddressError: an address is malformed.
-            NetworkError: no seed answered although one is required.
-            StateError: the identity file cannot be used.
-            ResourceError: a port is taken, or the daemon cannot be started.
+            AddressError: An address is malformed.
+            NetworkError: ``require_seed`` is set and no bootstrap peer answered.
+            StateError: The identity file cannot be used.
+            ResourceError: A port is taken, or the daemon cannot be started.
         """
         allow_descriptors()
         identity_path = Path(identity_path)
@@ -215,13 +223,13 @@ class HivemindTransport(Transport):
                 if peer != self.peer_id:
                     self._book.of_old(peer, addresses)
             await self._supervisor.start()
-            if self._supervisor.current().peer_id != self.peer_id:
+            if (actual := self._supervisor.current().peer_id) != self.peer_id:
                 raise ResourceError(
-                    f"the p2p daemon runs as {self._supervisor.current().peer_id}, but {identity_path} is {self.peer_id}; "
-                    "is the file being changed by somebody?"
+                    f"the p2p daemon runs as {actual}, but {identity_path} is {self.peer_id}; "
+                    "check that no other process is changing the file"
                 )
-            self._spawn(self._supervisor.restart_on_exit(), "supervise")
-            self._spawn(self._supervisor.monitor(), "look after")
+            self._spawn(self._supervisor.restart_on_exit(), "restart the daemon")
+            self._spawn(self._supervisor.monitor(), "monitor the daemon")
             self._spawn(self._discovery.explore(), "explore")
             self._spawn(self._discovery.look_for_missed(), "look for missed")
             for item in self._discovery.seeds:
@@ -233,7 +241,7 @@ class HivemindTransport(Transport):
             raise
         return self
 
-    # The interface
+    # The Transport interface
 
     def nonce(self) -> bytes:
         return secrets.token_bytes(16)
@@ -265,7 +273,7 @@ class HivemindTransport(Transport):
                 return self._stream(await daemon.open(peer, name, timeout), peer)
         except TimeoutError:
             if not self._supervisor.up.is_set():
-                raise NetworkDown(f"the own p2p daemon has not been back within {timeout:g} s") from None
+                raise NetworkDown(f"this peer's p2p daemon did not restart within {timeout:g} s") from None
             self._supervisor.check()
             raise PeerUnreachable(f"{peer}: no answer within {timeout:g} s for {protocol!r}") from None
         except PeerUnreachable:
@@ -274,8 +282,8 @@ class HivemindTransport(Transport):
         except NetworkDown:
             raise
         except StreamClosed as error:
-            # The daemon's socket, not the peer's stream: it has just died.
-            raise NetworkDown(f"the own p2p daemon is gone: {error}") from None
+            # The socket to our daemon closed, not a stream to the peer, so the daemon has just died.
+            raise NetworkDown(f"this peer's p2p daemon has exited: {error}") from None
         except (TransportError, AddressError, ValueError) as error:
             raise PeerUnreachable(f"{peer}: {error}") from None
 
@@ -286,7 +294,7 @@ class HivemindTransport(Transport):
             try:
                 await self._supervisor.current().register(name)
             except TransportError:
-                pass  # the daemon has just died: the next one is told
+                pass  # The daemon has just died. The supervisor registers the protocol with the next one.
 
     def guard(self, standing: Callable[[PeerId], Standing]) -> None:
         self._quota.standing = standing
@@ -300,7 +308,7 @@ class HivemindTransport(Transport):
         return await loop.run_in_executor(self._writing, functools.partial(function, *args, **kwargs))
 
     def use_threads(self, count: int) -> None:
-        """Another size of the pool of :meth:`offload`; what is being done there is finished."""
+        """Resize the thread pool behind :meth:`offload`. Work already submitted still completes."""
         before, self._pool = self._pool, ThreadPoolExecutor(max(1, count), thread_name_prefix="atoll-offload")
         before.shutdown(wait=False)
 
@@ -317,14 +325,14 @@ class HivemindTransport(Transport):
             self._closing = asyncio.create_task(self._close())
         await asyncio.shield(self._closing)
 
-    # More than the interface
+    # Methods beyond the Transport interface
 
     def bound(self) -> list[str]:
-        """The multiaddresses that it listens on, each with the port that it has got, whatever it announces."""
+        """Return the listen multiaddresses with their actual ports, regardless of what is announced."""
         return list(self._supervisor.options.listen)
 
     def listening(self) -> list[tuple[int, int]]:
-        """Version of the Internet protocol and TCP port of each address that others can dial, if the way is free."""
+        """Return the IP version and port of each TCP listen address that is not loopback."""
         parsed = [
             Multiaddr.parse(address, listen=True)
             for address in self._supervisor.options.listen
@@ -333,13 +341,15 @@ class HivemindTransport(Transport):
         return [(4 if found.host == "ip4" else 6, found.port) for found in parsed if found.transport == ("tcp",)]
 
     async def serve_dht(self, serve: bool) -> None:
-        """From now on hold a part of the DHT, or be a client of it: what ``client_mode`` has said at the start."""
+        """Switch between DHT server and DHT client, overriding the initial ``client_mode``."""
         self._supervisor.options = replace(self._supervisor.options, client=not serve)
         await self._dht.serve_others(serve)
 
     def reached_at(self, outside: tuple[str, ...]) -> None:
-        """Others get through to it at these multiaddresses, too: of a router that forwards the port, as a rule. libp2p
-        believes that only from four who see it from different IP addresses."""
+        """Announce additional multiaddresses at which other peers have reached us, usually a router's forwarded port.
+
+        libp2p adopts such an address by itself only after four peers with different IP addresses have observed it.
+        """
         self._supervisor.outside = outside
         if self._supervisor.daemon is not None:
             self._supervisor.note_addresses(self._supervisor.daemon.addresses)
@@ -348,16 +358,21 @@ class HivemindTransport(Transport):
         await self._dial_back.answer(stream, host_of(stream.where) if isinstance(stream, FrameStream) else "")
 
     def _says_nothing(self, host: str) -> bool:
-        """Whether to dial an IP address says nothing of who asked from there: it is this machine's own, or its default
-        gateway's, as everybody's is behind a proxy (Docker's, say). A peer on loopback alone has its like there."""
+        """Return whether dialling back ``host`` would prove nothing about the peer that connected from it.
+
+        That is the case for this machine's own addresses, and for its default gateway: behind a proxy such as Docker's,
+        every connection appears to come from there. The rule does not apply when we listen only on loopback, because
+        then all of our peers are local.
+        """
         if all(is_loopback(address) for address in self._supervisor.options.listen):
             return False
         return is_own(host) or host in default_gateways()
 
     async def wait_joined(self, timeout: float) -> None:
-        """Wait until another peer of the run is known. At once when there are no seeds.
+        """Wait until another peer of the run is known. Return at once if there are no bootstrap peers.
 
-        Raises NetworkError after ``timeout`` seconds, saying for every seed what stood in the way.
+        Raises:
+            NetworkError: ``timeout`` seconds passed. The message gives the reason for each bootstrap peer.
         """
         if not self._discovery.seeds:
             return
@@ -366,20 +381,20 @@ class HivemindTransport(Transport):
                 await self._dht.joined.wait()
         except TimeoutError:
             reasons = list(self.seed_status().values())
-            # Where somebody else answers, the reason itself says what to do.
+            # When a different peer, run or version answers, the reason already includes the remedy.
             known = all(" answers: " in reason for reason in reasons)
-            check = "that the address is the newest one, that the peer there runs, and that no firewall is in between"
+            check = "that the address is current, that the bootstrap peer is running, and that no firewall blocks it"
             advice = "" if known else f". Check {check}"
             raise NetworkError(
                 f"no peer of the run could be reached within {timeout:g} s: {'; '.join(reasons)}{advice}"
             ) from None
 
     def seed_status(self) -> dict[PeerId, str]:
-        """For every seed: ``"reached"``, or its addresses and why not."""
+        """Map each bootstrap peer to ``"reached"``, or to its addresses and the reason why they failed."""
         return {item.peer: "reached" for item in self._discovery.seeds} | self.unreached()
 
     def unreached(self) -> dict[PeerId, str]:
-        """For every seed that has not answered: its addresses, and why not."""
+        """Map each bootstrap peer that has not answered to its addresses and the reason why they failed."""
         return {
             item.peer: item.reason or f"{', '.join(item.addresses)}: no answer yet"
             for item in self._discovery.seeds
@@ -388,24 +403,27 @@ class HivemindTransport(Transport):
 
     @property
     def joined(self) -> bool:
-        """Whether another peer of the run is known now."""
+        """Whether at least one other peer of the run is currently known."""
         return self._dht.joined.is_set()
 
     def neighbours(self) -> list[PeerId]:
-        """Peers of the run that the DHT node knows now."""
+        """Return the peers in the DHT node's routing table."""
         return self._dht.neighbours()
 
     @property
     def daemon_pid(self) -> int | None:
-        """Process id of the p2p daemon; None while it restarts."""
+        """The process id of the p2p daemon, or None while it restarts."""
         return None if self._supervisor.daemon is None else self._supervisor.daemon.pid
 
     # Dead connections
 
     def _speaks(self, peer: PeerId) -> bool:
-        """Whether a stream of that peer, to which there is a connection, brought something lately. An answer that waits
-        behind a round's bytes, or for a process that stood still, is no reason to end it, and with it the round's
-        streams. Without a connection these say nothing: they are kept until they are closed."""
+        """Return whether any stream from ``peer`` has delivered data recently.
+
+        A late ping reply may be queued behind a round's data, or delayed by a process stall. That is no reason to close
+        a connection, and the round's streams with it. The result is meaningful only while a connection exists, because
+        streams are tracked until they are closed.
+        """
         since = self.now() - SEED_EVERY
         return any(s.peer == peer and s.bytes_received and s.last_heard > since for s in self._streams)
 
@@ -415,11 +433,10 @@ class HivemindTransport(Transport):
             self._doubt(peer)
 
     def _doubt(self, peer: PeerId, *, moved: bool = False) -> None:
-        """Find out in the background whether the connection to ``peer`` still leads there, and end it if not.
+        """Check in the background whether the connection to ``peer`` is alive, and close it if not.
 
-        When either side, or the router before it, has got another address, libp2p takes the old connection for a live
-        one for 40 s, and opens streams over it that lead nowhere. When it is ended, so are they, and whoever opens the
-        next one dials anew.
+        When either side or its router changes address, libp2p keeps the dead connection for 40 s and opens streams on
+        it that deliver nothing. Closing the connection ends those streams, and the next :meth:`open` dials again.
         """
         if peer not in self._doubted:
             self._doubted.add(peer)
@@ -427,9 +444,13 @@ class HivemindTransport(Transport):
             self._spawn(self._ping(peer, before, moved), f"ping {peer}")
 
     async def _ping(self, peer: PeerId, before: set[FrameStream], moved: bool) -> None:
-        """As :meth:`_doubt`. Its libp2p is asked, which answers for a process that is busy or stands still, too.
+        """Run the check for :meth:`_doubt`. The remote daemon answers the ping even if its process is busy or stalled.
 
-        before: the streams that there were when the doubt arose. moved: the peer has come from another address."""
+        Args:
+            peer: The peer to ping.
+            before: The peer's streams at the time when the check was requested.
+            moved: Whether the peer has connected from a new address.
+        """
         asked, timeout = self.now(), _PONG_TIMEOUT_MOVED if moved else _PONG_TIMEOUT
         try:
             daemon = self._supervisor.current()
@@ -444,16 +465,16 @@ class HivemindTransport(Transport):
                     finally:
                         pipe.close()
             except TimeoutError:
-                # Or it was this process that stood still, or the answer waits behind what else crosses a slow link.
+                # The timeout may also mean that this process stalled, or that the reply is queued on a slow link.
                 stood_still = self.now() - asked > timeout + Silence.LATE
-                # What has arrived since may have come over another connection; what was opened here has not.
+                # A new incoming stream may use another connection, but a stream that we opened does not.
                 here = {s for s in self._streams if s.peer == peer and not s.where and not moved}
                 heard = (s.acknowledged > asked or (s.bytes_received and s.last_heard > asked) for s in before | here)
                 if not stood_still and not any(heard):
-                    log.info("the connection to %s is dead, and ended", peer)
+                    log.info("closing the connection to %s, which no longer responds", peer)
                     await daemon.disconnect(peer)
         except TransportError as error:
-            log.debug("%s was not pinged: %s", peer, error)
+            log.debug("could not ping %s: %s", peer, error)
         finally:
             self._doubted.discard(peer)
 
@@ -480,11 +501,11 @@ class HivemindTransport(Transport):
     async def _arrived(self, name: str, peer: PeerId, pipe: Pipe, where: bytes) -> None:
         handler = self._handlers.get(name)
         if handler is None or self._closing is not None or not self._quota.take(peer):
-            log.debug("a stream of %s for %s was turned away", peer, name)
+            log.debug("rejected a stream from %s for %s", peer, name)
             pipe.close()
             return
         if any(s.peer == peer and s.where and host_of(s.where) != host_of(where) for s in self._streams):
-            # It has moved, and what is opened to it may still go where it was.
+            # The peer has a new address, and streams that we open may still use the old connection.
             self._doubt(peer, moved=True)
         stream = self._stream(pipe, peer)
         stream.where = where
@@ -496,21 +517,22 @@ class HivemindTransport(Transport):
         try:
             await handler(stream)
         except TransportError as error:
-            log.info("a stream of %s for %s ended (%s): %s", stream.peer, name, error.fault.value, error)
+            log.info("a stream from %s for %s ended (%s): %s", stream.peer, name, error.fault.value, error)
         except Exception as error:
             asyncio.get_running_loop().call_exception_handler(
                 {"message": f"defect in the handler of {name}, called by {stream.peer}", "exception": error}
             )
         finally:
             await stream.close()
-            # Its place is free when it has ended, or who never ends streams could leave any number behind.
+            # Release the quota only once the stream has ended. Otherwise a peer that never ends its streams could
+            # accumulate any number of them.
             ending = self._streams.get(stream)
             if ending is None:
                 self._quota.give(stream.peer)
             else:
                 ending.add_done_callback(lambda _: self._quota.give(stream.peer))
 
-    # The end
+    # Background tasks and shutdown
 
     def _spawn(self, work: Any, name: str) -> None:
         task = asyncio.create_task(work, name=f"atoll transport: {name}")
@@ -519,7 +541,7 @@ class HivemindTransport(Transport):
         self._tasks.add(task)
 
     async def _close(self) -> None:
-        """At most 5 s: streams hand over what was sent, handlers end, then the daemon."""
+        """Shut down within 5 s: cancel tasks and handlers, flush the streams, then stop the daemon."""
         tasks = set(self._tasks)
         for task in tasks:
             task.cancel()
@@ -554,11 +576,11 @@ def _without_peer(address: str) -> str:
 
 
 def _usable(peer: PeerId, addresses: list[str]) -> list[str]:
-    """Those that can be read, at most 16, without the peer's id."""
+    """Return the valid multiaddresses among the first 16, without their peer id."""
     good = []
     for address in addresses[:16]:
         try:
             good.append(_without_peer(address))
         except AddressError as error:
-            log.debug("an address of %s is of no use: %s", peer, error)
+            log.debug("ignoring an invalid address of %s: %s", peer, error)
     return good

@@ -14,18 +14,18 @@ class Record:
 
     def __init__(self, value: bytes, expires: float, holders: set[str]) -> None:
         self.value = value
-        self.expires = expires  # by the wall clock
+        self.expires = expires  # wall-clock time
         self.holders = holders  # names of the hosts that store it
 
 
 class RecordStore:
-    """The DHT's records: key → publisher → versions. A host sees what the hosts that it reaches store."""
+    """All records of the DHT, by key, publisher and version. A host sees those stored on hosts that it can reach."""
 
     def __init__(self) -> None:
         self._keys: dict[str, dict[PeerId, list[Record]]] = {}
 
     def put(self, key: str, peer: PeerId, record: Record) -> None:
-        """Store; where a version that expires later is stored, that one stays."""
+        """Store a record on its holders, except on those that have a version with a later expiry."""
         peers = self._keys.setdefault(key, {})
         versions = peers.setdefault(peer, [])
         for old in versions:
@@ -47,7 +47,7 @@ class RecordStore:
         return found
 
     def forget(self, host: str) -> None:
-        """A host has lost what it stored."""
+        """Remove ``host`` as a holder of all records."""
         for peers in self._keys.values():
             for versions in peers.values():
                 for record in versions:
@@ -55,7 +55,7 @@ class RecordStore:
             self._keep(peers, lambda record: bool(record.holders))
 
     def expire(self, key: str, wall: float) -> None:
-        """Forget what expired before ``wall``, so that a long run does not fill the memory."""
+        """Drop the records under ``key`` that expired before ``wall``, to bound the memory of a long run."""
         if key in self._keys:
             self._keep(self._keys[key], lambda record: record.expires > wall)
 

@@ -1,6 +1,6 @@
-"""Faults in a simulated network, as data: at a time, or when an event is seen; single, or drawn from a seed.
+"""Describes faults as data and injects them into a simulated network, at a given time or on an event.
 
-::
+Faults can be listed explicitly or drawn from a seed::
 
     inject(network, Fault("crash", "n3", event="proposed", delay=0.01, duration=20.0))  # back after 20 s
     inject(network, *random_faults(random.Random(1), list(network.hosts), until=3600.0, every=60.0))
@@ -22,15 +22,27 @@ Kind = Literal["crash", "power", "freeze", "isolate", "deaf", "mute", "cut", "sl
 
 @dataclass(frozen=True)
 class Fault:
-    """One fault.
+    """One fault on one host. Give exactly one of ``at`` and ``event``.
 
-    kind: ``crash`` (connections reset at once) and ``power`` (silence), undone by a restart; ``freeze``; ``isolate``
-    (cut off all others), ``deaf`` (hears nobody), ``mute`` (heard by nobody), ``cut`` (off ``others``, or only what it
-    sends with ``one_way``); ``slow`` (bandwidths divided by ``amount``); ``clock`` (the wall clock jumps by
-    ``amount`` seconds, and back).
-    at: virtual second. Or event: when ``by`` (the host itself unless named, ``*`` for any) reports it for the
-    ``count``-th time with these fields (``where``), ``delay`` seconds later, None for within the code that reports.
-    duration: seconds until it is undone; None: never.
+    The kinds are:
+    - ``crash``: the process dies and its connections are reset. A restart undoes it.
+    - ``power``: the machine goes silent. A restart undoes it.
+    - ``freeze``: the process stops, as with SIGSTOP.
+    - ``isolate``, ``deaf``, ``mute``: all, incoming or outgoing traffic is blocked.
+    - ``cut``: traffic to and from ``others`` is blocked, or only outgoing traffic with ``one_way``.
+    - ``slow``: the bandwidths are divided by ``amount``.
+    - ``clock``: the wall clock jumps by ``amount`` seconds.
+
+    Args:
+        kind: One of the kinds above.
+        host: The name of the affected host.
+        at: The virtual time of the fault.
+        event: The event that triggers the fault.
+        by: The host that must report the event, or ``*`` for any. The default is the affected host.
+        where: Field values that the event must have.
+        count: Which occurrence of the event triggers the fault.
+        delay: Seconds from the event to the fault. With None, it happens inside the call that reports the event.
+        duration: Seconds until the fault is undone. With None, it is permanent.
     """
 
     kind: Kind
@@ -52,17 +64,17 @@ class Fault:
         if (self.at is None) == (self.event is None):
             raise SimulationError("a fault happens at a time or upon an event: give exactly one of at and event")
         if self.kind == "cut" and not self.others:
-            raise SimulationError("a cut needs the names of others")
+            raise SimulationError("a cut needs the names of the other hosts in others")
         if self.kind == "slow" and self.amount <= 0:
             raise SimulationError("slow needs an amount above 0 to divide the bandwidths by")
 
 
 def inject(network: SimNetwork, *faults: Fault) -> None:
-    """Arrange for the faults to happen."""
+    """Schedule ``faults`` in ``network``."""
     for fault in faults:
         host = network.hosts.get(fault.host)
         if host is None:
-            raise SimulationError(f"there is no host {fault.host}; add it by .host() before the faults")
+            raise SimulationError(f"there is no host {fault.host}; add it with .host() before the faults")
         _arrange(network, host, fault)
 
 
@@ -87,7 +99,7 @@ def _arrange(network: SimNetwork, host: SimHost, fault: Fault) -> None:
 
 
 def _strike(network: SimNetwork, host: SimHost, fault: Fault) -> Callable[[], object] | None:
-    """Do it; returns what undoes it, None when there was nothing to do."""
+    """Apply the fault. Return a function that undoes it, or None if it had no effect."""
     transport = host.transport
     others = [name for name in network.hosts if name != host.name]
     if fault.kind in ("crash", "power"):
@@ -129,10 +141,10 @@ def random_faults(
     kinds: Sequence[Kind] = ("crash", "power", "freeze", "isolate", "deaf", "mute"),
     down: tuple[float, float] = (1.0, 60.0),
 ) -> list[Fault]:
-    """Faults of ``kinds`` on random hosts, ``every`` seconds on average, each undone after ``down`` seconds.
+    """Draw faults of the given ``kinds`` on random hosts, one per ``every`` seconds on average.
 
-    How long they last is log-uniform. ``slow`` divides by 2 to 50, ``clock`` jumps by up to an hour either way,
-    ``cut`` splits a random half off.
+    Durations are log-uniform in the range ``down``. ``slow`` divides the bandwidths by 2 to 50, ``clock`` jumps by up
+    to an hour either way, and ``cut`` separates the host from a random half of the others.
     """
     faults = []
     now = start + rng.expovariate(1 / every)

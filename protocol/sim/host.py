@@ -23,7 +23,7 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 EPOCH = 1_750_000_000.0
-"""Unix time at virtual second 0 on a host whose clock is right."""
+"""The Unix time at virtual second 0, on a host with a correct clock."""
 
 Program = Callable[["SimTransport"], Coroutine[Any, Any, Any]]
 
@@ -56,8 +56,8 @@ class Network(Protocol):
 class SimDht(Dht):
     """One host's view of the simulated DHT.
 
-    Hosts behind NAT store nothing for others. A record is stored by every host that the publisher reaches and becomes
-    readable after ``dht_delay``; a reader sees what those store that it reaches then, unexpired by its own wall clock.
+    A record is stored on every host that the publisher can reach, except hosts behind NAT, and becomes readable after
+    ``dht_delay``. A reader sees the records on the hosts that it can reach, unless they have expired by its own clock.
     """
 
     def __init__(self, transport: SimTransport) -> None:
@@ -113,7 +113,7 @@ class Dial:
 
 
 class SimTransport(Transport):
-    """The transport of one incarnation of a host. After a crash nothing that is awaited on it ever returns."""
+    """The transport of one incarnation of a host. After a crash, its coroutines never return."""
 
     def __init__(self, host: SimHost, incarnation: int) -> None:
         network = host.network
@@ -125,20 +125,20 @@ class SimTransport(Transport):
         self.random = random.Random(f"{network.seed}/{host.name}/{incarnation}")
         self.dht = SimDht(self)
         self.known: dict[PeerId, list[str]] = {}
-        """What :meth:`learn` was told. Opening a stream does not depend on it."""
+        """The addresses passed to :meth:`learn`. Opening a stream does not need them."""
         self.closed = False
         self.corrected = 0.0
-        """Seconds that are added to the host's wall clock."""
+        """Seconds added to the host's wall clock by :meth:`correct`."""
         self._handlers: dict[str, Callable[[Stream], Awaitable[None]]] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._waiting: list[Dial] = []
         self._quota = StreamQuota()
 
     def nonce(self) -> bytes:
-        return self.random.randbytes(16)  # it is seeded by the incarnation too
+        return self.random.randbytes(16)  # the generator's seed includes the incarnation
 
     async def pause(self, seconds: float) -> bool:
-        """Sleep; then whether this transport is still in use. Never returns in a dead process."""
+        """Sleep, and return whether the transport is still open. In a dead process, this never returns."""
         if self.process.state == DEAD:
             await self._for_ever()
         await asyncio.sleep(seconds)
@@ -147,11 +147,11 @@ class SimTransport(Transport):
         return not self.closed
 
     async def _for_ever(self) -> None:
-        """What anybody waits for in a dead process."""
+        """Block forever, as every call does in a dead process."""
         await self.nic.loop.create_future()
 
     def now(self) -> float:
-        return self.nic.loop.clock + self.host.boot_offset  # as SimHost.monotonic, without a call
+        return self.nic.loop.clock + self.host.boot_offset  # SimHost.monotonic(), inlined for speed
 
     def wall(self) -> float:
         return EPOCH + self.nic.loop.clock + self.host.clock_offset + self.corrected
@@ -190,7 +190,7 @@ class SimTransport(Transport):
         self._handlers[protocol] = handler
 
     def accept(self, dial: Dial) -> None:
-        """A dial has arrived at this process."""
+        """Accept or refuse an incoming dial. A frozen process queues it instead."""
         if self.process.state == FROZEN:
             self._waiting.append(dial)
             return
@@ -232,7 +232,7 @@ class SimTransport(Transport):
             )
 
     async def offload(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Runs ``function`` here, half-way through the virtual seconds that ``SimNetwork.offload_seconds`` names."""
+        """Run ``function`` inline, halfway through the virtual time given by ``SimNetwork.offload_seconds``."""
         if self.process.state == DEAD:
             await self._for_ever()
         price = self.host.network.offload_seconds
@@ -274,14 +274,14 @@ class SimTransport(Transport):
             await asyncio.wait(tasks, timeout=5.0)
 
     def refuse_waiting(self) -> None:
-        """The process died frozen: its machine, if it has power, refuses who was waiting for an answer."""
+        """Refuse the dials queued by a process that was killed while frozen, provided that its machine has power."""
         waiting, self._waiting = self._waiting, []
         if self.host.powered:
             for dial in waiting:
                 self.accept(dial)
 
     def thaw(self) -> None:
-        """What happened while the process was frozen reaches it."""
+        """Resume the process, and deliver the data and dials that arrived while it was frozen."""
         self.process.thaw()
         self.nic.uplink.resume()
         for wire in list(self.nic.wires.values()):
@@ -293,7 +293,7 @@ class SimTransport(Transport):
 
 
 class SimHost:
-    """A machine in the network. It comes up with its first incarnation; :meth:`run` starts code on it."""
+    """A simulated machine. It starts with its first incarnation running, and :meth:`run` starts code on it."""
 
     def __init__(
         self,
@@ -314,24 +314,24 @@ class SimHost:
         self.download = download
         self._reachable = reachable
         self.clock_offset = clock_offset
-        """Seconds that its wall clock is ahead. May be changed at any time: the clock jumps."""
+        """Seconds by which the wall clock is ahead. Changing this at any time makes the clock jump."""
         self.boot_offset = boot_offset
-        """What its monotonic clock showed at virtual second 0."""
+        """The value of the monotonic clock at virtual second 0."""
         self.program = program
-        """What :meth:`restart` runs."""
+        """The program that :meth:`restart` runs."""
         self.powered = True
         self.bytes_sent = 0
-        """Payload bytes of frames from this host that have been delivered."""
+        """Payload bytes of the frames from this host that have been delivered."""
         self.bytes_received = 0
         self.transport = SimTransport(self, 0)
 
     def monotonic(self) -> float:
-        """What its monotonic clock shows; :meth:`SimTransport.now`."""
+        """Return the host's monotonic time, the same as :meth:`SimTransport.now`."""
         return self.network.loop.clock + self.boot_offset
 
     @property
     def reachable(self) -> bool:
-        """False: behind NAT. Nobody opens a stream to it, but over a connection (any open stream) that exists."""
+        """False if the host is behind NAT. Others can then open a stream to it only while they already share one."""
         return self._reachable
 
     @reachable.setter
@@ -354,7 +354,7 @@ class SimHost:
     def run(
         self, program: Callable[[SimTransport], Coroutine[Any, Any, T]], *, name: str | None = None
     ) -> asyncio.Task[T]:
-        """Start ``program(transport)`` on this host. A task of a host that crashes never ends."""
+        """Start ``program(transport)`` as a task on this host. If the host crashes, the task never finishes."""
         if self.dead:
             raise SimulationError(f"host {self.name} is dead; restart() it before running code on it")
         task = self.transport.process.create_task(program(self.transport), name=name)
@@ -362,10 +362,10 @@ class SimHost:
         return task
 
     def crash(self, power_cut: bool = False) -> None:
-        """SIGKILL: nothing on it runs again. Its connections are reset at once; with ``power_cut`` it just goes silent.
+        """Kill the host's process, like SIGKILL. Its connections are reset, or just go silent with ``power_cut``.
 
-        Called by the host's own code (an event hook) it takes effect at that code's next suspension; what the code
-        sends until then goes nowhere.
+        If the host's own code triggers the crash through an event hook, that code runs until it next suspends. Anything
+        that it sends meanwhile is lost.
         """
         if not self.dead:
             self.network.trace.add("power cut" if power_cut else "crash", self.name)
@@ -384,7 +384,7 @@ class SimHost:
             self.powered = False
 
     def freeze(self) -> None:
-        """SIGSTOP, of the peer and of its p2p daemon: timers and arrivals wait, clocks go on, others hear nothing."""
+        """Stop the peer and its p2p daemon, like SIGSTOP. Timers and incoming data wait, but clocks keep running."""
         if self.running:
             self.network.trace.add("freeze", self.name)
             self.transport.process.freeze()
@@ -394,14 +394,14 @@ class SimHost:
             self.network.changed()
 
     def thaw(self) -> None:
-        """SIGCONT."""
+        """Resume a frozen host, like SIGCONT."""
         if self.frozen:
             self.network.trace.add("thaw", self.name)
             self.transport.thaw()
             self.network.changed()
 
     def restart(self) -> SimTransport:
-        """A new incarnation with the same identity (a host that is still up crashes first); runs ``program``."""
+        """Start a new incarnation with the same identity, and run ``program``. A live host crashes first."""
         self.crash()
         self.powered = True
         self.transport = SimTransport(self, self.transport.incarnation + 1)
@@ -412,14 +412,14 @@ class SimHost:
         return self.transport
 
     def bandwidth(self, *, upload: float | None = None, download: float | None = None) -> None:
-        """Change the host's bandwidths, in bytes per second, from the next piece on."""
+        """Set the host's bandwidths in bytes per second, starting with the next piece."""
         if upload is not None:
             self.upload = self.transport.nic.uplink.rate = upload
         if download is not None:
             self.download = self.transport.nic.downlink.rate = download
 
     def event(self, name: str, fields: Mapping[str, Any] | None = None) -> None:
-        """Report what the code on this host does, for the trace and the hooks (see :meth:`SimNetwork.when`)."""
+        """Report an event from this host's code to the trace and to the hooks of :meth:`SimNetwork.when`."""
         if not self.dead:
             self.network.happened(self, name, {} if fields is None else fields)
 

@@ -1,10 +1,9 @@
-"""What carries bytes in the simulated network: links, uplinks and downlinks, and the streams over them.
+"""The simulated links between hosts, and each host's uplink and downlink.
 
-A frame is cut into pieces that queue at the sender's uplink, travel, and queue at the receiver's downlink. Both
-serve their streams in turn and small messages every second time, so a heartbeat waits for about one piece however
-much bulk is under way. A piece passes a downlink while it arrives (bandwidths overlap, they do not add up). A stream
-holds at most a window of bytes that were sent and not yet read; a reader that waits for the rest of a frame reads
-what arrives of it.
+A frame is cut into pieces, which queue at the sender's uplink, cross the link, and queue at the receiver's downlink.
+Both queues serve streams round-robin and give every second turn to small messages, so a heartbeat waits for about one
+piece however much bulk data is queued. A piece passes through the downlink while it is still arriving, so the
+transmission times of the uplink and the downlink overlap instead of adding up.
 """
 
 from __future__ import annotations
@@ -23,25 +22,25 @@ HEADER = 4
 PACKET = 1460
 SMALL: Final = 2048
 PIECE_TIME: Final = 0.05
-"""Seconds that one piece may occupy the slowest part of its way: slow links have small pieces."""
+"""The maximum seconds that a piece occupies the slowest part of its path. Slow links therefore use small pieces."""
 RETRANSMIT: Final = 0.2
 """Seconds before the first retransmission; each further one waits twice as long (RFC 6298)."""
 
 
 class Link:
-    """The way from one host to another: its conditions, and what is stuck in it while it is cut."""
+    """The one-way path from one host to another: its conditions, and the traffic held back while it is cut."""
 
     def __init__(self, loop: SimLoop, rng: random.Random, latency: float, jitter: float, loss: float) -> None:
         self.loop = loop
         self.random = rng
         self.latency = latency
-        """Seconds one way."""
+        """The one-way delay in seconds."""
         self.jitter = jitter
-        """Share of the latency that is added at most, at random."""
+        """The maximum random extra delay, as a fraction of the latency."""
         self.loss = loss
-        """Probability that a packet is lost (and sent again, which costs time)."""
+        """The probability that a packet is lost. A lost packet is retransmitted, which costs time."""
         self.bandwidth = math.inf
-        """Bytes per second of this way alone."""
+        """The bandwidth of this link alone, in bytes per second."""
         self.cut = False
         self.free_at = 0.0
         self._held: list[tuple[float, Callable[[], None]]] = []
@@ -50,13 +49,13 @@ class Link:
         return self.latency * (1 + self.jitter * self.random.random()) if self.jitter else self.latency
 
     def setback(self, size: int) -> float:
-        """Seconds that lost packets cost a piece of ``size`` bytes."""
+        """Draw the delay in seconds that packet loss adds to a piece of ``size`` bytes."""
         packets = -(-max(size, 1) // PACKET)
         if self.random.random() >= 1 - (1 - self.loss) ** packets:
             return 0.0
         round_trip = 2 * self.latency
         if packets > 3:
-            return round_trip  # the packets behind it tell: fast retransmit
+            return round_trip  # later packets reveal the loss (fast retransmit)
         timeout = total = RETRANSMIT + round_trip
         while self.random.random() < self.loss:
             timeout *= 2
@@ -64,7 +63,7 @@ class Link:
         return total
 
     def carry(self, when: float, action: Callable[[], None]) -> None:
-        """Do ``action`` at the far end at ``when``; while the link is cut it waits."""
+        """Run ``action`` at the far end at time ``when``, or after the link heals if it is cut then."""
         self.loop.kernel_at(when, self._carried, action)
 
     def _carried(self, action: Callable[[], None]) -> None:
@@ -74,7 +73,7 @@ class Link:
             action()
 
     def hold(self, release: Callable[[], None]) -> None:
-        """Call ``release`` some time after the link is healed."""
+        """Call ``release`` at the first retransmission after the link heals."""
         self._held.append((self.loop.clock, release))
 
     def heal(self) -> None:
@@ -82,7 +81,7 @@ class Link:
         held, self._held = self._held, []
         now = self.loop.clock
         for since, release in held:
-            # The sender tries again at growing intervals, so what was stuck long arrives long after.
+            # The sender backs off exponentially, so data that was stuck for long arrives long after the link heals.
             tries = math.ceil(math.log2((now - since) / RETRANSMIT + 1) - 1e-9)
             self.loop.kernel_at(max(now, since + RETRANSMIT * (2**tries - 1)) + self.latency, release)
 
@@ -102,20 +101,20 @@ class Flow(Protocol):
 
 
 class Piece(msgspec.Struct, eq=False):
-    """Some bytes of one pipe, and the frames that end in them."""
+    """A run of bytes from one pipe, with the frames that end in it."""
 
     pipe: Flow
     size: int = 0
     frames: list[bytes] = msgspec.field(default_factory=list)
     head: int | None = None
-    """Length of the frame that begins or goes on in this piece without ending in it."""
+    """The length of the frame, if any, that is still incomplete at the end of this piece."""
     eof: bool = False
     earliest: float = 0.0
-    """When the downlink may begin to take it: its first byte is there."""
+    """The time at which the first byte arrives, so that the downlink can start on the piece."""
 
 
 class Uplink:
-    """Serialises the pieces of all streams of a sender."""
+    """Sends the pieces of all of a host's streams, one at a time."""
 
     def __init__(self, loop: SimLoop, rate: float) -> None:
         self.loop = loop
@@ -128,7 +127,7 @@ class Uplink:
         self._scheduled = False
 
     def wake(self, pipe: Flow) -> None:
-        """``pipe`` may have something to send."""
+        """Transmit from ``pipe``, or queue it, if it has data that its window allows it to send."""
         if pipe.waits_up or not pipe.sendable():
             return
         if self.idle:
@@ -143,7 +142,7 @@ class Uplink:
 
     @property
     def idle(self) -> bool:
-        """Whether what is sent now leaves at once."""
+        """Whether data sent now would leave immediately."""
         return not (self.paused or self._small or self._bulk) and self.free_at <= self.loop.clock
 
     def pause(self) -> None:
@@ -181,7 +180,7 @@ class Uplink:
 
 
 class Downlink:
-    """Serialises the pieces of all streams of a receiver."""
+    """Receives the pieces of all of a host's streams, one at a time."""
 
     def __init__(self, loop: SimLoop, rate: float) -> None:
         self.loop = loop
@@ -195,7 +194,7 @@ class Downlink:
     def offer(self, piece: Piece) -> None:
         pipe = piece.pipe
         if self._current is None and not self._small and not self._bulk:
-            # Between two events the line may have been free: count from when the first byte was there.
+            # The downlink may have been idle before this event, so count from the arrival of the first byte.
             start = self.free_at if self.free_at > piece.earliest else piece.earliest
             self.free_at = end = start + piece.size / self.rate
             if end <= self.loop.clock + 1e-9:

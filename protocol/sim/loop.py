@@ -1,13 +1,12 @@
-"""An asyncio event loop under a virtual clock: what simulated peers run on.
+"""An asyncio event loop with a virtual clock, on which simulated peers run.
 
-Plain asyncio code (tasks, timeouts, queues, task groups) runs on it unchanged. Nothing waits: when no callback is
-ready the clock jumps to the next timer, so hours pass in seconds, and one program has one order of execution.
-``asyncio.wait`` and ``TaskGroup`` iterate sets of tasks, and objects hash by their address; the tasks and futures of
-this loop hash by a serial number instead, so that the order does not change from run to run.
+Ordinary asyncio code (tasks, timeouts, queues, task groups) runs unchanged. When no callback is ready, the clock jumps
+to the next timer, so hours pass in seconds. Execution is deterministic. ``asyncio.wait`` and ``TaskGroup`` iterate over
+sets of tasks, which normally hash by memory address, so this loop's tasks and futures hash by serial number.
 
-A :class:`SimProcess` is a set of callbacks that live and die together. A context variable says which one a callback
-belongs to; it is inherited by every task and timer that the process' code makes. A frozen process' callbacks wait
-(SIGSTOP), a killed one's never run again: no ``finally``, no cancellation (SIGKILL).
+A :class:`SimProcess` is a group of callbacks that stop and die together. A context variable identifies a callback's
+process, and every task and timer that the process creates inherits it. The callbacks of a frozen process wait, as with
+SIGSTOP. Those of a killed process never run again, not even ``finally`` blocks, as with SIGKILL.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ _GOODBYE = 60.0
 
 
 class _Gone(GeneratorExit):
-    """Raised into code of the dead that is being closed when it asks the loop for anything."""
+    """Raised when a killed process's coroutine, while being closed, tries to use the loop."""
 
 
 def _never() -> bool:
@@ -48,23 +47,24 @@ def _never() -> bool:
 
 
 def current_process() -> SimProcess | None:
-    """The simulated process whose code is running, or None (a test's own code, the network)."""
+    """Return the simulated process whose code is running, or None in the test's or the network's own code."""
     return _PROCESS.get()
 
 
 class SimHandle(msgspec.Struct, eq=False):
-    """A callback to run, at once or at a virtual time. ``context`` None: the network's own, never held back.
+    """A callback that runs immediately or at a virtual time.
 
-    What asyncio asks of a handle, and none of its classes: hundreds of thousands are made in a simulated hour.
+    A ``context`` of None marks a callback of the network itself, which is never frozen. The class offers the interface
+    of asyncio's handles without subclassing them, for speed: a simulated hour creates hundreds of thousands.
     """
 
     callback: Callable[..., object] | None
     arguments: tuple[Any, ...]
     context: Context | None
     time: float = -math.inf
-    """Virtual; of a timer only."""
+    """The virtual time at which a timer is due."""
     loop: SimLoop | None = None
-    """Of a timer that waits."""
+    """The loop of a timer that is still pending, otherwise None."""
     is_cancelled: bool = False
 
     def cancel(self) -> None:
@@ -117,7 +117,7 @@ class SimFuture(asyncio.Future[Any]):
 
 
 class SimProcess:
-    """Callbacks that run, stop and die together."""
+    """A group of callbacks that run, freeze and die together."""
 
     __slots__ = ("_loop", "backlog", "context", "name", "state")
 
@@ -130,25 +130,25 @@ class SimProcess:
         self.context.run(_PROCESS.set, self)
 
     def create_task(self, coroutine: Coroutine[Any, Any, T], *, name: str | None = None) -> asyncio.Task[T]:
-        """Start a coroutine inside the process, whoever calls."""
+        """Start a coroutine in this process, regardless of which process calls."""
         return self._loop.create_task(coroutine, name=name, context=self.context.copy())
 
     def freeze(self) -> None:
-        """SIGSTOP: what becomes due waits for :meth:`thaw`. The callback that is running ends first."""
+        """Hold back the process's callbacks until :meth:`thaw`, like SIGSTOP. A running callback finishes first."""
         if self.state == RUNNING:
             self.state = FROZEN
 
     def thaw(self) -> None:
-        """SIGCONT: what became due meanwhile runs now, in its order."""
+        """Resume the process, like SIGCONT. Callbacks that became due meanwhile run first, in order."""
         if self.state == FROZEN:
             self.state = RUNNING
             self._loop._prepend(self.backlog)
             self.backlog = []
 
     def kill(self) -> None:
-        """SIGKILL: nothing of the process runs again.
+        """End the process, like SIGKILL. None of its callbacks run again.
 
-        When its own code causes the kill (an event hook), that code goes on up to its next suspension.
+        If the process's own code triggers the kill through an event hook, that code runs until it next suspends.
         """
         if self.state != DEAD:
             self.state = DEAD
@@ -160,18 +160,19 @@ class SimProcess:
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """The loop. For one run: :func:`run` closes it.
+    """The virtual-time event loop. It serves one run, after which :func:`run` closes it.
 
-    start: virtual seconds at which the clock begins.
+    Args:
+        start: The initial virtual time in seconds.
     """
 
     def __init__(self, *, start: float = 0.0) -> None:
         self.clock = start
-        """Virtual seconds, as :meth:`time` returns them."""
+        """The virtual time in seconds, which :meth:`time` returns."""
         self.base_context = copy_context()
         self.base_context.run(_PROCESS.set, None)
         self.callbacks = 0
-        """Callbacks run so far."""
+        """The number of callbacks run so far."""
         self.defects: list[BaseException] = []
         """Unhandled exceptions; :func:`run` raises them at its end."""
         self._ready: deque[SimHandle] = deque()
@@ -196,7 +197,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def time(self) -> float:
         return self.clock
 
-    # asyncio cancels what these return, and asks no more of it.
+    # These methods return a SimHandle instead of an asyncio.Handle. asyncio only ever cancels the result.
 
     def call_soon(  # type: ignore[override]
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
@@ -210,7 +211,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> SimHandle:
-        """As :meth:`call_soon`. The loop never sleeps, so there is nothing to wake; order between threads is open."""
+        """Same as :meth:`call_soon`, since the loop never sleeps. The order between threads is not deterministic."""
         return self.call_soon(callback, *args, context=context)
 
     def call_later(  # type: ignore[override]
@@ -224,7 +225,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return self._schedule(when, callback, args, copy_context() if context is None else context)
 
     def kernel_at(self, when: float, callback: Callable[[*Ts], object], *args: *Ts) -> SimHandle:
-        """As :meth:`call_at`, for the simulated world itself: belongs to no process, whoever calls."""
+        """Like :meth:`call_at`, but the callback belongs to the simulation itself instead of the calling process."""
         if self._muted:
             raise _Gone
         handle = SimHandle(callback, args, None, when, self)
@@ -245,7 +246,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def _timer_cancelled(self) -> None:
         self._cancelled_timers += 1
         if self._cancelled_timers > 1000 and self._cancelled_timers * 2 > len(self._timers):
-            # Most timers are timeouts that never fire. In place: the running loop holds the list.
+            # Most timers are timeouts that never fire. Compact the heap in place, because _turn() holds a reference.
             self._timers[:] = [entry for entry in self._timers if not entry[2].is_cancelled]
             heapq.heapify(self._timers)
             self._cancelled_timers = 0
@@ -256,24 +257,24 @@ class SimLoop(asyncio.AbstractEventLoop):
     # -- processes
 
     def process(self, name: str) -> SimProcess:
-        """A new process: host code starts by its :meth:`SimProcess.create_task`."""
+        """Create a process. Start code in it with :meth:`SimProcess.create_task`."""
         process = SimProcess(self, name)
         self._processes.append(process)
         return process
 
     def watch(self, task: asyncio.Task[Any]) -> None:
-        """Report at the end of the run the exception that this task ended with, unless someone retrieved it."""
+        """Report the task's exception at the end of the run, unless it has been retrieved by then."""
         self._watched.append(task)
 
     def _bury(self, process: SimProcess) -> None:
-        # A coroutine that is collected runs its ``finally`` blocks, which a killed process does not; so its tasks
-        # are kept to the end of the run.
+        # Garbage-collecting a coroutine runs its ``finally`` blocks, which must not happen in a killed process. Keep
+        # its tasks alive until the run ends.
         self._graveyard.extend(sorted(self._pending(process), key=hash))
         if process in self._processes:
             self._processes.remove(process)
 
     def tasks_of(self, process: SimProcess) -> list[asyncio.Task[Any]]:
-        """The tasks of a process that have not ended, oldest first."""
+        """Return the unfinished tasks of a process, oldest first."""
         return sorted(self._pending(process), key=hash)
 
     def _pending(self, process: SimProcess | None) -> list[SimTask]:
@@ -306,7 +307,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return task
 
     def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
-        """Runs ``func`` here and now."""
+        """Run ``func`` immediately in the calling thread, and return a completed future."""
         future = self.create_future()
         try:
             future.set_result(func(*args))
@@ -333,7 +334,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return main.result()
 
     def _run(self, main: asyncio.Future[Any] | None, limit: float | None = None) -> None:
-        """Run until ``main`` is done or :meth:`stop`, at most to the virtual time ``limit``."""
+        """Run until ``main`` is done or :meth:`stop` is called. Passing the virtual time ``limit`` is an error."""
         self._check_open()
         if events._get_running_loop() is not None:
             raise RuntimeError("a simulated loop cannot run inside a running event loop")
@@ -350,8 +351,10 @@ class SimLoop(asyncio.AbstractEventLoop):
             self._running = False
 
     def _turn(self, main: asyncio.Future[Any] | None, limit: float | None) -> None:
-        """Again and again: jump to the next timer when nothing is ready, and run what is. One function, since all that
-        a simulated hour costs passes through it."""
+        """Run ready callbacks, and jump to the next timer whenever none is ready.
+
+        This is the hot loop of every simulation, so it is kept in one function.
+        """
         ready, timers, pop, owner = self._ready, self._timers, heapq.heappop, _PROCESS
         take, put = ready.popleft, ready.append
         done = _never if main is None else main.done
@@ -438,7 +441,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return self._running
 
     def is_closing(self) -> bool:
-        """The run is over: what is left is being ended."""
+        """Return whether the run is over and the remaining tasks are being cleaned up."""
         return self._closing
 
     def is_closed(self) -> bool:
@@ -449,7 +452,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             raise RuntimeError("the simulated loop is closed; make a new one for every run")
 
     def close(self) -> None:
-        """End everything: processes as by a power cut, other tasks by cancellation. Idempotent."""
+        """Kill all processes, cancel all other tasks, and close the loop. Safe to call repeatedly."""
         if self._closed:
             return
         self._closing = True
@@ -471,29 +474,29 @@ class SimLoop(asyncio.AbstractEventLoop):
                 self._run(asyncio.gather(*loose, return_exceptions=True), limit=self.clock + _GOODBYE)
         self._graveyard.extend(task for task in loose if not task.done())
         for watched in self._watched:
-            # The flag tells whether anybody has asked for the task's exception.
+            # The flag stays set until the task's exception is retrieved.
             if watched.done() and getattr(watched, "_log_traceback", False):
                 error = watched.exception()
                 assert error is not None
                 self.defects.append(error)
         self._watched.clear()
         self._empty_graveyard()
-        # Exceptions that nobody retrieved are reported when their task is collected.
+        # asyncio reports an unretrieved exception only when its task is collected.
         gc.collect()
 
     def _empty_graveyard(self) -> None:
-        """Close the coroutines of the dead, at the end of everything.
+        """Close the coroutines of killed processes at the end of the run.
 
-        Python does not let go of a suspended coroutine without running its ``finally`` blocks. Nothing that they
-        await or schedule is done: the loop raises :class:`_Gone` into them, which no ``except Exception`` catches.
+        Python always runs the ``finally`` blocks of a suspended coroutine before freeing it. To keep them from
+        scheduling or awaiting anything, the loop raises :class:`_Gone`, which ``except Exception`` does not catch.
         """
         for task in self._graveyard:
-            asyncio.Future.cancel(task)  # done, so whoever awaits it in a ``finally`` goes on at once
+            asyncio.Future.cancel(task)  # mark it done, so that a ``finally`` block that awaits it does not block
         self._muted = True
         events._set_running_loop(self)
         try:
             with warnings.catch_warnings():
-                # A coroutine that a dying frame had made and not yet awaited.
+                # A closed frame may have created a coroutine without awaiting it yet.
                 warnings.filterwarnings("ignore", message="coroutine .* was never awaited", category=RuntimeWarning)
                 while self._graveyard:
                     self._close_coroutine(self._graveyard.pop())
@@ -528,7 +531,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             return
         task = context.get("task") or context.get("future")
         if isinstance(task, SimTask) and task.process is not None and task.process.state == DEAD and not self._closed:
-            return  # whoever would have retrieved it has been killed
+            return  # the code that would have retrieved the exception was killed
         error = context.get("exception")
         if not isinstance(error, BaseException):
             error = SimulationError(f"{context.get('message')}: {task!r}")
@@ -550,7 +553,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Nothing to do: there is no executor."""
 
     def set_default_executor(self, executor: Any) -> None:
-        """Ignored: functions run in the caller."""
+        """Ignore the executor, because :meth:`run_in_executor` runs functions inline."""
 
     def get_debug(self) -> bool:
         return self._debug
@@ -591,11 +594,18 @@ class SimLoop(asyncio.AbstractEventLoop):
 
 
 def run(main: Coroutine[Any, Any, T], loop: SimLoop | None = None, *, limit: float | None = None) -> T:
-    """Run ``main`` on ``loop`` (default: a new one) to its end, close the loop, return the result.
+    """Run ``main`` to completion, close the loop, and return the result.
 
-    limit: virtual seconds after which the run is given up.
-    Raises what ``main`` raises; :class:`SimulationError` for a deadlock, a spin or the limit; else the exceptions
-    that nobody handled meanwhile: one as it is, several as a group.
+    An exception from ``main`` propagates. Otherwise, any exceptions that went unhandled during the run are raised: a
+    single one as it is, and several as a group.
+
+    Args:
+        main: The coroutine to run.
+        loop: The loop to use. By default a new one is created.
+        limit: The maximum duration of the run in virtual seconds.
+
+    Raises:
+        SimulationError: The run deadlocked, spun without advancing the clock, or exceeded ``limit``.
     """
     loop = SimLoop() if loop is None else loop
     failure: BaseException | None = None

@@ -1,8 +1,9 @@
-"""A network in memory under a virtual clock: the second implementation of the transport.
+"""An in-memory network with a virtual clock, for testing the protocol without libp2p.
 
-The same protocol code that runs over libp2p runs here, many peers in one process, hours in seconds, and a seed
-replays. Hosts have a name, a peer id, up- and downlink, clocks that may be wrong, and may be behind NAT; they crash,
-freeze and restart; links have latency, loss and a bandwidth of their own, and are cut and healed, one way too::
+The same protocol code runs here as over libp2p, with many peers in one process. Hours pass in seconds, and the same
+seed reproduces the same run. Each host has a name, a peer id, an uplink, a downlink and clocks that may be wrong. Hosts
+can be behind NAT, crash, freeze and restart. Links have their own latency, loss and bandwidth, and can be cut and
+healed in one or both directions::
 
     network = SimNetwork(seed=7, latency=0.03)
     alice, bob = network.host("alice"), network.host("bob", upload=1e6)
@@ -16,8 +17,8 @@ freeze and restart; links have latency, loss and a bandwidth of their own, and a
     network.run(main())
     print(network.trace.hexdigest())
 
-What it does not model: congestion control (a lossy link is slower in its delays only), relays and hole punching, the
-cost of computing unless ``offload_seconds`` says so. Nothing is global: several networks may live in one process.
+The simulation does not model congestion control (loss only adds delay), relays or hole punching. Computation takes no
+time unless ``offload_seconds`` is given. There is no global state, so a process may hold several networks.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ EventHook = Callable[["SimHost", str, Mapping[str, Any]], None]
 
 
 class Cut:
-    """A cut that was made; :meth:`heal` takes back this one only."""
+    """A set of cut links. :meth:`heal` undoes this cut and leaves other cuts in place."""
 
     def __init__(self, network: SimNetwork, links: list[Link]) -> None:
         self._network = network
@@ -59,21 +60,27 @@ class Cut:
 
 
 class SimNetwork(WireObserver):
-    """The network.
+    """A simulated network of hosts and links.
 
-    seed: of everything random, the hosts' ``Transport.random`` included.
-    latency: seconds one way; or a function of the names of sender and receiver.
-    jitter: share of the latency added at most. loss: probability of losing a packet of 1,460 bytes.
-    upload, download: bytes per second of a host that names none.
-    breaks_per_hour: how often a stream breaks for no reason, on average.
-    window: bytes that a stream takes before :meth:`Stream.send` waits; at least what fills the way.
-    piece: bytes of the largest piece.
-    silence: seconds without any answer after which a stream is given up (a cut, a freeze, a power cut).
-    handshake: round trips that connecting costs when no stream connects the two.
-    dht_delay: seconds until a record can be read.
-    boot_spread: seconds over which the hosts' monotonic clocks are spread; 0: ``now()`` is the loop's time.
-    validator: (key, publisher, value) → whether the DHT stores it.
-    offload_seconds: (function, args, kwargs) → virtual seconds that it takes.
+    Args:
+        seed: The seed of all randomness, including each host's ``Transport.random``.
+        latency: The one-way delay in seconds, or a function of the sender's and receiver's names that returns it.
+        jitter: The maximum random extra delay, as a fraction of the latency.
+        loss: The probability of losing a packet of 1,460 bytes.
+        upload: A host's default upload rate in bytes per second.
+        download: A host's default download rate in bytes per second.
+        breaks_per_hour: The mean rate at which each stream fails spontaneously.
+        window: Bytes that a stream buffers before :meth:`Stream.send` waits. It is raised if needed to fill the path.
+        piece: The maximum size of a piece in bytes.
+        silence: Seconds after which a stream fails when a cut, a freeze or a power cut silences it.
+        handshake: Round trips needed to connect two hosts that share no open stream.
+        dht_delay: Seconds until a published record becomes readable.
+        boot_spread: The range in seconds of the random offsets of the hosts' monotonic clocks. With 0, ``now()`` equals
+            the loop's time.
+        validator: Decides from (key, publisher, value) whether the DHT stores a record.
+        offload_seconds: Returns the virtual seconds that an offloaded call takes, given (function, args, kwargs).
+        keep_trace: Keep the trace's entries as well as its hash.
+        loop: The event loop. By default a new one is created.
     """
 
     def __init__(
@@ -137,7 +144,7 @@ class SimNetwork(WireObserver):
         clock_offset: float = 0.0,
         program: Program | None = None,
     ) -> SimHost:
-        """Add a host; its peer id is ``sim-NAME`` unless given."""
+        """Add a host. Its peer id defaults to ``sim-NAME``."""
         if name in self.hosts:
             raise SimulationError(f"there is a host {name} already; find it in .hosts")
         peer = PeerId(f"sim-{name}") if peer_id is None else peer_id
@@ -159,7 +166,7 @@ class SimNetwork(WireObserver):
         return host
 
     def run(self, main: Coroutine[Any, Any, T], *, limit: float | None = None) -> T:
-        """Run ``main``, under no host, to its end and close the loop; see :func:`atoll.protocol.sim.loop.run`."""
+        """Run ``main`` outside any host until it ends, then close the loop. See :func:`atoll.protocol.sim.loop.run`."""
         return run_loop(main, self.loop, limit=limit)
 
     # -- conditions
@@ -190,9 +197,9 @@ class SimNetwork(WireObserver):
         *,
         one_way: bool = False,
     ) -> Cut:
-        """Nothing gets from ``source`` (one or several) to ``target``, nor back unless ``one_way``.
+        """Block traffic from ``source`` to ``target``, and back unless ``one_way``. Each may be one host or several.
 
-        What is under way stalls; it arrives after the cut is healed, if no end has given the stream up by then.
+        Data in transit stalls. It arrives after the cut is healed, unless its stream has timed out by then.
         """
         links = []
         for a in _names(source):
@@ -207,11 +214,11 @@ class SimNetwork(WireObserver):
         return cut
 
     def isolate(self, host: SimHost | str) -> Cut:
-        """Cut a host off all others."""
+        """Cut all links between ``host`` and the other hosts."""
         return self.cut(host, [name for name in self.hosts if name != _name(host)])
 
     def heal(self, source: SimHost | str | None = None, target: SimHost | str | None = None) -> None:
-        """Take back every cut; with two hosts: what is cut between these, in both directions."""
+        """Undo all cuts or, given two hosts, only the cuts between them in both directions."""
         if source is None or target is None:
             self._cuts.clear()
         else:
@@ -240,16 +247,16 @@ class SimNetwork(WireObserver):
         self.changed()
 
     def latency_of(self, source: str, target: str) -> float:
-        """Seconds one way between hosts whose link has no other."""
+        """Return the default one-way latency between two hosts, in seconds."""
         return self._latency if isinstance(self._latency, float | int) else self._latency(source, target)
 
     def link_between(self, source: str, target: str) -> Link:
-        """The way from one host to another."""
+        """Return the link from one host to another, creating it on first use."""
         link = self._links.get((source, target))
         if link is None:
             for name in (source, target):
                 if name not in self.hosts:
-                    raise SimulationError(f"there is no host {name}; add it by .host()")
+                    raise SimulationError(f"there is no host {name}; add it with .host()")
             latency = self.latency_of(source, target)
             link = self._links[source, target] = Link(self.loop, self.random, latency, self._jitter, self._loss)
         return link
@@ -257,7 +264,7 @@ class SimNetwork(WireObserver):
     # -- schedules and events
 
     def at(self, when: float, action: Callable[[], object]) -> None:
-        """Do ``action`` at the virtual second ``when``, under no host."""
+        """Call ``action`` at the virtual time ``when``, outside any host."""
         self.loop.kernel_at(when, action)
 
     def when(
@@ -270,10 +277,15 @@ class SimNetwork(WireObserver):
         count: int = 1,
         delay: float | None = None,
     ) -> None:
-        """Do ``action(host)`` once, when ``event`` is reported for the ``count``-th time (by ``host``, if given).
+        """Call ``action(host)`` once, when an event has been reported ``count`` times.
 
-        where: only events whose fields satisfy it count. delay: virtual seconds later; None: at once, within the
-        code that reports.
+        Args:
+            event: The name of the event.
+            action: Called with the host that reported the event.
+            host: If given, only this host's events count.
+            where: If given, only events whose fields satisfy this predicate count.
+            count: Which occurrence triggers the action.
+            delay: Virtual seconds to wait first. With None, the action runs inside the call that reports the event.
         """
         left = count
         name = None if host is None else _name(host)
@@ -294,19 +306,19 @@ class SimNetwork(WireObserver):
         self._hooks.append(hook)
 
     def happened(self, host: SimHost, name: str, fields: Mapping[str, Any]) -> None:
-        """See :meth:`SimHost.event`."""
+        """Add an event to the trace and run the hooks. :meth:`SimHost.event` calls this."""
         self.trace.add("event", host.name, name, _plain(fields))
         for hook in list(self._hooks):
             hook(host, name, fields)
 
-    # -- for hosts and streams
+    # -- called by hosts and streams
 
     def changed(self) -> None:
-        """Who reaches whom may have changed."""
+        """Clear the cache of which hosts can reach each other."""
         self._reach.clear()
 
     def left(self, host: SimHost) -> None:
-        """A host has gone, and with it what it stored."""
+        """Drop the DHT records stored on a host that has crashed or closed its transport."""
         self.records.forget(host.name)
         self.changed()
 
@@ -317,7 +329,7 @@ class SimNetwork(WireObserver):
             self.records.put(key, peer, record)
 
     def reach(self, host: SimHost) -> frozenset[str]:
-        """Names of the hosts that store records and that ``host`` can talk to, itself included."""
+        """Return the names of the DHT servers that ``host`` can reach, including itself if it is one."""
         found = self._reach.get(host.name)
         if found is None:
             found = self._reach[host.name] = frozenset(
@@ -334,7 +346,7 @@ class SimNetwork(WireObserver):
         return found
 
     def dial(self, dial: Dial, peer: PeerId) -> None:
-        """Carry an attempt to open a stream to where ``peer`` is."""
+        """Route an attempt to open a stream to the host of ``peer``."""
         caller = dial.transport
         target = self._by_peer.get(peer)
         if target is None:
@@ -354,7 +366,7 @@ class SimNetwork(WireObserver):
             target.transport.accept(dial)
 
     def connect(self, near: SimTransport, far: SimTransport, protocol: str) -> Wire:
-        """A stream between two transports, for both to use at once."""
+        """Create a stream between two transports that both can use immediately."""
         self._wires += 1
         wire = Wire(
             self._wires,
@@ -394,7 +406,7 @@ def _names(hosts: SimHost | str | Iterable[SimHost | str]) -> list[str]:
 
 
 def _plain(value: Any) -> Any:
-    """``value`` with what prints differently from run to run replaced."""
+    """Return ``value`` in a form whose ``repr`` is the same in every run."""
     if value is None or isinstance(value, bool | int | float | str | bytes):
         return value
     if isinstance(value, Mapping):

@@ -34,7 +34,7 @@ class Machine(Protocol):
 
 
 class Nic:
-    """One incarnation's network card and sockets: dead when the process is."""
+    """The network card and sockets of one incarnation of a host. They die with its process."""
 
     def __init__(self, host: Machine, process: SimProcess, loop: SimLoop, upload: float, download: float) -> None:
         self.host = host
@@ -49,7 +49,7 @@ class Nic:
 
 
 class Pipe:
-    """One direction of a stream. Byte counts include the headers and run from the stream's beginning."""
+    """One direction of a stream. Byte counts start at the beginning of the stream and include frame headers."""
 
     __slots__ = (
         "_deliver_at",
@@ -92,26 +92,26 @@ class Pipe:
         self._uplink = writer.nic.uplink
         self._downlink = reader.nic.downlink
         # The sender's side.
-        self._queue: deque[bytes | None] = deque()  # None: the end
+        self._queue: deque[bytes | None] = deque()  # None marks the end of the stream
         self._offset = 0
         self.accepted = 0
         self.transmitted = 0
         self.acknowledged = 0
         self.waits_up = False
         self._ended = False
-        # On the way.
+        # In transit.
         self._last_arrival = 0.0
         self._deliver_at = 0.0
         self._held: list[Piece] = []
         self.arriving: deque[Piece] = deque()
         # The receiver's side.
         self.frames: deque[tuple[int, bytes]] = deque()
-        """Frames that have arrived, each with the byte count at its end."""
+        """Received but unread frames, each with the byte count at its end."""
         self.partial: int | None = None
-        """Length of the frame of which a part has arrived."""
+        """The length of the partly received frame, if there is one."""
         self.arrived = 0
         self.whole = 0
-        """Byte count at the end of the last frame that has arrived whole."""
+        """The byte count at the end of the last complete frame."""
         self.consumed = 0
         self.eof = False
         self._refused = False
@@ -122,7 +122,7 @@ class Pipe:
         size, uplink = HEADER + len(frame), self._uplink
         fits = size <= PACKET and self.accepted + size <= self.acknowledged + self.window
         if fits and not self._queue and uplink.idle:
-            # Most frames are one small message on a line that is free: what the queues would come to, at once.
+            # Fast path for the common case of a small frame on an idle uplink. The queues would give the same result.
             self.accepted += size
             self.transmitted += size
             piece = Piece(self, size, [frame])
@@ -135,14 +135,14 @@ class Pipe:
         uplink.wake(self)
 
     def end(self) -> None:
-        """Nothing is sent after what has been sent."""
+        """Queue the end of the stream behind the frames already sent."""
         if not self._ended:
             self._ended = True
             self._queue.append(None)
             self._uplink.wake(self)
 
     def drop(self) -> None:
-        """Forget what has not left yet."""
+        """Discard everything that has not been transmitted yet."""
         self._ended = True
         self._queue.clear()
 
@@ -162,7 +162,7 @@ class Pipe:
         )
 
     def take(self) -> Piece:
-        """Cut the next piece off what waits; :meth:`sendable` has said that there is one."""
+        """Cut the next piece from the send queue. Call this only if :meth:`sendable` is true."""
         piece = Piece(self)
         queue = self._queue
         if len(queue) == 1 and queue[0] is not None and not self._offset and len(queue[0]) <= PACKET - HEADER:
@@ -196,7 +196,7 @@ class Pipe:
         return piece
 
     def travel(self, piece: Piece, start: float, end: float) -> None:
-        """The piece leaves the uplink from ``start`` to ``end``."""
+        """Schedule the arrival of a piece that occupies the uplink from ``start`` to ``end``."""
         link = self.link
         delay = link.delay() if link.jitter else link.latency
         first, last = start + delay, end + delay
@@ -221,11 +221,11 @@ class Pipe:
 
     @property
     def last_departure(self) -> float:
-        """When everything that has left will have arrived at the downlink."""
+        """The time by which all transmitted pieces will have reached the downlink."""
         return self._deliver_at
 
     def _acknowledge(self) -> None:
-        """Tell the sender what has been read, unless the way back is cut."""
+        """Tell the sender how much has been read, unless the reverse link is cut."""
         if self.acknowledged != self.consumed and not self.back.cut:
             self.acknowledged = self.consumed
             self.writer.drained()
@@ -264,14 +264,14 @@ class Pipe:
             self._downlink.offer(piece)
 
     def _refuse(self) -> None:
-        """Data for nobody: the machine answers with a reset, if it has power."""
+        """Answer data for a closed or dead reader with a reset, provided that its machine has power."""
         if not self._refused and self.reader.nic.host.powered:
             self._refused = True
             writer = self.writer
             self.back.carry(self._loop.clock + self.back.delay(), lambda: writer.break_("reset by the other side"))
 
     def deliver(self, piece: Piece) -> None:
-        """The piece has arrived whole."""
+        """Pass a fully received piece to the reader."""
         reader = self.reader
         state = reader.nic.process.state
         if state == DEAD or (reader.closed and piece.size):
@@ -318,14 +318,14 @@ class SimStream(Stream):
         self._unreadable = False
         self._stale = False
         self._reader: asyncio.Future[None] | None = None
-        """What a task that receives waits for."""
+        """The future that a receiving task is waiting on."""
         self._handle: Callable[[bytes], None] | None = None
-        """What frames are for while a task waits in :meth:`each`; it runs in that task's context."""
+        """The frame handler while a task waits in :meth:`each`. It runs in that task's context."""
         self._context: Context | None = None
         self._due = False
-        """Whether they are about to be handed over."""
+        """Whether a call to :meth:`_hand_over` is scheduled."""
         self._failure: Exception | None = None
-        """What came of that."""
+        """The exception, if any, that occurred in :meth:`_hand_over`."""
         self._writers: list[asyncio.Future[None]] = []
 
     @property
@@ -333,7 +333,7 @@ class SimStream(Stream):
         return self.closed or self.broken is not None
 
     async def send(self, *parts: bytes | bytearray | memoryview) -> None:
-        """As the interface says. A send that is cancelled while it waits has sent the whole frame all the same."""
+        """See :meth:`Stream.send`. If the call is cancelled while waiting, the whole frame is still sent."""
         if self.nic.process.state == DEAD:
             await self.nic.loop.create_future()
         self._check_send()
@@ -375,8 +375,11 @@ class SimStream(Stream):
     async def each(
         self, handle: Callable[[bytes], None], limit: int = DEFAULT_FRAME_LIMIT, *, within: float | None = None
     ) -> None:
-        """As the interface says; nobody stops inside a frame here. Frames are handed over by a callback: the task that
-        waits here is not woken for them, since most of what happens in a simulation is a small frame for a handler."""
+        """See :meth:`Stream.each`. ``within`` is ignored, because simulated senders never stop in mid-frame.
+
+        A loop callback passes frames to ``handle`` without waking this task. That saves time, because most events in a
+        simulation are small frames for a handler.
+        """
         if self.nic.process.state == DEAD:
             await self.nic.loop.create_future()
         self._context = copy_context()
@@ -392,7 +395,7 @@ class SimStream(Stream):
                 raise self._failure
 
     def _next(self, limit: int) -> bytes | None:
-        """The next frame, if it has arrived. Raises as :meth:`receive`."""
+        """Return the next frame, or None if it has not arrived. The errors are those of :meth:`receive`."""
         pipe = self.incoming
         if self.closed:
             raise StreamClosed(f"the stream to {self.peer} was closed here; open another one to receive")
@@ -418,11 +421,11 @@ class SimStream(Stream):
         return None
 
     async def _wait(self, limit: int) -> None:
-        """Until there may be something to receive."""
+        """Wait until there may be something to receive."""
         if self._reader is not None:
             raise RuntimeError("two tasks receive from one stream at once")
         self._limit = limit
-        # A plain future: nobody else ever sees it, so its hash does not matter.
+        # A plain future is enough here: it is never put in a set, so its hash cannot affect the order of events.
         self._reader = asyncio.Future(loop=self.nic.loop)
         self._read_partial()
         try:
@@ -431,11 +434,11 @@ class SimStream(Stream):
             self._reader = None
 
     def _hand_over(self) -> None:
-        """Frames have arrived for a task that is in :meth:`each`."""
+        """Pass newly arrived frames to the handler of the task that waits in :meth:`each`."""
         self._due = False
         reader, handle = self._reader, self._handle
         if reader is None or handle is None:
-            return  # it has been woken by something else, and sees to them itself
+            return  # the task was woken for another reason, and reads the frames itself
         try:
             while (frame := self._next(self._limit)) is not None:
                 handle(frame)
@@ -453,7 +456,7 @@ class SimStream(Stream):
             raise FrameTooLarge(f"a frame of {length} bytes from {self.peer}, at most {limit} expected", self.peer)
 
     def _read_partial(self) -> None:
-        """The reader waits for the rest of a frame: it takes what is there."""
+        """Consume the received part of an incomplete frame, which frees space in the sender's window."""
         pipe = self.incoming
         if pipe.partial is not None:
             part = max(0, pipe.arrived - pipe.whole - HEADER)
@@ -471,7 +474,7 @@ class SimStream(Stream):
             self.shut()
 
     def shut(self) -> None:
-        """:meth:`close`, at once."""
+        """Close the stream. This is the synchronous form of :meth:`close`."""
         if self.closed:
             return
         self.closed = True
@@ -486,16 +489,16 @@ class SimStream(Stream):
         pipe.frames.clear()
         pipe.consume(pipe.arrived)
 
-    # -- what happens to it
+    # -- events from the network
 
     def arrived(self, *, frozen: bool) -> None:
-        """Bytes, or the end, have arrived in the incoming pipe."""
+        """React to new bytes, or the end of the stream, in the incoming pipe."""
         pipe = self.incoming
         if frozen:
             self._stale = True
         else:
             nic = self.nic
-            self.last_heard = nic.loop.clock + nic.host.boot_offset  # SimHost.monotonic, without a call
+            self.last_heard = nic.loop.clock + nic.host.boot_offset  # SimHost.monotonic(), inlined for speed
         if pipe.eof:
             self.outgoing.drop()
             self._wake()
@@ -511,7 +514,7 @@ class SimStream(Stream):
                 self._read_partial()
 
     def thawed(self) -> None:
-        """The process runs again, and sees what arrived while it was frozen."""
+        """Process the data that arrived while the process was frozen."""
         if self._stale:
             self._stale = False
             self.last_heard = self.nic.host.monotonic()
@@ -519,7 +522,7 @@ class SimStream(Stream):
                 self._read_partial()
 
     def break_(self, reason: str) -> None:
-        """The stream fails at this end. Frames that have arrived can still be read."""
+        """Fail this end of the stream. Frames that have already arrived can still be read."""
         if not self.ended:
             self.broken = reason
             self.outgoing.drop()
@@ -549,9 +552,9 @@ class SimStream(Stream):
 
 
 class Wire:
-    """A stream as the network sees it: two ends, two pipes.
+    """A whole stream as the network sees it: two ends and two pipes.
 
-    timeout: seconds of silence (a cut, a freeze, a power cut) after which both ends give the stream up.
+    Both ends fail after ``timeout`` seconds of silence, caused by a cut link, a freeze or a power cut.
     """
 
     def __init__(
@@ -597,7 +600,7 @@ class Wire:
         self.changed()
 
     def changed(self) -> None:
-        """An end has closed or broken."""
+        """Unregister the stream if both ends have now closed or failed."""
         if self.near.ended and self.far.ended:
             self.near.nic.wires.pop(self.serial, None)
             self.far.nic.wires.pop(self.serial, None)
@@ -606,12 +609,12 @@ class Wire:
                 self._expiry = None
 
     def reset(self, reason: str) -> None:
-        """Both ends fail."""
+        """Fail both ends."""
         self.near.break_(reason)
         self.far.break_(reason)
 
     def killed(self, nic: Nic) -> None:
-        """The process at one end is dead; its machine says so to the other end."""
+        """Handle the death of the process at ``nic``, whose machine sends a reset to the other end."""
         mine = self.end_at(nic)
         other = self.far if mine is self.near else self.near
         link = self._links[0] if mine is self.near else self._links[1]
@@ -621,7 +624,7 @@ class Wire:
             link.carry(when, lambda: other.break_("reset by the other side"))
 
     def check_silence(self) -> None:
-        """Something between the ends has changed: start or stop the clock of the stream's death."""
+        """Start or cancel the silence timeout after a link or a process has changed state."""
         near, far = self.near.nic.process.state, self.far.nic.process.state
         silent = near != RUNNING or far != RUNNING or self._links[0].cut or self._links[1].cut
         if silent and self._expiry is None:
@@ -640,7 +643,7 @@ class Wire:
 
 
 class WireObserver:
-    """Who is told what happens on streams."""
+    """Receives a call for each delivered frame and each failed stream."""
 
     def delivered(self, wire: Wire, source: SimStream, target: SimStream, frame: bytes) -> None:
         raise NotImplementedError

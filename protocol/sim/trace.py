@@ -15,32 +15,33 @@ _HASH_AT_ONCE = 1 << 16
 
 
 class Trace:
-    """A running BLAKE3 over everything that happened in a network: equal hashes, equal runs.
+    """A running BLAKE3 hash of everything that happens in a network. Equal hashes mean identical runs.
 
-    Status changes and delivered frames go in by themselves; ``add`` puts in more. With ``keep`` the records stay in
-    ``records`` as (time, kind, fields), frames by their length.
+    Status changes and delivered frames are recorded automatically, and :meth:`add` records anything else. With
+    ``keep``, the entries are also stored in ``records`` as (time, kind, fields), with a frame's length in place of its
+    content.
     """
 
     def __init__(self, loop: SimLoop, *, keep: bool = False) -> None:
         self._loop = loop
         self._hash = blake3()
         self._hashed = bytearray()
-        """What is yet to be hashed: many small pieces cost more than one large one."""
+        """Bytes not yet hashed. Hashing one large buffer is faster than hashing many small ones."""
         self.keep = keep
         self.records: list[tuple[float, str, tuple[Any, ...]]] = []
         self.hook: Callable[[float, str, tuple[Any, ...]], None] | None = None
-        """Called with every record."""
+        """If set, called with every entry."""
 
     def add(self, kind: str, *fields: Any) -> None:
-        """A record. Fields enter by their ``repr``; give it nothing that prints an address or a set."""
+        """Record an entry. Fields are hashed by ``repr``, so avoid sets and objects that print a memory address."""
         if self._loop.is_closing():
-            return  # the run is over; what its remains do is no part of it
+            return  # cleanup after the run is not part of the trace
         now = self._loop.clock
         self._hashed += f"{now!r} {kind} {fields!r}\n".encode()
         self._note(now, kind, fields)
 
     def frame(self, wire: int, back: bool, source: str, target: str, frame: bytes) -> None:
-        """A frame has arrived over a wire, whose ends :meth:`add` has named; ``back``: at the end that opened it."""
+        """Record a frame delivered on the stream numbered ``wire``. ``back`` means that it went to the opening end."""
         if self._loop._closing:
             return
         now, hashed = self._loop.clock, self._hashed

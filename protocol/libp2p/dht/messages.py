@@ -1,9 +1,9 @@
-"""What crosses the network in hivemind's DHT, as bytes: read strictly, and bounded before anything is made of it.
+"""Strict, size-limited parsing of the messages in hivemind's DHT.
 
-hivemind's own serializer follows nested extension types as deep as they go, and a kilobyte of them ends the process.
-So nothing that others send gets there: atoll stores one thing alone, a flat dictionary of text to bytes, and reads
-exactly that. Its protobuf messages are looked over first, too: a few megabytes of empty fields become objects for
-seconds.
+hivemind's serializer follows nested extension types to any depth, and one kilobyte of them crashes the process. Data
+from other peers therefore never reaches it. atoll stores only flat dictionaries from strings to bytes, and this module
+accepts exactly that. Protobuf messages are also checked before parsing, because a few megabytes of empty fields take
+seconds to turn into objects.
 """
 
 from __future__ import annotations
@@ -17,17 +17,19 @@ from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import Peer, decode, encode
 
 MAX_VALUE = 1024 + 256
-"""Bytes of a stored value: a record of 1 KiB and its envelope."""
+"""The maximum bytes of a stored value: a 1 KiB record plus its envelope."""
 MAX_SUBKEYS = 1500
-"""Peers under one key: two whole dictionaries must fit into one message of 4 MiB, or it never arrives."""
+"""The maximum peers under one key. Two full dictionaries must fit in one 4 MiB message to be delivered."""
 KEYS_A_CALL = 2
-"""Keys that one call may ask for."""
+"""The maximum keys in one request."""
 NEIGHBOURS = 16
-"""Nodes that an answer names for each key."""
+"""The maximum nodes that a reply lists for each key."""
 
 _DICTIONARY = 0x50
-"""The extension type of hivemind's dictionaries: MessagePack of [size, latest expiration, [[subkey, value,
-expiration], …]], each value MessagePack in itself."""
+"""The MessagePack extension type of hivemind's dictionaries.
+
+The payload is ``[size, latest expiration, [[subkey, value, expiration], …]]``, and each value is itself MessagePack.
+"""
 
 Item = tuple[Peer, Annotated[bytes, msgspec.Meta(max_length=MAX_VALUE)], float]
 _CONTENT: Any = tuple[int | float | None, float, Annotated[list[Item], msgspec.Meta(max_length=MAX_SUBKEYS)]]
@@ -36,15 +38,18 @@ T = TypeVar("T")
 
 
 def pack_dictionary(items: Iterable[tuple[str, bytes, float]]) -> bytes:
-    """Peers, their records, and when these expire, as hivemind sends a dictionary."""
+    """Encode (peer, record, expiration) triples in hivemind's dictionary format."""
     listed = [(peer, encode(value), expires) for peer, value, expires in items]
     latest = max((expires for _, _, expires in listed), default=0.0)
     return encode(msgspec.msgpack.Ext(_DICTIONARY, encode((MAX_SUBKEYS, latest, listed))))
 
 
 def unpack_dictionary(data: bytes) -> list[Item]:
-    """Peers, values still as MessagePack, and stated expirations. Raises :class:`PeerMisbehaved` for anything that
-    atoll does not store."""
+    """Decode a dictionary into (peer, value, claimed expiration) triples. The values remain MessagePack.
+
+    Raises:
+        PeerMisbehaved: The data is not a dictionary that atoll would store.
+    """
     found = decode(data, msgspec.msgpack.Ext)
     if found.code != _DICTIONARY:
         raise PeerMisbehaved(f"expected a dictionary, found an extension type {found.code}")
@@ -53,10 +58,14 @@ def unpack_dictionary(data: bytes) -> list[Item]:
 
 
 def unpack(data: bytes, kind: type[T]) -> T:
-    """A subkey (``str``) or value (``bytes``) in its only form. Raises :class:`PeerMisbehaved`."""
+    """Decode a subkey (``str``) or a value (``bytes``).
+
+    Raises:
+        PeerMisbehaved: The data is malformed or not in its shortest encoding.
+    """
     value = decode(data, kind)
     if encode(value) != data:
-        raise PeerMisbehaved("MessagePack that is longer than need be")
+        raise PeerMisbehaved("MessagePack that is not in its shortest encoding")
     return value
 
 
@@ -64,8 +73,14 @@ def unpack(data: bytes, kind: type[T]) -> T:
 
 
 class Bounded:
-    """Stands in for the type of a protobuf message where it is read: one that is longer than ``longest`` bytes, or has
-    more than ``most`` fields, those of the messages in field ``inner`` counted each by itself, is refused unread."""
+    """Replaces a protobuf message class for parsing, and rejects oversized messages first.
+
+    Args:
+        message: The protobuf class.
+        longest: The maximum size in bytes.
+        most: The maximum number of fields.
+        inner: The number of a field that holds nested messages. Each of them is also limited to ``most`` fields.
+    """
 
     def __init__(self, message: Any, longest: int, most: int, inner: int | None = None) -> None:
         self._message = message
@@ -74,7 +89,11 @@ class Bounded:
         self._inner = inner
 
     def FromString(self, data: bytes) -> Any:
-        """Raises :class:`PeerMisbehaved`."""
+        """Check and parse a message.
+
+        Raises:
+            PeerMisbehaved: The message exceeds a limit or has malformed fields.
+        """
         if len(data) > self._longest:
             raise PeerMisbehaved(f"a message of {len(data)} bytes, expected {self._longest} at most")
         for number, content in self._fields(memoryview(data)):
@@ -84,7 +103,7 @@ class Bounded:
         return self._message.FromString(data)
 
     def _fields(self, data: memoryview) -> Iterator[tuple[int, memoryview]]:
-        """Numbers of the fields, with what is in those that have a length."""
+        """Yield each field's number and content. The content is empty unless the field is length-delimited."""
         at = count = 0
         while at < len(data):
             count += 1
@@ -105,7 +124,7 @@ class Bounded:
 
 
 def _varint(data: memoryview, at: int) -> tuple[int, int]:
-    """The number that begins at ``at``, and where the next thing begins."""
+    """Decode the varint at offset ``at``, and return its value and the offset after it."""
     value = shift = 0
     while at < len(data) and shift < 70:
         byte = data[at]

@@ -1,13 +1,13 @@
-"""The run's DHT on hivemind's Kademlia.
+"""The run's DHT, built on hivemind's Kademlia.
 
-- Only the run's keys exist, under each of them one record a peer (:mod:`atoll.protocol.wire.record_bucket`). hivemind
-looks for nodes; what these
-  hold is read, checked and kept here, entry by entry (:mod:`.rpc`, :mod:`.messages`).
-- A node's place in the DHT follows from its peer id. Still anybody can draw ids until they lie next to a key, so the
-  nodes nearest to it are not all that counts: a peer keeps its own record itself; as long as two dozen nodes are known,
-  or fewer, all of them are told and asked; and its seeds are told and asked always.
-- The remote procedures bear the run's id: peers of two runs never enter each other's tables.
-- Nothing that others send raises an exception here, or ends the process.
+It differs from a plain hivemind DHT in these ways:
+- Only the run's keys exist, and each holds one record per peer (:mod:`atoll.protocol.wire.record_bucket`). hivemind
+  only locates nodes. atoll parses, validates and stores each entry itself (:mod:`.rpc`, :mod:`.messages`).
+- A node's position derives from its peer id. An attacker can still generate ids close to a key, so the nearest nodes
+  are not the only ones used. A peer also stores its own record, always includes its bootstrap peers, and includes every
+  node as long as it knows at most 24.
+- RPC names contain the run id, so peers of different runs never enter each other's routing tables.
+- No message from another peer can raise an exception here or crash the process.
 """
 
 from __future__ import annotations
@@ -36,56 +36,60 @@ log = logging.getLogger(__name__)
 
 _REPLICAS = 5
 _SMALL = 24
-"""Up to this many known nodes all of them are told and asked directly."""
+"""With at most this many known nodes, every read and write goes directly to all of them."""
 _RPC_TIMEOUT = 3.0
 _SEARCH = 20.0
-"""Seconds for storing or reading, at most."""
+"""The maximum seconds for one read or write."""
 _EXPLORE = 30.0
 _SILENT = 180.0
-"""Seconds after which a node that has not spoken is asked whether it is still there …"""
+"""Seconds of silence after which a node is pinged."""
 _AT_ONCE = 8
-"""… and how many are asked at once, beside all else that this node asks."""
+"""The number of silent nodes pinged concurrently, in addition to all other requests."""
 _MAKING = 10.0
-"""Seconds for taking up, or ending, the procedures that others call."""
+"""Seconds allowed for registering or removing our RPC handlers."""
 _WATCHED_FOR = 120.0
 _FRESH = 0.5
 _BANNED = 4096
-"""Nodes that did not answer of whom hivemind may keep count."""
+"""The maximum size of hivemind's table of unresponsive nodes. A larger table is cleared."""
 
 
 class _LiveCalls(dict[Any, Any]):
-    """hivemind's calls under way, by id; those that were given up count as absent."""
+    """Replaces hivemind's table of pending calls by id, so that a cancelled call counts as absent."""
 
     def __contains__(self, call: object) -> bool:
         return super().__contains__(call) and not self[call].done()
 
 
 class _Handled(dict[Any, Any]):
-    """hivemind's tasks that answer others, by call; it forgets none that was cancelled, with the request in it."""
+    """Replaces hivemind's table of handler tasks, which otherwise leaks each cancelled task and its request."""
 
     def __setitem__(self, call: object, task: Any) -> None:
         super().__setitem__(call, task)
         task.add_done_callback(lambda _: self.pop(call))
 
     def pop(self, call: object, default: Any = None) -> Any:
-        """None where it is not there: who calls chooses the id, and may take one twice."""
+        """Remove and return an entry, tolerating a missing one. The remote caller picks the id and may reuse it."""
         return super().pop(call, default)
 
 
 def _standing(protocol: Any) -> list[str]:
-    """Names of the procedures of a protocol that hivemind has told, or was telling, its daemon of."""
+    """Return the names of the protocol's RPC handlers that hivemind has registered, or begun to register."""
     protocol._collect_rpc_handlers()
     names = [protocol._get_handle_name(None, handler.method_name) for handler in protocol._rpc_handlers]
     return [name for name in names if name in protocol.p2p._client.control.unary_handlers]
 
 
 class HivemindDht(Dht):
-    """One peer's part in the DHT. Lives through restarts of the p2p daemon: :meth:`attach` again.
+    """One peer's DHT node. It survives a restart of the p2p daemon if :meth:`attach` is called again.
 
-    keys: the only keys there are.
-    validator: a :class:`Gate`, or a function, see :data:`Validate`.
-    client: ask others only; store nothing, answer nothing (for peers that cannot be reached).
-    seeds: peers that this one was told of beforehand: known as nodes whomever the run admits, and never passed over.
+    Args:
+        run_id: The id of the run.
+        peer_id: The id of this peer.
+        keys: The only keys that exist.
+        validator: A :class:`Gate` or a :data:`Validate` function that decides which records to keep.
+        client: Only query other nodes, without storing or answering. Use this for a peer that others cannot reach.
+        seeds: The bootstrap peers. They are accepted as nodes even if the run does not admit them, and are included in
+            every read and write.
     """
 
     def __init__(
@@ -111,17 +115,17 @@ class HivemindDht(Dht):
         """Set while at least one other node is known."""
         self._watched: dict[str, float] = {}
         self._read: frozenset[str] = frozenset()
-        """Keys of the last reading …"""
+        """The keys fetched by the last refresh."""
         self._read_at = -math.inf
-        """… and when that was."""
+        """The time of the last refresh."""
         self._refreshing = asyncio.Lock()
         self._turning = asyncio.Lock()
         self._turn_now: asyncio.Task[None] | None = None
         self._class = self._protocol_class(run_id)
 
     async def attach(self, p2p: P2P) -> None:
-        """Take part through this daemon; what was stored here before is kept."""
-        # An answer that comes in the moment its caller gives up would end hivemind's reader, and the DHT with it.
+        """Join the DHT through the daemon ``p2p``. Records that are already stored here are kept."""
+        # A reply that arrives just as its caller gives up would crash hivemind's reader task, and the DHT with it.
         p2p._client.control._pending_calls = _LiveCalls()
         p2p._client.control._handler_tasks = _Handled()
         self._class.nodes = NodeTable(self._node_id)
@@ -141,23 +145,23 @@ class HivemindDht(Dht):
             num_workers=4,
             blacklist_time=2.0,
             backoff_rate=1.5,
-            client_mode=True,  # so that it registers no procedures: ours come next
+            client_mode=True,  # stops hivemind from registering its handlers; ours are registered below
         )
         node.protocol = await self._make_protocol(p2p, node.node_id)
         self._node = node
-        await self.serve_others(not self._client)  # which may be another wish than when this began
+        await self.serve_others(not self._client)  # the requested mode may have changed meanwhile
 
     async def _make_protocol(self, p2p: P2P, node_id: Any) -> DhtCalls:
-        """The node's procedures; unless it is a client, others may call them from now on."""
+        """Create the node's RPC protocol, and register its handlers unless the node is a client."""
         making = self._class.create(p2p, node_id, BUCKET, 5, _REPLICAS, _RPC_TIMEOUT, 16, 1, self._client, None, None)
         protocol: DhtCalls = await _apart(making, _MAKING)
         return protocol
 
     async def serve_others(self, serve: bool) -> None:
-        """From now on hold a part of the DHT and answer others, or only ask them.
+        """Switch between server, which stores records and answers requests, and client, which only queries.
 
-        Those who have a new client in their tables learn it when they ask it next; a new server tells everybody whom it
-        asks. Whom this node knows, and what it holds, stay.
+        Other nodes drop a new client when their next request to it fails, and learn of a new server from its requests.
+        The routing table and the stored records are kept.
         """
         self._client = not serve
         async with self._turning:
@@ -169,8 +173,8 @@ class HivemindDht(Dht):
             finally:
                 turn.cancel()
             if not turn.cancelled() and (error := turn.exception()) is not None:
-                # The daemon is dying, and the next one is told by attach; or it is slow, and explore tries again.
-                log.debug("the part in the DHT was not changed: %r", error)
+                # If the daemon is dying, attach() sets the mode on the next one. If it is slow, explore() retries.
+                log.debug("could not switch between DHT server and client: %r", error)
 
     async def _turn(self, node: Any) -> None:
         before = node.protocol
@@ -180,26 +184,29 @@ class HivemindDht(Dht):
         node.protocol = await self._make_protocol(before.p2p, node.node_id)
 
     def _is_turned(self, protocol: Any) -> bool:
-        """Whether this node is what it is to be, and no try that ended halfway has left anything."""
+        """Return whether the node is in the requested mode, with no handlers left from an interrupted switch."""
         return protocol.client_mode == self._client and not (self._client and _standing(protocol))
 
     async def _withdraw(self, protocol: Any) -> None:
-        """Take back those procedures that stand; those of a try that ended halfway, too."""
+        """Remove all registered RPC handlers, including any left from an interrupted switch."""
         control = protocol.p2p._client.control
 
         async def take_back(name: str) -> None:
             try:
                 await control.remove_unary_handler(name)
-            except P2PDaemonError as error:  # the daemon has none such, and hivemind's memory of it must go
-                log.debug("%s was not taken back: %r", name, error)
+            except P2PDaemonError as error:  # the daemon does not have this handler, so hivemind must forget it too
+                log.debug("could not remove the DHT handler %s: %r", name, error)
                 control.unary_handlers.pop(name, None)
 
         if names := _standing(protocol):
             await _apart(asyncio.gather(*map(take_back, names)), _MAKING)
 
     def detach(self) -> None:
-        """The daemon is gone. Nothing is awaited: hivemind would wait for its answers for ever, and so would a turn
-        that is under way, with the next daemon's waiting for it."""
+        """Forget the daemon, and cancel any mode switch in progress.
+
+        Nothing is awaited. hivemind would wait forever for the dead daemon, and a stuck switch would block the next
+        one.
+        """
         if self._turn_now is not None:
             self._turn_now.cancel()
         if self._node is not None:
@@ -208,11 +215,11 @@ class HivemindDht(Dht):
         self.joined.clear()
 
     def neighbours(self) -> list[PeerId]:
-        """Other nodes that are known now."""
+        """Return the peers in the routing table."""
         return [] if self._node is None else [PeerId(str(who)) for who in self._class.nodes.nodes().values()]
 
     async def ping(self, peer: PeerId) -> str | None:
-        """Greet a peer, so that both know each other. None, or why it did not work."""
+        """Ping a peer so that both nodes learn of each other. Return None on success, or the reason for the failure."""
         node = self._node
         if node is None:
             return "the p2p daemon is restarting"
@@ -235,12 +242,11 @@ class HivemindDht(Dht):
         return reason
 
     async def explore(self) -> None:
-        """Look for the nodes nearest to this one, and whether those still answer that have long been silent, as every
-        node does now and then."""
+        """Refresh the routing table: search for the nodes nearest to us, and ping those that have long been silent."""
         node = self._node
         if node is None:
             return
-        if not self._is_turned(node.protocol):  # the last try failed
+        if not self._is_turned(node.protocol):  # the last mode switch failed
             await self.serve_others(not self._client)
         if len(node.blacklist.ban_counter) > _BANNED:
             node.blacklist.clear()
@@ -256,7 +262,7 @@ class HivemindDht(Dht):
         return time.time() + self._corrected
 
     def correct(self, seconds: float) -> None:
-        """Go by a clock that is so many seconds ahead of this machine's."""
+        """Add ``seconds`` to this machine's wall clock when computing and checking expiry times."""
         self._corrected = seconds
         self._read_at = -math.inf
 
@@ -264,7 +270,7 @@ class HivemindDht(Dht):
         key_id = self._id(key)
         expires = self._records.publish(key_id.to_bytes(), value, expires_in)
         if expires is None:
-            log.warning("the own record under %s is not valid (%d bytes), it was not published", key, len(value))
+            log.warning("this peer's record under %s is invalid (%d bytes) and was not published", key, len(value))
             return False
         self._read_at = -math.inf
         node = self._node
@@ -274,7 +280,7 @@ class HivemindDht(Dht):
         what = [key_id], [encode(value)], expires, [str(self._peer_id)]
 
         async def tell(nodes: Collection[PeerID], enough: int) -> int:
-            """Tell them, one after another where enough do; how many took it."""
+            """Store the record on ``nodes``, in order, until ``enough`` accept it. Return how many did."""
             took, left = 0, list(nodes)
             while left and took < enough:
                 some, left = left[: enough - took], left[enough - took :]
@@ -296,17 +302,17 @@ class HivemindDht(Dht):
         key_id = self._id(key)
         self._watched[key] = time.monotonic()
         if not self._is_fresh(key):
-            async with self._refreshing:  # one search serves all who wait, and all keys
+            async with self._refreshing:  # one search serves all waiting readers and all keys
                 if not self._is_fresh(key):
                     await self._refresh()
-        await asyncio.sleep(0)  # whoever reads all keys has much to do after each, and others their turn in between
+        await asyncio.sleep(0)  # a caller that reads all keys does much work after each, so yield in between
         return self._records.read(key_id.to_bytes())
 
     def _is_fresh(self, key: str) -> bool:
         return key in self._read and time.monotonic() - self._read_at < _FRESH
 
     async def _refresh(self) -> None:
-        """Read every key that is being watched."""
+        """Fetch every key that has been read recently."""
         now = time.monotonic()
         keys = frozenset(key for key, at in self._watched.items() if now - at < _WATCHED_FOR)
         ids = [self._ids[key] for key in self._ids if key in keys]
@@ -322,7 +328,7 @@ class HivemindDht(Dht):
         self._read, self._read_at = keys, time.monotonic()
 
     async def _ask(self, node: Any, nodes: Collection[PeerID], ids: list[Any]) -> list[dict[Any, PeerID]]:
-        """Ask nodes for all keys; the neighbours in each answer."""
+        """Query ``nodes`` for all keys in ``ids``, and return the neighbours listed in each reply."""
         calls = [
             node._call_find_with_blacklist(who, ids[first : first + KEYS_A_CALL])
             for who in nodes
@@ -332,13 +338,13 @@ class HivemindDht(Dht):
         return [near for answer in answers if answer for _, near in answer.values()]
 
     async def _ask_all(self, node: Any, known: dict[Any, PeerID], ids: list[Any]) -> None:
-        """Ask every known node, and whoever they name, for all keys."""
+        """Query every known node, and the nodes that they list, for all keys in ``ids``."""
         asked = {node.node_id}
         while known:
             asked.update(known)
             named = await self._ask(node, known.values(), ids)
             known = {}
-            # One of each answer in turn: whoever invents neighbours must not take the places of those of others.
+            # Take one node from each reply in turn, so that a peer that invents neighbours cannot crowd out real ones.
             for found in itertools.chain(*itertools.zip_longest(*(near.items() for near in named))):
                 if found is not None and found[0] not in asked and len(asked) + len(known) < 2 * _SMALL:
                     known[found[0]] = found[1]
@@ -347,7 +353,7 @@ class HivemindDht(Dht):
         return [who for who in self._class.nodes.uid_to_peer_id.values() if str(who) in self._seeds]
 
     def _protocol_class(self, run_id: bytes) -> type[DhtCalls]:
-        """The procedures of this run on behalf of this node; the class's name goes over the wire."""
+        """Build the RPC class for this node and run. The class name is part of the protocol names on the wire."""
         attributes: dict[str, Any] = {
             "_rpc_handlers": None,
             "_stub_type": None,
@@ -362,7 +368,7 @@ class HivemindDht(Dht):
         return type(f"atoll/1/{run_id.hex()[:16]}/dht", (DhtCalls,), attributes)
 
     def _met(self, who: PeerID) -> None:
-        """A node has spoken: one that was passed over because it did not answer is back."""
+        """Record that a node has responded, and remove it from hivemind's blacklist."""
         self.joined.set()
         if self._node is not None and who in self._node.blacklist:
             self._node.blacklist.register_success(who)
@@ -375,10 +381,13 @@ class HivemindDht(Dht):
 
 
 async def _apart(work: Any, seconds: float) -> Any:
-    """Run hivemind's ``work`` in a task of its own, and leave it behind when we are cancelled or time is up.
+    """Run hivemind's ``work`` in a separate task, which is cancelled and abandoned on timeout or cancellation.
 
-    Awaited directly, it may swallow a cancellation (``asyncio.wait_for`` of Python 3.11 does), and then its
-    caller never ends. Raises TimeoutError.
+    If awaited directly, it could swallow a cancellation (Python 3.11's ``asyncio.wait_for`` does), and the caller would
+    never finish.
+
+    Raises:
+        TimeoutError: The work took longer than ``seconds``.
     """
     task = asyncio.ensure_future(work)
     task.add_done_callback(_look_at)
@@ -394,17 +403,17 @@ async def _apart(work: Any, seconds: float) -> Any:
 
 
 async def _try_apart(work: Any, seconds: float) -> Any:
-    """As :func:`_apart`; None when time is up, and when hivemind stumbles over something: it looks again soon."""
+    """Like :func:`_apart`, but return None on a timeout or an error. Callers repeat their searches periodically."""
     try:
         return await _apart(work, seconds)
     except TimeoutError:
         return None
     except Exception as error:
-        log.debug("a search in the DHT ended: %r", error)
+        log.debug("a DHT search failed: %r", error)
         return None
 
 
 def _look_at(task: asyncio.Future[Any]) -> None:
-    """Else an exception that comes when nobody waits any more is reported as a defect."""
+    """Retrieve an abandoned task's exception, so that asyncio does not report it as unhandled."""
     if not task.cancelled():
         task.exception()

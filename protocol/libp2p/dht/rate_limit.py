@@ -1,4 +1,4 @@
-"""What one peer may cost another with its calls: a debt that is forgiven over time, up to a limit."""
+"""A leaky-bucket rate limiter for the DHT requests of each peer."""
 
 from __future__ import annotations
 
@@ -7,28 +7,35 @@ from collections import OrderedDict
 from atoll.protocol.wire.transport import PeerId
 
 TRACKED = 4096
-"""Peers of whom a debt is remembered; ids cost nothing, so memory needs a bound."""
+"""The maximum number of peers tracked. Peer ids are free to create, so the table needs a bound."""
 
 
 class Allowance:
-    """burst: what a peer may owe before it is turned away. rate: how much of it is forgiven each second."""
+    """Tracks each peer's debt, which grows with its requests and drains over time.
+
+    Args:
+        burst: The maximum debt. Requests that would exceed it are refused.
+        rate: The debt forgiven per second.
+    """
 
     def __init__(self, burst: float, rate: float) -> None:
         self._burst = burst
         self._rate = rate
         self._owed: OrderedDict[PeerId, tuple[float, float]] = OrderedDict()
-        """How much, and when that was; whoever called last is last."""
+        """Each peer's (debt, time of last update), with the most recent caller last."""
 
     def take(self, peer: PeerId, cost: float, now: float) -> bool:
-        """Whether ``peer`` may have something more; it is charged then. What turned out dearer than it could be known
-        beforehand is charged by :meth:`charge`. now: seconds on a clock that never goes back."""
+        """Charge ``cost`` to ``peer`` if its limit allows that, and return whether it did.
+
+        ``now`` is monotonic time in seconds. Use :meth:`charge` for costs that become known only afterwards.
+        """
         if self._debt(peer, now) + cost > self._burst:
             return False
         self.charge(peer, cost, now)
         return True
 
     def charge(self, peer: PeerId, cost: float, now: float) -> None:
-        """It has cost so much."""
+        """Add ``cost`` to the peer's debt, even beyond the limit."""
         self._owed[peer] = self._debt(peer, now) + cost, now
         self._owed.move_to_end(peer)
         if len(self._owed) > TRACKED:

@@ -1,7 +1,7 @@
-"""The nodes of the DHT that one node knows: hivemind's routing table, bounded, and cleared of who is gone.
+"""hivemind's routing table, with a size limit and a way to find dead nodes.
 
-hivemind keeps any number of nodes for which a bucket has no place, and counts them as known; and whoever is in a bucket
-stays until somebody asks it, which in a large swarm may be never.
+hivemind keeps any number of replacement nodes for a full bucket, and counts them as known. It also keeps a node until a
+request to it fails, and in a large swarm there may never be one.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ from atoll.protocol.libp2p.hivemind_import import DHTID, PeerID, RoutingTable
 
 BUCKET = 16
 SPARE = 8
-"""Nodes kept for each bucket to take the places of those that go."""
+"""The number of replacement nodes kept for each bucket."""
 _SPLIT = 5
 
 
 def node_id_of(peer: PeerID) -> Any:
-    """Where a peer stands in the DHT: the SHA-1 of its peer id."""
+    """Return a peer's position in the DHT, which is the SHA-1 of its peer id."""
     return DHTID.generate(source=peer.to_bytes())
 
 
 class NodeTable(RoutingTable):  # type: ignore[misc]
-    """Times are seconds on a clock that never goes back."""
+    """A routing table that records when each node was last heard from, in monotonic seconds."""
 
     def __init__(self, node_id: Any) -> None:
         super().__init__(node_id, BUCKET, _SPLIT)
         self._heard: dict[Any, float] = {}
 
     def heard(self, who: PeerID, now: float) -> PeerID | None:
-        """A node has spoken. Where its bucket is full: one in it that may be gone, and should be asked."""
+        """Add or refresh a node. If its bucket is full, return a member that may be dead and should be pinged."""
         node_id = node_id_of(who)
         doubtful = self.add_or_update_node(node_id, who)
         self._heard[node_id] = now
@@ -39,17 +39,17 @@ class NodeTable(RoutingTable):  # type: ignore[misc]
         return None if doubtful is None else doubtful[1]
 
     def gone(self, who: PeerID) -> None:
-        """A node did not answer."""
+        """Remove a node that did not answer."""
         node_id = node_id_of(who)
         if node_id in self.uid_to_peer_id:
             self._remove(node_id)
 
     def nodes(self) -> dict[Any, PeerID]:
-        """Those in the buckets, by node id."""
+        """Return the nodes in the buckets by node id, excluding replacement nodes."""
         return {node_id: who for bucket in self.buckets for node_id, who in bucket.nodes_to_peer_id.items()}
 
     def silent(self, since: float) -> list[PeerID]:
-        """Those of whom nothing has been heard since then, the longest silent first."""
+        """Return the nodes not heard from since the time ``since``, longest silent first."""
         return [
             self.uid_to_peer_id[node_id] for node_id, at in sorted(self._heard.items(), key=lambda item: item[1])
             if at < since

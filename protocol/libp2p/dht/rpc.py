@@ -1,8 +1,8 @@
-"""The procedures of hivemind's DHT, by which its nodes speak to each other, with atoll's rules.
+"""The RPCs of hivemind's DHT, reimplemented with atoll's validation and limits.
 
-hivemind's own would take what others send into its containers. Here all records come from, and go to,
-:class:`~atoll.protocol.libp2p.dht.storage.DhtRecords`; hivemind is told which nodes are near a key and nothing else.
-What a call may cost is bounded: by its size, by what it may ask for, and for each caller over time.
+hivemind's handlers would store whatever other peers send. Here all records go through
+:class:`~atoll.protocol.libp2p.dht.storage.DhtRecords`, and hivemind only learns which nodes are near a key. Each call
+is limited in size and in what it may request, and each caller is rate-limited.
 """
 
 from __future__ import annotations
@@ -27,39 +27,42 @@ log = logging.getLogger(__name__)
 
 BURST = 300.0
 RATE = 20.0
-"""Calls that a peer may make at once, and each second. Peers that start read all records in 0, 1, 3, 7, 15, … seconds
-from each node, with two calls."""
+"""A peer may make ``BURST`` calls at once and ``RATE`` calls per second.
+
+A starting peer reads all records from each node after 0, 1, 3, 7, 15, … seconds, with two calls each time.
+"""
 REFUSED = 10.0
-"""Calls as which a record that is not kept counts: it may have taken the check of a signature."""
+"""The cost of a rejected record, in calls. Rejecting it may have required a signature check."""
 BYTES_A_CALL = 65536.0
-"""An answer counts as one more call for each of so many bytes."""
+"""A reply costs the caller one extra call for each this many bytes."""
 _LONGEST = 4 << 20
-"""Bytes of a message; the p2p daemon's own limit."""
+"""The maximum message size in bytes, which is also the p2p daemon's limit."""
 _FIELDS = 2 * NEIGHBOURS + 8
-"""Of any message: an answer has for each key type, value, expiration, and two ids a neighbour."""
+"""The maximum fields in a message. For each key, a reply has a type, a value, an expiration and two ids per neighbour.
+"""
 
 
 class DhtCalls(DHTProtocol):  # type: ignore[misc]
-    """Subclassed for every node, with what is its own; the class's name goes over the wire."""
+    """The DHT's RPC protocol. Each node subclasses it to set the attributes below; the class name goes on the wire."""
 
     records: DhtRecords
     nodes: NodeTable
     allowance: Allowance
     admits: Callable[[PeerId], bool]
-    """Whether a peer may be known as a node."""
+    """Tells whether a peer may enter the routing table."""
     met: Callable[[PeerID], None]
-    """Called when such a one has spoken."""
+    """Called whenever an admitted node is heard from."""
     wall: Callable[[], float]
     asking: set[asyncio.Task[Any]]
 
     @property
     def routing_table(self) -> NodeTable:
-        """What hivemind calls the nodes that are known."""
+        """:attr:`nodes`, under the name that hivemind uses."""
         return self.nodes
 
     @routing_table.setter
     def routing_table(self, table: Any) -> None:
-        """hivemind makes one for each of its protocols; ours outlives them."""
+        """Ignore the table that hivemind creates for each protocol object. Ours outlives those objects."""
 
     @classmethod
     def _collect_rpc_handlers(cls) -> None:
@@ -72,28 +75,28 @@ class DhtCalls(DHTProtocol):  # type: ignore[misc]
             inner = 2 if handler.method_name == "rpc_find" else None
             handler.response_type = Bounded(handler.response_type, _LONGEST, _FIELDS, inner)
 
-    # What others ask
+    # Incoming calls
 
     async def rpc_ping(self, request: dht_pb2.PingRequest, context: P2PContext) -> dht_pb2.PingResponse:
         await self._called(request, context)
         return dht_pb2.PingResponse(peer=self.node_info, dht_time=self.wall(), available=False)
 
     async def rpc_store(self, request: dht_pb2.StoreRequest, context: P2PContext) -> dht_pb2.StoreResponse:
-        """A peer brings its own record; nobody can bring another's, or a whole dictionary, as plain hivemind does."""
+        """Store the caller's own record. Unlike plain hivemind, refuse other peers' records and whole dictionaries."""
         await self._called(request, context)
         columns = request.keys, request.subkeys, request.values, request.expiration_time
         if len({len(column) for column in columns}) != 1:
-            raise PeerMisbehaved("a request to store that is no table")
+            raise PeerMisbehaved("a store request whose lists differ in length")
         peer = PeerId(str(context.remote_id))
         if len(request.keys) > 1:
-            raise PeerMisbehaved("a peer has one record", peer)
+            raise PeerMisbehaved("a store request with more than one record", peer)
         kept = [self.records.keep(key, peer, *entry) for key, *entry in zip(*columns, strict=True)]
         if not all(kept):
             self.allowance.charge(peer, REFUSED, time.monotonic())
         return dht_pb2.StoreResponse(store_ok=kept, peer=self.node_info)
 
     async def rpc_find(self, request: dht_pb2.FindRequest, context: P2PContext) -> dht_pb2.FindResponse:
-        """Records under some keys, and the nodes nearest to these; of other ids the nodes alone."""
+        """Return the records and the nearest nodes for each key. An id that is not a key of the run gets only nodes."""
         await self._called(request, context)
         if len(set(request.keys)) != len(request.keys) or len(request.keys) > KEYS_A_CALL:
             raise PeerMisbehaved(f"expected up to {KEYS_A_CALL} different keys, found {len(request.keys)}")
@@ -113,24 +116,28 @@ class DhtCalls(DHTProtocol):  # type: ignore[misc]
         return answer
 
     async def _called(self, request: Any, context: P2PContext) -> None:
-        """Raises :class:`PeerMisbehaved` when it is one call too many."""
+        """Charge the caller for one call, and add it to the routing table.
+
+        Raises:
+            PeerMisbehaved: The caller exceeded its rate limit.
+        """
         peer = PeerId(str(context.remote_id))
         if not self.allowance.take(peer, 1.0, time.monotonic()):
-            raise PeerMisbehaved("more calls than a peer may make", peer)
+            raise PeerMisbehaved("more DHT calls than the rate limit allows", peer)
         await self._heard(context.remote_id, request.peer)
 
-    # What is asked of others
+    # Outgoing calls
 
     async def call_ping(self, peer: PeerID, validate: bool = False, strict: bool = True) -> Any:
         try:
             return await super().call_ping(peer)
         except Exception as error:
-            log.debug("%s answered a ping with nonsense: %r", peer, error)
+            log.debug("%s sent an invalid reply to a ping: %r", peer, error)
             self.nodes.gone(peer)
             return None
 
     async def call_find(self, peer: PeerID, keys: Collection[Any]) -> dict[Any, tuple[None, dict[Any, PeerID]]] | None:
-        """Ask for records, which are taken, and for the nodes near the keys. None: no proper answer."""
+        """Query ``peer``, store the records it returns, and return the nodes near each key, or None on failure."""
         keys = list(keys)
         request = dht_pb2.FindRequest(keys=[key.to_bytes() for key in keys], peer=self.node_info)
         try:
@@ -144,12 +151,12 @@ class DhtCalls(DHTProtocol):  # type: ignore[misc]
             await self._heard(peer, answer.peer)
             return {key: (None, self._named(result)) for key, result in zip(keys, answer.results, strict=True)}
         except Exception as error:
-            log.debug("%s found nothing: %r", peer, error)
+            log.debug("a DHT query to %s failed: %r", peer, error)
             self.nodes.gone(peer)
             return None
 
     def _named(self, result: Any) -> dict[Any, PeerID]:
-        """The neighbours in an answer that can be ones."""
+        """Return the neighbours in a reply that have a valid and admitted peer id."""
         near = {}
         for raw in result.nearest_peer_ids[:NEIGHBOURS]:
             who = PeerID(raw) if len(raw) < 64 else None
@@ -157,15 +164,15 @@ class DhtCalls(DHTProtocol):  # type: ignore[misc]
                 near[node_id_of(who)] = who
         return near
 
-    # Who is known
+    # The routing table
 
     async def _heard(self, who: PeerID, info: dht_pb2.NodeInfo) -> None:
         node_id = node_id_of(who)
-        if info.node_id == node_id.to_bytes():  # clients have none
+        if info.node_id == node_id.to_bytes():  # clients send no node id
             await self.update_routing_table(node_id, who)
 
     async def update_routing_table(self, node_id: Any, peer_id: PeerID, responded: bool = True) -> None:
-        """A node has spoken, and stands at ``node_id``; or it did not answer. hivemind calls it, too."""
+        """Add a node that responded from position ``node_id``, or remove one that did not. hivemind calls this too."""
         if not responded or not self.admits(PeerId(str(peer_id))):
             self.nodes.gone(peer_id)
         elif node_id == node_id_of(peer_id):

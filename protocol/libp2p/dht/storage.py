@@ -1,4 +1,4 @@
-"""What one node has of the run's records: those that it holds for others, and those that it has found with them."""
+"""A DHT node's records: those it stores for other peers, and those it has fetched from them."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from atoll.protocol.wire.transport import PeerId
 from .messages import MAX_SUBKEYS, MAX_VALUE, pack_dictionary, unpack, unpack_dictionary
 
 MAX_EXPIRES = 3600.0
-"""Seconds that a value may live at most."""
+"""The maximum lifetime of a record in seconds."""
 SLACK = 15.0
-"""Seconds by which clocks may differ before an expiry time counts as wrong."""
+"""Seconds of clock skew tolerated when checking an expiry time."""
 _WRONG = 8
-"""Wrong records in an answer after which the rest of it is not looked at."""
+"""The number of invalid records tolerated in a reply. With more, the rest of the reply is rejected."""
 _AT_A_TIME = 32
-"""Records that are checked before others have their turn; a signature takes a tenth of a millisecond."""
+"""Records to check before yielding to other tasks. One signature check takes about 0.1 ms."""
 
 Validate = Callable[[bytes, PeerId, bytes, float], bool]
-"""(hash of the key, 20 bytes; peer of the subkey; value; expiry in unix seconds) → whether to keep it."""
+"""Decides whether to keep a record, given (20-byte key hash, publishing peer, value, expiry in Unix seconds)."""
 
 
 @runtime_checkable
 class Gate(Protocol):
-    """What :class:`~atoll.protocol.wire.peer_records.RecordGate` is."""
+    """The interface of :class:`~atoll.protocol.wire.peer_records.RecordGate`."""
 
     def admits(self, peer: PeerId) -> bool: ...
 
@@ -36,8 +36,15 @@ class Gate(Protocol):
 
 
 class DhtRecords:
-    """Keys are ids, 20 bytes. own: this node's peer. validator: decides what is a record. wall: the time, seconds since
-    1970. draw: see :class:`~atoll.protocol.wire.record_bucket.Shelf`."""
+    """Validates and stores the records of one DHT node.
+
+    Args:
+        own: This node's peer id.
+        keys: The 20-byte ids of the run's keys.
+        validator: Decides which values are valid records.
+        wall: Returns Unix time in seconds.
+        draw: Picks a peer at random; see :class:`~atoll.protocol.wire.record_bucket.Shelf`.
+    """
 
     def __init__(
         self, own: PeerId, keys: Iterable[bytes], validator: Validate | Gate,
@@ -51,11 +58,11 @@ class DhtRecords:
         self._found = {key: Shelf(MAX_SUBKEYS, own, draw) for key in keys}
 
     def admits(self, peer: PeerId) -> bool:
-        """Whether a peer may take part, as far as that is known."""
+        """Return whether the run admits ``peer``. Without a :class:`Gate`, every peer is admitted."""
         return self._gate is None or self._gate.admits(peer)
 
     def publish(self, key: bytes, value: bytes, expires_in: float) -> float | None:
-        """Keep the own record, for whoever asks; until when it counts. None where nobody would take it."""
+        """Store our own record, and return its expiry time, or None if other nodes would reject it."""
         stated = self._wall() + min(expires_in, MAX_EXPIRES)
         term = self._term(key, self._own, value, stated)
         if term is None or self._is_ahead(term):
@@ -64,7 +71,10 @@ class DhtRecords:
         return term.expires
 
     def keep(self, key: bytes, peer: PeerId, subkey: bytes, value: bytes, stated: float) -> bool:
-        """Hold the record that ``peer`` itself has brought; whether it is held. All as hivemind packs it."""
+        """Store a record that ``peer`` sent for itself, and return whether it is now stored.
+
+        ``subkey`` and ``value`` are in hivemind's encoding, and ``stated`` is the expiry time that the peer claims.
+        """
         shelf = self._held.get(key)
         if shelf is None or len(value) > MAX_VALUE:
             return False
@@ -80,14 +90,18 @@ class DhtRecords:
         return term is not None and not self._is_ahead(term) and shelf.put(peer, record, term, self._wall())
 
     def held(self, key: bytes) -> tuple[bytes, float] | None:
-        """The records under a key as a dictionary, and until when it counts; None when there are none."""
+        """Return the records stored under ``key`` as (encoded dictionary, latest expiry), or None if there are none."""
         shelf = self._held.get(key)
         live = () if shelf is None else shelf.live(self._wall())
         items = [(peer, value, term.expires) for peer, value, term in live]
         return (pack_dictionary(items), max(expires for _, _, expires in items)) if items else None
 
     async def take(self, key: bytes, dictionary: bytes) -> None:
-        """Look through what another holds. Raises :class:`PeerMisbehaved` when it is not what nodes of a run hold."""
+        """Validate and keep the records in a dictionary fetched from another node.
+
+        Raises:
+            PeerMisbehaved: The dictionary is malformed or has too many invalid records.
+        """
         shelf = self._found.get(key)
         if shelf is None:
             return
@@ -106,7 +120,7 @@ class DhtRecords:
                 await asyncio.sleep(0)
 
     def read(self, key: bytes) -> dict[PeerId, bytes]:
-        """All that is known under a key, the newest of each peer."""
+        """Return each peer's newest unexpired record under ``key``, whether stored or fetched."""
         now = self._wall()
         newest: dict[PeerId, tuple[Term, bytes]] = {}
         for shelf in (self._held[key], self._found[key]):
@@ -116,8 +130,8 @@ class DhtRecords:
         return {peer: value for peer, (_, value) in newest.items()}
 
     def _term(self, key: bytes, peer: PeerId, value: bytes, stated: float) -> Term | None:
-        """From when to when a record counts; None when it is none."""
-        if len(value) + 3 > MAX_VALUE:  # packed
+        """Return a record's period of validity, or None if the record is invalid."""
+        if len(value) + 3 > MAX_VALUE:  # MessagePack adds three bytes
             return None
         if self._gate is not None:
             return self._gate.term(key, peer, value)
@@ -126,6 +140,8 @@ class DhtRecords:
         return Term(stated, stated) if self._function(key, peer, value, stated) else None
 
     def _is_ahead(self, term: Term) -> bool:
-        """Whether a record would count for longer than any may: by its peer's clock or by this one, which nobody can
-        tell from here. So it is not taken, and nobody blamed."""
+        """Return whether a record expires too far in the future.
+
+        Either its publisher's clock or ours is wrong, and we cannot tell which. The record is dropped without blame.
+        """
         return term.expires > self._wall() + MAX_EXPIRES + SLACK

@@ -497,7 +497,7 @@ def test_a_check_that_fails_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> Non
         assert await ReachabilityWatch(Asker(answers), list, tell)._ask(bad) is None
         return defects
 
-    assert asyncio.run(run())[0] == "defect in a check whether this peer can be reached"
+    assert asyncio.run(run())[0] == "defect in the reachability check"
 
 
 def test_a_check_that_was_held_up_counts_for_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
