@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import fcntl
+import json
 import logging
 import os
 import re
@@ -26,7 +27,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from atoll.protocol.base.disk import temporary_home
 from atoll.protocol.base.errors import AddressError, PeerUnreachable, ResourceError, StreamClosed, TransportError
@@ -84,14 +85,28 @@ class DaemonOptions:
     """Whether to relay traffic between other peers."""
     extra: tuple[str, ...] = field(default=())
 
+    @property
+    def is_relay_enabled(self) -> bool:
+        """Whether libp2p's circuit relay is on. This is the only switch, and it is off unless relays are requested.
+
+        The daemon ignores ``-relayService=0``: whenever it can use relays, it also relays for anyone who asks.
+        """
+        return self.relay_service or bool(self.relays)
+
+    def configuration(self) -> bytes:
+        """Return the JSON that the daemon reads from standard input. ``-relay=0`` alone cannot turn the relay off."""
+        return json.dumps({"Relay": {"Enabled": self.is_relay_enabled}}).encode()
+
     def arguments(self, control: str) -> list[str]:
+        """Return the daemon's command-line arguments, with its control socket at the path ``control``."""
         flags: dict[str, object] = {
             "id": self.identity,
             "listen": f"/unix{control}",
             "hostAddrs": ",".join(self.listen),
             "natPortMap": 0,
             "autonat": int(self.relay_service),
-            "relay": 1,
+            "i": 1,  # read configuration() from standard input
+            "relay": int(self.is_relay_enabled),
             "relayService": int(self.relay_service),
             "relayDiscovery": 0,
             "autoRelay": int(bool(self.relays)),
@@ -264,7 +279,7 @@ class Daemon:
             process, watch = await asyncio.get_running_loop().subprocess_exec(
                 _Watch,
                 *command,
-                stdin=asyncio.subprocess.DEVNULL,
+                stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.STDOUT,
                 start_new_session=True,
@@ -274,6 +289,9 @@ class Daemon:
             raise ResourceError(
                 f"cannot start the p2p daemon {P2PD}: {error.strerror or error}; reinstall hivemind for this platform"
             ) from None
+        stdin = cast(asyncio.WriteTransport, process.get_pipe_transport(0))
+        stdin.write(options.configuration())
+        stdin.close()
         daemon = cls(process, watch, folder, control)
         try:
             async with asyncio.timeout(_START_TIMEOUT):

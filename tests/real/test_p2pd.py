@@ -51,10 +51,10 @@ def wait_until_dead(pid: int, seconds: float) -> bool:
     return True
 
 
-async def start(folder: PrivateFolder, identity: Path) -> Daemon:
+async def start(folder: PrivateFolder, identity: Path, **options) -> Daemon:
     load_or_create_identity(identity)
     with reserve([LOOPBACK]) as reserved:
-        return await Daemon.start(DaemonOptions(identity, tuple(reserved.addresses)), folder)
+        return await Daemon.start(DaemonOptions(identity, tuple(reserved.addresses), **options), folder)
 
 
 def test_a_daemon_has_its_own_session_and_leaves_nothing(tmp_path: Path) -> None:
@@ -251,3 +251,37 @@ def test_streams_that_come_as_the_daemon_is_stopped_are_closed(tmp_path: Path) -
 
     asyncio.run(test())
     gc.collect()
+
+
+@pytest.mark.parametrize(
+    ("options", "relays"), [({}, False), ({"client": True}, False), ({"relay_service": True}, True)]
+)
+def test_a_daemon_relays_for_strangers_only_when_asked_to(tmp_path: Path, options, relays) -> None:
+    """Two unrelated daemons try to connect through a third: one reserves a slot there, and the other dials it."""
+
+    async def run() -> None:
+        async with contextlib.AsyncExitStack() as stack:
+
+            async def started(name, **options):
+                folder = PrivateFolder()
+                stack.callback(folder.remove)
+                daemon = await start(folder, tmp_path / name, **options)
+                stack.push_async_callback(daemon.stop, 0)
+                return daemon
+
+            middle = await started("middle", **options)
+            hidden, caller = [await started(name, relay_service=True) for name in ("hidden", "caller")]
+            await hidden.connect(middle.peer_id, middle.addresses, 5)
+            reserving = hidden.open(middle.peer_id, "/libp2p/circuit/relay/0.2.0/hop", 5)
+            if not relays:
+                with pytest.raises(PeerUnreachable, match="does not serve"):
+                    await reserving
+                return
+            pipe = await reserving
+            stack.callback(pipe.close)
+            await pipe.write(memoryview(b"\x02\x08\x00"))  # a HopMessage of type RESERVE
+            await pipe.read_exactly(1)
+            await caller.connect(hidden.peer_id, [f"{middle.addresses[0]}/p2p/{middle.peer_id}/p2p-circuit"], 5)
+            assert hidden.peer_id in await caller.peers()
+
+    asyncio.run(run())
