@@ -11,6 +11,7 @@ hung or dead daemon never hangs its peer.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ctypes
 import fcntl
 import json
@@ -40,6 +41,10 @@ from .pipes import Pipe
 log = logging.getLogger(__name__)
 
 _PREFIX = "atoll-p2p-"
+_FALLBACKS = ("/tmp", "/var/tmp", "/dev/shm")
+"""Where sockets go if neither the temporary directory nor ``XDG_RUNTIME_DIR`` can hold them."""
+_MAX_SOCKET_PATH = 100
+"""The maximum bytes in the path of a Unix socket, with a margin below the kernel's limit."""
 _MAX_MESSAGE = 4 * 1024 * 1024
 _START_TIMEOUT = 20.0
 _REQUEST_TIMEOUT = 10.0
@@ -136,21 +141,41 @@ class PrivateFolder:
     """A folder for the daemon's Unix sockets that only this user can access. It is locked while this process lives."""
 
     def __init__(self) -> None:
-        parent = temporary_home()
+        """Create the folder in the temporary directory or, if that cannot hold sockets, in a standard alternative.
+
+        Raises:
+            ResourceError: No place works. The message gives the reason for each.
+        """
+        problems = []
+        for parent in _socket_parents():
+            try:
+                self._create(parent)
+                return
+            except OSError as error:
+                problems.append(f"{parent}: {error.strerror or error}")
+        raise ResourceError(
+            f"cannot make a folder for sockets ({'; '.join(problems)}); "
+            "free some space, or set TMPDIR to a writable local folder with a short path"
+        )
+
+    def _create(self, parent: Path) -> None:
+        """Create and lock the folder in ``parent``. On an OSError, nothing is left behind."""
         sweep(parent)
+        self._lock = -1
+        self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
         try:
-            self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
+            longest = self.socket("p2pclient-0123456789a")  # as long as the name of hivemind's own socket
+            if len(os.fsencode(longest)) > _MAX_SOCKET_PATH:
+                raise OSError("the path is too long for Unix sockets")
             self._lock = os.open(self.path / "new", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
             fcntl.flock(self._lock, fcntl.LOCK_EX)
             os.rename(self.path / "new", self.path / "lock")
-        except OSError as error:
-            raise ResourceError(
-                f"cannot make a folder for sockets in {parent}: {error.strerror}; "
-                "free some space there, or set TMPDIR to a folder that can be written"
-            ) from None
-        if len(os.fsencode(self.socket("p2pclient-0123456789a"))) > 100:
+            with socket.socket(socket.AF_UNIX) as probe:  # some network and shared drives cannot hold sockets
+                probe.bind(longest)
+            os.unlink(longest)
+        except OSError:
             self.remove()
-            raise ResourceError(f"the path {parent} is too long for unix sockets; set TMPDIR to a shorter one")
+            raise
 
     def socket(self, name: str) -> str:
         return str(self.path / f"{name}.sock")
@@ -164,6 +189,15 @@ class PrivateFolder:
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
+
+
+def _socket_parents() -> list[Path]:
+    """Return the directories in which to try creating a :class:`PrivateFolder`, best first."""
+    parents = [Path(path) for path in (os.environ.get("XDG_RUNTIME_DIR", ""), *_FALLBACKS) if os.path.isabs(path)]
+    with contextlib.suppress(ResourceError):
+        parents.insert(0, temporary_home())
+    # Socket paths are passed on as multiaddresses, which cannot hold every file name.
+    return sorted(dict.fromkeys(parents), key=lambda parent: not str(parent).isascii())
 
 
 def sweep(parent: Path) -> list[Path]:

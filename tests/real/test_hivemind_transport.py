@@ -1121,3 +1121,23 @@ def test_a_peer_that_starts_again_with_the_same_seed_has_other_nonces(tmp_path: 
     asyncio.run(run())
     assert len({*nonces}) == 4
     assert {len(nonce) for nonce in nonces} == {16}
+
+
+@pytest.mark.parametrize("name", ["x" * 120, "\udcff"], ids=["long", "not UTF-8"])
+def test_a_temporary_directory_unfit_for_sockets_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name) -> None:
+    async def run() -> None:
+        server = await make(tmp_path, "server")
+        client = await make(tmp_path, "client", [server], require_seed=True)
+        try:
+            await server.serve("echo", echo)
+            assert await echoes(client, server, "echo")
+        finally:
+            await asyncio.gather(client.close(), server.close())
+        assert not server._supervisor.folder.path.exists()
+
+    with tempfile.TemporaryDirectory(dir="/tmp") as parent:
+        home = Path(parent, name)
+        home.mkdir()
+        monkeypatch.setattr(tempfile, "tempdir", str(home))
+        asyncio.run(run())
+        assert not list(home.iterdir())

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import gc
 import os
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
 import pytest
 
 from atoll.protocol.base.errors import AddressError, PeerUnreachable, ResourceError
+from atoll.protocol.libp2p import p2pd
 from atoll.protocol.libp2p.p2pd import Daemon, DaemonOptions, PrivateFolder, explain, multiaddr_bytes, sweep
 from atoll.protocol.libp2p.pipes import Pipe
 from atoll.protocol.libp2p.ports import reserve
@@ -285,3 +288,33 @@ def test_a_daemon_relays_for_strangers_only_when_asked_to(tmp_path: Path, option
             assert hidden.peer_id in await caller.peers()
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("lacks", ["locks", "sockets"])
+def test_sockets_avoid_a_drive_that_cannot_hold_them(monkeypatch: pytest.MonkeyPatch, lacks) -> None:
+    owner, name = (p2pd.fcntl, "flock") if lacks == "locks" else (socket.socket, "bind")
+    original = getattr(owner, name)
+    with tempfile.TemporaryDirectory(dir="/tmp") as drive:
+
+        def refuse_on_drive(target, argument):
+            if (os.readlink(f"/proc/self/fd/{target}") if lacks == "locks" else argument).startswith(drive):
+                raise OSError(errno.ENOSYS, "Function not implemented")
+            return original(target, argument)
+
+        monkeypatch.setattr(tempfile, "tempdir", drive)
+        monkeypatch.setattr(owner, name, refuse_on_drive)
+        folder = PrivateFolder()
+        assert folder.intact()
+        folder.remove()
+        assert not folder.path.is_relative_to(drive)
+        assert not os.listdir(drive)
+
+
+def test_without_a_place_for_sockets_each_reason_is_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    long = tmp_path / ("x" * 100)
+    long.mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(long))
+    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
+    monkeypatch.setattr(p2pd, "_FALLBACKS", (str(tmp_path / "missing"),))
+    with pytest.raises(ResourceError, match=r"x: the path is too long.*missing: No such file.*set TMPDIR"):
+        PrivateFolder()
