@@ -52,11 +52,24 @@ async def who_answers(host: str, port: int, patience: float = PATIENCE) -> PeerI
         if error.errno == errno.EHOSTUNREACH:
             return None
         raise
+    return await identify(reader, writer, patience)
+
+
+async def identify(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, patience: float) -> PeerId | None:
+    """Run the handshake on a new connection and close it. Return the listener's id, or None if it is not a peer.
+
+    Raises:
+        TimeoutError: The handshake took longer than ``patience`` seconds.
+    """
     try:
         async with asyncio.timeout(patience):
             writer.write(_HELLO + _TLS)
-            if await reader.readexactly(len(_HELLO + _TLS)) != _HELLO + _TLS:
-                return None
+            expected = _HELLO + _TLS
+            while expected:  # piece by piece, so that another program's short greeting is not mistaken for silence
+                received = await reader.read(len(expected))
+                if not received or not expected.startswith(received):
+                    return None
+                expected = expected[len(received) :]
             await writer.start_tls(_context())
             certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
     except TimeoutError:
@@ -68,7 +81,7 @@ async def who_answers(host: str, port: int, patience: float = PATIENCE) -> PeerI
     try:
         return _peer_of(certificate)
     except Exception as error:  # an untrusted certificate can raise many kinds of error
-        log.debug("the certificate at %s, port %d, cannot be read: %r", host, port, error)
+        log.debug("cannot read the certificate at %s: %r", writer.get_extra_info("peername"), error)
         return None
 
 

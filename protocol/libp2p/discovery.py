@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from atoll.protocol.base.errors import (
     AddressError,
     AtollError,
+    PeerUnreachable,
     TransportError,
 )
 from atoll.protocol.libp2p.dht.node import HivemindDht
@@ -18,11 +19,12 @@ from atoll.protocol.wire.address import Multiaddr
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from .address_book import Acquaintances
+from .diagnosis import AddressReport, Cause
 from .p2pd import NOT_YET
 from .pipes import Pipe
 from .run_handshake import NO_PART, NOT_SERVED, WHICH, ask_which
 from .supervisor import Supervisor
-from .tcp_probe import DIAL_TIMEOUT, can_be_tried, try_ports
+from .tcp_probe import DIAL_TIMEOUT, can_be_tried, examine, try_ports
 
 log = logging.getLogger(__name__)
 
@@ -41,6 +43,8 @@ _FRIENDS = 8
 _GREET_TIMEOUT = 20.0
 """Seconds allowed for pinging one known peer, across all of its addresses."""
 _WHICH_TIMEOUT = 3.0
+PROBE_TIMEOUT = 4.0
+"""Seconds allowed for each step when finding out why an address does not work."""
 
 
 @dataclass
@@ -137,7 +141,14 @@ class Discovery:
             problem = await self._try_ports(addresses)
             if problem is not None:
                 return problem
-            await self._supervisor.dial(self._supervisor.current(), item.peer, addresses, DIAL_TIMEOUT)
+            try:
+                await self._supervisor.dial(self._supervisor.current(), item.peer, addresses, DIAL_TIMEOUT)
+            except PeerUnreachable as error:
+                # libp2p does not say which address timed out, nor why. A dial that it skipped needs no new probe.
+                reports = () if NOT_YET in str(error) else await self.examine(item.peer, addresses, PROBE_TIMEOUT)
+                if not reports or not all(report.remedy for report in reports):
+                    raise
+                return "; ".join(map(_describe, reports))
             reason = await self._ask_first(item.peer)
         except AtollError as error:
             reason = str(error)
@@ -226,8 +237,19 @@ class Discovery:
 
     async def _try_ports(self, addresses: list[str]) -> str | None:
         """Run :func:`.tcp_probe.try_ports`, rejecting the addresses on which this peer itself listens."""
-        own = [Multiaddr.parse(address, listen=True) for address in self._supervisor.options.listen]
-        return await try_ports(addresses, own)
+        return await try_ports(addresses, self._own())
+
+    async def examine(self, peer: PeerId, addresses: list[str], timeout: float) -> tuple[AddressReport, ...]:
+        """Run :func:`.tcp_probe.examine`, rejecting the addresses on which this peer itself listens."""
+        return await examine(peer, addresses, self._own(), timeout)
+
+    def _own(self) -> list[Multiaddr]:
+        return [Multiaddr.parse(address, listen=True) for address in self._supervisor.options.listen]
+
+
+def _describe(report: AddressReport) -> str:
+    """Word a report on a bootstrap peer. Callers add general advice unless a different peer answers."""
+    return f"{report}; {report.remedy}" if report.cause is Cause.WRONG_PEER else str(report)
 
 
 def by_peer(addresses: Iterable[str]) -> dict[PeerId, list[str]]:

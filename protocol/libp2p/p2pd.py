@@ -527,16 +527,30 @@ class Daemon:
 
 
 def explain(message: str, peer: PeerId | None) -> str:
-    """Translate a libp2p error message into one line that a user can act on."""
+    """Translate a libp2p error message into one line that a user can act on.
+
+    After a failed dial, libp2p lists one error per address. Each is translated separately.
+    """
     who = peer or "the p2p daemon"
+    failures = re.findall(r"\[(/(?:ip|dns)[^\]\s]+)\]([^\n]*)", message)
+    if not failures:
+        return f"{who}: {_meaning(message)}"
+    return f"{who} " + "; ".join(f"at {address}: {_meaning(error)}" for address, error in sorted(set(failures))[:8])
+
+
+def _meaning(message: str) -> str:
+    """Translate one libp2p error."""
     mismatch = re.search(r"peer id mismatch: expected (\w+), but remote key matches (\w+)", message)
     if mismatch:
         return (
             f"another peer id answers: {mismatch[2]}, not {mismatch[1]} as the address says. The peer there has "
             "a different identity; ask for the newest address"
         )
-    dialled = sorted(set(re.findall(r"\[(/(?:ip|dns)[^\]\s]+)\]", message)))
-    where = f" at {', '.join(dialled[:4])}" if dialled else ""
+    if "i/o timeout" in message or "deadline exceeded" in message:
+        if "failed to negotiate" in message:
+            return "accepts the connection but stays silent"
+        if "dial tcp" in message:
+            return "no answer in time, packets are dropped"
     known = [
         ("protocols not supported", "it does not serve this run's protocol: another run, or another version"),
         ("protocol not supported", "it does not serve this run's protocol: another run, or another version"),
@@ -560,8 +574,8 @@ def explain(message: str, peer: PeerId | None) -> str:
     ]
     for needle, meaning in known:
         if needle in message:
-            return f"{who}{where}: {meaning}"
-    return f"{who}: {' '.join(message.split())[:300]}"
+            return meaning
+    return " ".join(message.split())[:300]
 
 
 def multiaddr_bytes(address: str) -> bytes:

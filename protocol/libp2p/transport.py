@@ -23,6 +23,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -46,7 +47,8 @@ from atoll.protocol.wire.stream_quota import StreamQuota
 from atoll.protocol.wire.transport import P, PeerId, R, Standing, Stream, Transport
 
 from .address_book import Acquaintances
-from .discovery import SEED_EVERY, Discovery, by_peer, parse_seeds
+from .diagnosis import Diagnosis
+from .discovery import PROBE_TIMEOUT, SEED_EVERY, Discovery, by_peer, parse_seeds
 from .frames import FrameStream
 from .interfaces import default_gateways, is_own
 from .p2pd import DaemonOptions, PrivateFolder, Silence, host_of
@@ -400,6 +402,29 @@ class HivemindTransport(Transport):
             for item in self._discovery.seeds
             if item.reason is not None
         }
+
+    async def diagnose(
+        self, peer: PeerId, addresses: list[str] | None = None, *, timeout: float = PROBE_TIMEOUT
+    ) -> Diagnosis:
+        """Find out why ``peer`` cannot be reached, with a cause and a remedy for each of its addresses.
+
+        The probes use their own TCP connections, so they neither disturb streams nor depend on libp2p's dial backoff.
+
+        Args:
+            peer: The peer to examine.
+            addresses: The multiaddresses to probe, of which at most 16 are used. The default is those from
+                :meth:`learn` and, for a bootstrap peer, those that were configured.
+            timeout: Seconds allowed for each step at an address: the DNS lookup, the connection and the handshake.
+                Eight addresses are probed at a time.
+        """
+        if addresses is None:
+            configured = [address for item in self._discovery.seeds if item.peer == peer for address in item.addresses]
+            addresses = [*self._book.addresses(peer), *configured]
+        reports = await self._discovery.examine(peer, _usable(peer, list(dict.fromkeys(addresses))), timeout)
+        is_connected = False
+        with suppress(TransportError):  # our own daemon is restarting
+            is_connected = peer in await self._supervisor.current().peers()
+        return Diagnosis(peer, is_connected, reports)
 
     @property
     def joined(self) -> bool:

@@ -7,13 +7,14 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,7 @@ from atoll.protocol.libp2p import address_book as acquaintances
 from atoll.protocol.libp2p import discovery, frames, supervisor
 from atoll.protocol.libp2p.dht.messages import MAX_VALUE
 from atoll.protocol.libp2p.dht.node import _Handled
+from atoll.protocol.libp2p.diagnosis import Cause
 from atoll.protocol.libp2p.p2pd import Daemon, Silence
 from atoll.protocol.libp2p.ports import reserve
 from atoll.protocol.libp2p.run_handshake import STREAMS, WHICH, Serves
@@ -46,6 +48,7 @@ from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from ..stopping import stop
+from ..unit.protocol.libp2p.test_greeting import hole
 
 pytestmark = pytest.mark.real
 
@@ -1141,3 +1144,40 @@ def test_a_temporary_directory_unfit_for_sockets_works(tmp_path: Path, monkeypat
         monkeypatch.setattr(tempfile, "tempdir", str(home))
         asyncio.run(run())
         assert not list(home.iterdir())
+
+
+@pytest.mark.slow
+def test_each_dead_address_has_its_own_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(discovery, "DIAL_TIMEOUT", 1.0)
+    monkeypatch.setattr(discovery, "PROBE_TIMEOUT", 2.0)
+    gone = load_or_create_identity(tmp_path / "gone").peer_id
+
+    async def greets(reader, writer):
+        with closing(writer), suppress(OSError):
+            writer.write(b"SSH-2.0-x\r\n")
+            await reader.read()
+
+    async def run(refused, dropped, silent) -> None:
+        other = await make(tmp_path, "other")
+        program = await asyncio.start_server(greets, "127.0.0.1", 0)
+        foreign = f"/ip4/127.0.0.1/tcp/{program.sockets[0].getsockname()[1]}"
+        dead = [refused, dropped, silent, other.addresses()[0], foreign]
+        client = await make(tmp_path, "client", seeds=[f"{address}/p2p/{gone}" for address in dead])
+        try:
+            found = await client.diagnose(gone, timeout=2.0)
+            causes = [Cause.REFUSED, Cause.DROPPED, Cause.SILENT, Cause.WRONG_PEER, Cause.NOT_A_PEER]
+            assert [(r.address, r.cause) for r in found.reports] == list(zip(dead, causes, strict=True))
+            assert (found.is_dialable, found.is_connected) == (False, False)
+            assert len({report.remedy for report in found.reports} - {""}) == len(str(found).splitlines()) == 5
+            await until(lambda: all(str(report) in client.unreached()[gone] for report in found.reports), 15)
+
+            assert "no address" in str(await client.diagnose(other.peer_id))
+            found = await client.diagnose(other.peer_id, [*client.addresses(), "nonsense", full(other)])
+            assert [report.cause for report in found.reports] == [Cause.OWN_ADDRESS, Cause.REACHABLE]
+            assert found.is_dialable
+        finally:
+            program.close()
+            await asyncio.gather(client.close(), other.close())
+
+    with reserve(["/ip4/127.0.0.1/tcp/0"]) as closed, hole() as dropped, socket.create_server(("127.0.0.1", 0)) as mute:
+        asyncio.run(run(closed.addresses[0], dropped, f"/ip4/127.0.0.1/tcp/{mute.getsockname()[1]}"))

@@ -25,6 +25,7 @@ from atoll.protocol.wire.identity import load_or_create_identity
 from atoll.protocol.wire.transport import PeerId
 
 from ..stopping import stop
+from ..unit.protocol.libp2p.test_greeting import hole
 
 pytestmark = pytest.mark.real
 
@@ -318,3 +319,24 @@ def test_without_a_place_for_sockets_each_reason_is_given(tmp_path: Path, monkey
     monkeypatch.setattr(p2pd, "_FALLBACKS", (str(tmp_path / "missing"),))
     with pytest.raises(ResourceError, match=r"x: the path is too long.*missing: No such file.*set TMPDIR"):
         PrivateFolder()
+
+
+@pytest.mark.slow
+def test_a_failed_dial_names_the_cause_at_each_address(tmp_path: Path) -> None:
+    async def run(addresses) -> str:
+        folder = PrivateFolder()
+        daemon = await start(folder, tmp_path / "key")
+        try:
+            with pytest.raises(PeerUnreachable) as caught:
+                await daemon.connect(load_or_create_identity(tmp_path / "gone").peer_id, addresses, 40)
+            return str(caught.value)
+        finally:
+            await daemon.stop(0)
+            folder.remove()
+
+    with reserve([LOOPBACK]) as closed, hole() as dropped, socket.create_server(("127.0.0.1", 0)) as mute:
+        refused, silent = closed.addresses[0], f"/ip4/127.0.0.1/tcp/{mute.getsockname()[1]}"
+        text = asyncio.run(run([refused, dropped, silent]))
+    assert f"{refused}: refused" in text
+    assert f"{dropped}: no answer in time, packets are dropped" in text
+    assert f"{silent}: accepts the connection but stays silent" in text

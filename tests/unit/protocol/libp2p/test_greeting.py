@@ -40,7 +40,7 @@ def test_one_that_answers_is_found_behind_those_that_do_not(monkeypatch: pytest.
         async with server, asyncio.timeout(20):
             port = server.sockets[0].getsockname()[1]
             assert await try_ports([*dead, f"/ip4/127.0.0.1/tcp/{port}"]) is None
-            assert not [task for task in asyncio.all_tasks() if "_try_port" in repr(task)], "the others are given up"
+            assert not [task for task in asyncio.all_tasks() if "try_port" in repr(task)], "the others are given up"
 
     with hole() as one, hole() as two, hole() as three:
         asyncio.run(run([one, two, three]))
