@@ -15,6 +15,12 @@ from types import TracebackType
 
 from atoll.protocol.base.errors import AddressError, ResourceError
 
+ALL_INTERFACES = ("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0")
+"""The default listen addresses of nodes and bootstrap peers: any free port, on both IP versions."""
+
+_WILDCARDS = {socket.AF_INET: "0.0.0.0", socket.AF_INET6: "::"}
+_NO_SUCH_FAMILY = (errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT, errno.EADDRNOTAVAIL)
+
 
 class Reservation:
     """Ports held for a daemon that is about to start. Leaving the context manager releases them."""
@@ -41,31 +47,59 @@ class Reservation:
 def reserve(listen: list[str]) -> Reservation:
     """Bind every port in ``listen``, a list of multiaddresses such as ``/ip4/0.0.0.0/tcp/4001``.
 
+    If ``listen`` has the wildcard addresses of both IP versions, a version that this machine lacks is skipped. A
+    wildcard with port 0 gets the same port as the other version's where possible, so users have one port to open.
+
     Raises:
         AddressError: An entry is not a multiaddress with an IP address and a TCP or UDP port.
         ResourceError: A port is taken or not permitted, or the IP address does not belong to this machine.
     """
+    parsed = [(address, *_parse(address)) for address in listen]
+    is_dual = {host for _, _, host, *_ in parsed}.issuperset(_WILDCARDS.values())
     reservation = Reservation()
+    shared: dict[socket.SocketKind, int] = {}
     try:
-        for address in listen:
-            family, host, kind, port, rest = _parse(address)
-            sock = socket.socket(family, kind)
-            reservation._sockets.append(sock)
-            if family == socket.AF_INET6:
-                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        for address, family, host, kind, port, rest in parsed:
+            is_optional = is_dual and host == _WILDCARDS[family]
             try:
-                _bind(sock, kind, host, port)
+                sock = _bound_socket(family, kind, host, port, shared.get(kind, 0) if is_optional else 0)
             except OSError as error:
+                if is_optional and error.errno in _NO_SUCH_FAMILY and (reservation.addresses or address != listen[-1]):
+                    continue
                 raise ResourceError(_explain(address, host, port, error)) from None
-            if hasattr(socket, "SO_REUSEPORT"):
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            reservation._sockets.append(sock)
+            port = sock.getsockname()[1]
+            if is_optional:
+                shared[kind] = port
             version = "ip6" if family == socket.AF_INET6 else "ip4"
             layer = "tcp" if kind == socket.SOCK_STREAM else "udp"
-            reservation.addresses.append("/".join(["", version, host, layer, str(sock.getsockname()[1]), *rest]))
+            reservation.addresses.append("/".join(["", version, host, layer, str(port), *rest]))
     except BaseException:
         reservation.release()
         raise
     return reservation
+
+
+def _bound_socket(
+    family: socket.AddressFamily, kind: socket.SocketKind, host: str, port: int, preferred: int
+) -> socket.socket:
+    """Return a bound socket whose port the daemon can share. If ``port`` is 0, try ``preferred`` first."""
+    sock = socket.socket(family, kind)
+    try:
+        if family == socket.AF_INET6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        try:
+            _bind(sock, kind, host, port or preferred)
+        except OSError:
+            if port or not preferred:
+                raise
+            sock.bind((host, 0))
+        if hasattr(socket, "SO_REUSEPORT"):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
 
 
 def _bind(sock: socket.socket, kind: socket.SocketKind, host: str, port: int) -> None:
@@ -106,6 +140,8 @@ def _explain(address: str, host: str, port: int, error: OSError) -> str:
         )
     if error.errno in (errno.EACCES, errno.EPERM):
         return f"no permission to listen on port {port}; choose a port above 1023"
+    if error.errno in (errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT):
+        return f"cannot listen at {address}: this machine does not support that IP version; use the other one"
     if error.errno == errno.EADDRNOTAVAIL:
         return f"cannot listen at {address}: {host} is not an address of this machine; use one of its own, or 0.0.0.0"
     return f"cannot listen at {address}: {error.strerror or error}"

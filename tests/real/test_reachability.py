@@ -187,3 +187,63 @@ def _end(process: subprocess.Popen[str]) -> None:
     process.wait()
     if process.stdout is not None:
         process.stdout.close()
+
+
+DEFAULT_PEER = """
+import asyncio, json, sys
+from pathlib import Path
+from atoll.protocol.libp2p.ports import ALL_INTERFACES
+from atoll.protocol.libp2p.reachability import ReachabilityWatch
+from atoll.protocol.libp2p.transport import HivemindTransport
+
+async def main():
+    def create(name, **options):
+        return HivemindTransport.create(
+            identity_path=Path(sys.argv[1] + name), run_id=bytes(32), keys=["peers/0"], seeds=sys.argv[3:],
+            validator=lambda *_: True, require_seed=True, **options,
+        )
+    peer = await create("peer", listen=list(ALL_INTERFACES))
+    found = {"addresses": peer.addresses(), "id": peer.peer_id}
+    if sys.argv[3:]:
+        found["dialled back"] = [answer.found for answer in await ReachabilityWatch(peer, list, None).check()]
+        diagnosis = await peer.diagnose(peer.neighbours()[0], [sys.argv[2], sys.argv[3]])
+        found["causes"] = [report.cause for report in diagnosis.reports]
+        await (await create("client", client_mode=True)).close()  # listens on 127.0.0.1 only
+    print(json.dumps(found), flush=True)
+    await asyncio.to_thread(sys.stdin.read)
+    await peer.close()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [4, 6])
+def test_hosts_with_one_ip_version_work_with_the_default_addresses(tmp_path: Path, version: int) -> None:
+    """Two network namespaces that have only IPv6, or only IPv4 with IPv6 switched off."""
+    with contextlib.ExitStack() as stack:
+        try:
+            network = stack.enter_context(Network([1000, 1000], 0.0))
+            hosts = network.addresses if version == 4 else ["fd00:99::1", "fd00:99::2"]
+            for name, host in zip(network.names, hosts, strict=True):
+                if version == 4:
+                    _run("ip", "netns", "exec", name, "sh", "-c", "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6")
+                else:
+                    _run("ip", "-n", name, "-4", "addr", "flush", "dev", "eth0")
+                    _run("ip", "-n", name, "addr", "add", f"{host}/64", "dev", "eth0", "nodad")
+        except Unavailable as error:
+            pytest.skip(str(error))
+        other_version = "/ip6/fd00:99::1/tcp/9" if version == 4 else f"/ip4/{network.addresses[0]}/tcp/9"
+
+        def start(index, *seeds):
+            command = [sys.executable, "-c", DEFAULT_PEER, str(tmp_path / str(index)), other_version, *seeds]
+            inside = partial(enter, network.names[index])
+            process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, preexec_fn=inside)
+            found = json.loads(stack.enter_context(process).stdout.readline())
+            assert [address.split("/")[2] for address in found["addresses"]] == [hosts[index]]
+            return found
+
+        first = start(0)
+        second = start(1, f"{first['addresses'][0]}/p2p/{first['id']}")
+        assert second["dialled back"] == [True]
+        assert second["causes"] == ["no_route", "reachable"]
