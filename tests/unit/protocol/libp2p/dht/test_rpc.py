@@ -157,14 +157,14 @@ def test_requests_are_bounded() -> None:
             with pytest.raises(Exception):  # noqa: B017, PT011 - whatever it is, it goes over the wire
                 await stranger.calls(other, "rpc_find", dht_pb2.FindRequest(keys=keys))
         uneven = dht_pb2.StoreRequest(keys=[key], subkeys=[b"", b""])
-        with pytest.raises(Exception, match="no table"):
+        with pytest.raises(Exception, match="differ in length"):
             await stranger.calls(other, "rpc_store", uneven)
         assert time.process_time() - began < 1
         request = dht_pb2.FindRequest(keys=[key])
         answers = await asyncio.gather(
             *(stranger.calls(other, "rpc_find", request) for _ in range(int(BURST) + 100)), return_exceptions=True
         )
-        assert "more calls" in str(answers[-1])
+        assert "rate limit" in str(answers[-1])
         assert await other.publish()
 
     asyncio.run(run())
@@ -198,7 +198,7 @@ def test_false_records_are_dear(monkeypatch: pytest.MonkeyPatch) -> None:
         answers = await asyncio.gather(
             *(stranger.calls(other, "rpc_store", one) for _ in range(int(BURST))), return_exceptions=True
         )
-        assert "more calls" in str(answers[-1])
+        assert "rate limit" in str(answers[-1])
         assert 0 < checks <= BURST / REFUSED
 
     asyncio.run(run())
