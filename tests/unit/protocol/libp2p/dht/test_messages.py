@@ -85,11 +85,12 @@ def test_anything_else_is_refused(data: bytes) -> None:
 @given(st.binary(max_size=300) | st.binary(max_size=8).map(encode))
 @example(nested(300))
 @example(b"\xc5\x00\x01a")
+@example(b"\xc4")
 def test_values_are_read_in_their_only_form(data: bytes) -> None:
     try:
         value = unpack(data, bytes)
     except PeerMisbehaved:
-        assert data[:1] != b"\xc4" or len(data) != 2 + data[1]
+        assert data[:1] != b"\xc4" or len(data) < 2 or len(data) != 2 + data[1]
     else:
         assert encode(value) == data
 
