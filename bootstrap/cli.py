@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from atoll.protocol.base.shutdown import run_to_end
+from atoll.protocol.libp2p.ports import ALL_INTERFACES
 
 
 def bootstrap(
@@ -39,7 +40,7 @@ def bootstrap(
             "--listen",
             envvar="ATOLL_LISTEN",
             metavar="MULTIADDR",
-            help="Where to accept peers, e.g. /ip4/0.0.0.0/tcp/31337; repeatable. \\[default: /ip4/0.0.0.0/tcp/0]",
+            help="Where to accept peers, e.g. /ip4/0.0.0.0/tcp/31337; repeatable. \\[default: any free port]",
             show_default=False,
         ),
     ] = None,
@@ -94,7 +95,7 @@ def bootstrap(
     ctx.obj["state"] = run.folder
     options = BootstrapOptions(
         run=run,
-        listen=tuple(listen or ("/ip4/0.0.0.0/tcp/0",)),
+        listen=tuple(listen or ALL_INTERFACES),
         announce=tuple(announce or ()),
         peers=tuple(address.strip() for text in peer or () for address in text.split(",")),
         address_file=address_file,

@@ -19,6 +19,7 @@ from atoll.node.runtime.options import Encode, Finish, NodeOptions, ObserverOpti
 from atoll.protocol.base.errors import UsageError, why_unreadable
 from atoll.protocol.base.printable import harmless
 from atoll.protocol.base.shutdown import run_to_end
+from atoll.protocol.libp2p.ports import ALL_INTERFACES
 
 AddressArgument = Annotated[
     str,
@@ -97,7 +98,7 @@ LogOption = Annotated[
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON object on standard output, for scripts.")]
 
-DEFAULT_LISTEN = ("/ip4/0.0.0.0/tcp/0",)
+DEFAULT_LISTEN = ALL_INTERFACES
 LOCAL_LISTEN = ("/ip4/127.0.0.1/tcp/0",)
 
 

@@ -7,6 +7,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from atoll.node.monitor.console import LogStyle
+from atoll.protocol.libp2p.ports import ALL_INTERFACES
 
 
 class Finish(StrEnum):
@@ -46,7 +47,7 @@ class NodeOptions:
     encode: Encode = Encode.auto
     data: Path | None = None
     """Where the run's text lies on this machine, for runs that train on a folder or file of text."""
-    listen: tuple[str, ...] = ("/ip4/0.0.0.0/tcp/0",)
+    listen: tuple[str, ...] = ALL_INTERFACES
     announce: tuple[str, ...] = ()
     client_mode: bool = False
     """Never accept connections from outside (behind a NAT without forwarding)."""
@@ -72,7 +73,7 @@ class ObserverOptions:
     device: str = "auto"
     threads: int = 1
     data: Path | None = None
-    listen: tuple[str, ...] = ("/ip4/0.0.0.0/tcp/0",)
+    listen: tuple[str, ...] = ALL_INTERFACES
     seed: int | None = None
     timeout: float = 60.0
     every: int = 1

@@ -179,6 +179,8 @@ MODULES = {
 NAMES: dict[str, dict[str, str]] = {
     "node.session": {"manifest_of": "protocol.sync.server"},
     "protocol.fragments": {"Accounts": "protocol.averaging.accounts", "early": "protocol.averaging.accounts"},
+    "protocol.simlink": dict.fromkeys(("Nic", "Pipe", "SimStream", "Wire", "WireObserver"), "protocol.sim.stream"),
+    "protocol.simulation": dict.fromkeys(("P", "R", "SimDht"), "protocol.sim.host"),
 }
 """For an old module name, the names that have left it: ``"module"``, or ``"module:NewName"`` after a rename."""
 

@@ -93,7 +93,7 @@ def test_help_shows_what_stands_in_brackets(capsys: pytest.CaptureFixture[str], 
     for command, default in (
         ("node", "[default: one per run in ~/.local/state/atoll]"),
         ("swarm", "[default: as many as fit into --minutes]"),
-        ("bootstrap", "[default: /ip4/0.0.0.0/tcp/0]"),
+        ("bootstrap", "[default: any free port]"),
         ("compare", "[default: one a core]"),
         ("anchor", "[default: the head that most peers have]"),
     ):
@@ -179,7 +179,7 @@ def test_a_run_of_this_machine_alone_is_not_offered_to_others() -> None:
     away = f"/ip4/203.0.113.7/tcp/9/p2p/{PEER}"
     assert where_to_listen(ADDRESS, None) == ("/ip4/127.0.0.1/tcp/0",)
     assert where_to_listen(ADDRESS.replace("/ip4/127.0.0.1/", "/ip6/::1/"), None) == ("/ip4/127.0.0.1/tcp/0",)
-    assert where_to_listen(f"{ADDRESS},{away}", None) == ("/ip4/0.0.0.0/tcp/0",)
+    assert where_to_listen(f"{ADDRESS},{away}", None) == ("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0")
     assert where_to_listen(ADDRESS, ["/ip4/0.0.0.0/tcp/31337"]) == ("/ip4/0.0.0.0/tcp/31337",)
 
 
@@ -195,7 +195,7 @@ def test_a_client_listens_for_nobody_elsewhere(
     monkeypatch.setattr(daemon, "run_node", run_node)
     node = ["node", ADDRESS.replace("127.0.0.1", "203.0.113.7"), "--state", str(tmp_path)]
     assert command_line.run(node) == command_line.run([*node, "--client"]) == 0
-    assert [options.listen for options in found] == [("/ip4/0.0.0.0/tcp/0",), ("/ip4/127.0.0.1/tcp/0",)]
+    assert [options.listen for options in found] == [("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0"), ("/ip4/127.0.0.1/tcp/0",)]
     for option in ("--listen", "--announce"):
         code, message = failure(capsys, *node, "--client", option, "/ip4/203.0.113.8/tcp/31337")
         assert code == 2
