@@ -11,6 +11,7 @@ import typer
 
 from atoll.node.monitor.console import LogStyle
 from atoll.protocol.base.errors import UsageError, why_unreadable
+from atoll.protocol.libp2p.ports import ALL_INTERFACES
 
 AddressArgument = Annotated[
     str,
@@ -88,7 +89,7 @@ LogOption = Annotated[
     ),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON object on standard output, for scripts.")]
-DEFAULT_LISTEN = ("/ip4/0.0.0.0/tcp/0",)
+DEFAULT_LISTEN = ALL_INTERFACES
 LOCAL_LISTEN = ("/ip4/127.0.0.1/tcp/0",)
 
 

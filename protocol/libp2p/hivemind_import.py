@@ -1,10 +1,10 @@
-"""Packages that import their parts when these are asked for, not all of them at once.
+"""Imports the parts of hivemind that atoll uses, without side effects on the rest of the process.
 
-The parts of hivemind that atoll uses, imported so that the import changes nothing else in the process.
+Importing all of hivemind loads torch and scipy, which costs 3 s and 240 MB. Its networking modules need neither and
+load in 0.2 s, so :func:`open_package` makes the enclosing packages lazy.
 
-All of hivemind brings torch and scipy with it: 3 s and 240 MB for every node, in which its parts for the network
-need neither. So only these are imported (0.2 s). That also fixes the start method of ``multiprocessing``, renames the
-log level WARNING, and puts a handler of its own on hivemind's loggers; all three are undone here.
+Importing hivemind also fixes the start method of ``multiprocessing``, renames the log level WARNING, and installs a log
+handler. This module undoes all three.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ from types import ModuleType
 
 
 def open_package(name: str) -> ModuleType:
-    """Import the package ``name`` (and those that it lies in) so that what its ``__init__.py`` imports from elsewhere
-    is imported at its first use.
+    """Import the package ``name`` and its parents, deferring the imports in each ``__init__.py`` until first use.
 
-    For packages that are collections of names: nothing but a docstring, ``from … import …`` and constants. Any other,
-    or one that is imported already, is imported as ever. Raises ModuleNotFoundError.
+    This works for an ``__init__.py`` that contains only a docstring, ``from … import …`` statements and constants. Any
+    other package, or one that is already loaded, is imported normally.
+
+    Raises:
+        ModuleNotFoundError: The package does not exist.
     """
     if name in sys.modules:
         return sys.modules[name]
@@ -34,7 +36,7 @@ def open_package(name: str) -> ModuleType:
     if outer:
         open_package(outer)
     spec = importlib.util.find_spec(name)
-    found = _collected(name, Path(spec.origin)) if spec is not None and spec.origin is not None else None
+    found = _parse_init(name, Path(spec.origin)) if spec is not None and spec.origin is not None else None
     if spec is None or found is None:
         return importlib.import_module(name)
     sources, constants = found
@@ -46,7 +48,7 @@ def open_package(name: str) -> ModuleType:
             origin, original = sources[wanted]
             value = getattr(importlib.import_module(origin), original)
         else:
-            # a module of the package: there as soon as all is imported, which is how others come to rely on it
+            # A normal import would expose submodules as attributes, and other code relies on that.
             path = f"{name}.{wanted}"
             if wanted.startswith("__") or importlib.util.find_spec(path) is None:
                 raise AttributeError(f"module {name!r} has no attribute {wanted!r}")
@@ -61,11 +63,11 @@ def open_package(name: str) -> ModuleType:
     return module
 
 
-def _collected(name: str, init: Path) -> tuple[dict[str, tuple[str, str]], dict[str, object]] | None:
-    """Where each imported name of a package comes from, module and name there, and its constants.
+def _parse_init(name: str, init: Path) -> tuple[dict[str, tuple[str, str]], dict[str, object]] | None:
+    """Parse an ``__init__.py`` into its re-exports, as a map from name to (module, original name), and its constants.
 
-    None for what is no package, or whose ``__init__.py`` does something else too, or names something like a module of
-    the package, whose import would take the name's place.
+    Return None if the package cannot be made lazy: it is a plain module, its ``__init__.py`` runs other code, or it
+    exports a name that importing a submodule of the same name would overwrite.
     """
     if init.name != "__init__.py":
         return None
@@ -87,7 +89,7 @@ def _collected(name: str, init: Path) -> tuple[dict[str, tuple[str, str]], dict[
 
 
 @contextlib.contextmanager
-def _these_parts_alone() -> Iterator[None]:
+def _isolated_import() -> Iterator[None]:
     start_method = multiprocessing.get_start_method(allow_none=True)
     for package in ("hivemind", "hivemind.utils", "hivemind.dht"):
         open_package(package)
@@ -97,7 +99,7 @@ def _these_parts_alone() -> Iterator[None]:
     logging.addLevelName(logging.WARNING, "WARNING")
 
 
-with _these_parts_alone():
+with _isolated_import():
     import hivemind.hivemind_cli
     from hivemind.dht.node import DHTNode
     from hivemind.dht.protocol import DHTProtocol
@@ -108,10 +110,10 @@ with _these_parts_alone():
     from hivemind.utils.multiaddr import Multiaddr
 
 use_hivemind_log_handler("nowhere")
-logging.getLogger("hivemind").setLevel(logging.ERROR)  # its warnings are about what any stranger may send
+logging.getLogger("hivemind").setLevel(logging.ERROR)  # any remote peer can trigger its warnings
 
 P2PD = Path(hivemind.hivemind_cli.__path__[0]) / "p2pd"
-"""The p2p daemon that comes with hivemind: a Go program around go-libp2p."""
+"""The path of hivemind's p2p daemon, a Go program built on go-libp2p."""
 
 
 __all__ = [

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import gc
 import os
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
 import pytest
 
 from atoll.protocol.base.errors import AddressError, PeerUnreachable, ResourceError
+from atoll.protocol.libp2p import p2pd
 from atoll.protocol.libp2p.p2pd import Daemon, DaemonOptions, PrivateFolder, explain, multiaddr_bytes, sweep
 from atoll.protocol.libp2p.pipes import Pipe
 from atoll.protocol.libp2p.ports import reserve
@@ -22,6 +25,7 @@ from atoll.protocol.wire.identity import load_or_create_identity
 from atoll.protocol.wire.transport import PeerId
 
 from ..stopping import stop
+from ..unit.protocol.libp2p.test_greeting import hole
 
 pytestmark = pytest.mark.real
 
@@ -51,10 +55,10 @@ def wait_until_dead(pid: int, seconds: float) -> bool:
     return True
 
 
-async def start(folder: PrivateFolder, identity: Path) -> Daemon:
+async def start(folder: PrivateFolder, identity: Path, **options) -> Daemon:
     load_or_create_identity(identity)
     with reserve([LOOPBACK]) as reserved:
-        return await Daemon.start(DaemonOptions(identity, tuple(reserved.addresses)), folder)
+        return await Daemon.start(DaemonOptions(identity, tuple(reserved.addresses), **options), folder)
 
 
 def test_a_daemon_has_its_own_session_and_leaves_nothing(tmp_path: Path) -> None:
@@ -251,3 +255,88 @@ def test_streams_that_come_as_the_daemon_is_stopped_are_closed(tmp_path: Path) -
 
     asyncio.run(test())
     gc.collect()
+
+
+@pytest.mark.parametrize(
+    ("options", "relays"), [({}, False), ({"client": True}, False), ({"relay_service": True}, True)]
+)
+def test_a_daemon_relays_for_strangers_only_when_asked_to(tmp_path: Path, options, relays) -> None:
+    """Two unrelated daemons try to connect through a third: one reserves a slot there, and the other dials it."""
+
+    async def run() -> None:
+        async with contextlib.AsyncExitStack() as stack:
+
+            async def started(name, **options):
+                folder = PrivateFolder()
+                stack.callback(folder.remove)
+                daemon = await start(folder, tmp_path / name, **options)
+                stack.push_async_callback(daemon.stop, 0)
+                return daemon
+
+            middle = await started("middle", **options)
+            hidden, caller = [await started(name, relay_service=True) for name in ("hidden", "caller")]
+            await hidden.connect(middle.peer_id, middle.addresses, 5)
+            reserving = hidden.open(middle.peer_id, "/libp2p/circuit/relay/0.2.0/hop", 5)
+            if not relays:
+                with pytest.raises(PeerUnreachable, match="does not serve"):
+                    await reserving
+                return
+            pipe = await reserving
+            stack.callback(pipe.close)
+            await pipe.write(memoryview(b"\x02\x08\x00"))  # a HopMessage of type RESERVE
+            await pipe.read_exactly(1)
+            await caller.connect(hidden.peer_id, [f"{middle.addresses[0]}/p2p/{middle.peer_id}/p2p-circuit"], 5)
+            assert hidden.peer_id in await caller.peers()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("lacks", ["locks", "sockets"])
+def test_sockets_avoid_a_drive_that_cannot_hold_them(monkeypatch: pytest.MonkeyPatch, lacks) -> None:
+    owner, name = (p2pd.fcntl, "flock") if lacks == "locks" else (socket.socket, "bind")
+    original = getattr(owner, name)
+    with tempfile.TemporaryDirectory(dir="/tmp") as drive:
+
+        def refuse_on_drive(target, argument):
+            if (os.readlink(f"/proc/self/fd/{target}") if lacks == "locks" else argument).startswith(drive):
+                raise OSError(errno.ENOSYS, "Function not implemented")
+            return original(target, argument)
+
+        monkeypatch.setattr(tempfile, "tempdir", drive)
+        monkeypatch.setattr(owner, name, refuse_on_drive)
+        folder = PrivateFolder()
+        assert folder.intact()
+        folder.remove()
+        assert not folder.path.is_relative_to(drive)
+        assert not os.listdir(drive)
+
+
+def test_without_a_place_for_sockets_each_reason_is_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    long = tmp_path / ("x" * 100)
+    long.mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(long))
+    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
+    monkeypatch.setattr(p2pd, "_FALLBACKS", (str(tmp_path / "missing"),))
+    with pytest.raises(ResourceError, match=r"x: the path is too long.*missing: No such file.*set TMPDIR"):
+        PrivateFolder()
+
+
+@pytest.mark.slow
+def test_a_failed_dial_names_the_cause_at_each_address(tmp_path: Path) -> None:
+    async def run(addresses) -> str:
+        folder = PrivateFolder()
+        daemon = await start(folder, tmp_path / "key")
+        try:
+            with pytest.raises(PeerUnreachable) as caught:
+                await daemon.connect(load_or_create_identity(tmp_path / "gone").peer_id, addresses, 40)
+            return str(caught.value)
+        finally:
+            await daemon.stop(0)
+            folder.remove()
+
+    with reserve([LOOPBACK]) as closed, hole() as dropped, socket.create_server(("127.0.0.1", 0)) as mute:
+        refused, silent = closed.addresses[0], f"/ip4/127.0.0.1/tcp/{mute.getsockname()[1]}"
+        text = asyncio.run(run([refused, dropped, silent]))
+    assert f"{refused}: refused" in text
+    assert f"{dropped}: no answer in time, packets are dropped" in text
+    assert f"{silent}: accepts the connection but stays silent" in text
