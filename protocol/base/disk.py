@@ -20,6 +20,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from .errors import AtollError, DiskFull, ResourceError, StateError
+from .filesystem import sync_folder
 from .state_folder import StateFolder, folder_error
 
 Buffer = bytes | bytearray | memoryview
@@ -174,7 +175,7 @@ class FolderDisk(Disk):
                 if self._left is not None:
                     self._left -= self._spent(began)
             if self._left is None:
-                _sync_folder(target.parent)
+                sync_folder(target.parent)
 
     def hurry(self, seconds: float) -> None:
         self._hurried = time.monotonic()
@@ -222,7 +223,7 @@ class FolderDisk(Disk):
         with self._errors():
             os.replace(self.path / old, self.path / new)
             for folder in {str(Path(old).parent): None, str(Path(new).parent): None}:
-                _sync_folder(self.path / folder)
+                sync_folder(self.path / folder)
 
     def remove(self, name: str) -> None:
         with self._errors():
@@ -361,7 +362,7 @@ def replace_file(target: Path, data: bytes, *, durable: bool = False) -> None:
             temporary.unlink(missing_ok=True)
         raise
     if durable:
-        _sync_folder(target.parent)
+        sync_folder(target.parent)
 
 
 def _write_into(target: Path, found: os.stat_result, data: bytes) -> bool:
@@ -423,11 +424,3 @@ def _reserve(descriptor: int, size: int) -> None:
             if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
                 raise
     os.ftruncate(descriptor, size)
-
-
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -27,6 +27,7 @@ TEXTS = "reason", "message"
 """Fields in words, which may be those of other peers."""
 ROTATE_AT = 64 * 1024 * 1024
 """Bytes after which the file becomes ``events.jsonl.1`` and a new one begins: a volunteer's disk must not fill."""
+_BELOW_QUORUM = "peers that a round needs are here"
 
 
 class EventLog:
@@ -139,14 +140,11 @@ class EventLog:
                 os.close(self._file)
 
 
-_END = "peers that a round needs are here"
-
-
 def missing(here: int, quorum: int) -> str:
     """The reason of a state below the quorum."""
-    return f"{here} of {quorum} {_END}"
+    return f"{here} of {quorum} {_BELOW_QUORUM}"
 
 
 def is_missing(reason: str) -> bool:
     """Whether a reason is :func:`missing`'s."""
-    return reason.endswith(_END)
+    return reason.endswith(_BELOW_QUORUM)

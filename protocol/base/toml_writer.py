@@ -2,30 +2,39 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from tomlkit.items import Array, Item
 
 
 def toml_value(value: Any) -> str:
     """A scalar, or an array of scalars on one line, as TOML; it reads back as the same value."""
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, str):
-        # JSON's escapes are TOML's, but TOML wants DEL escaped, too.
-        return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-    if isinstance(value, int | float):
-        return repr(value)
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(toml_value, value)) + "]"
-    raise TypeError(f"cannot write {type(value).__name__} as TOML")
+    return _item(value).as_string()
 
 
 def toml_array(values: Sequence[Any]) -> str:
     """An array of scalars or of such arrays, one a line when there are several."""
-    if len(values) < 2:
-        return "[" + "".join(map(toml_value, values)) + "]"
-    return "[\n" + "".join(f"    {toml_value(value)},\n" for value in values) + "]"
+    return _array(values).multiline(len(values) > 1).as_string()
+
+
+def _item(value: Any) -> Item:
+    import tomlkit  # Imported here to keep `atoll --help` fast.
+
+    if isinstance(value, list | tuple):
+        return _array(value)
+    if not isinstance(value, str | int | float):
+        raise TypeError(f"cannot write {type(value).__name__} as TOML")
+    return tomlkit.item(value)
+
+
+def _array(values: Sequence[Any]) -> Array:
+    import tomlkit
+
+    array = tomlkit.array()
+    array.extend(map(_item, values))
+    return array
 
 
 def wrapped_comment(line: str, comment: str, column: int = 28, width: int = 120) -> str:

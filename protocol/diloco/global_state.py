@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
@@ -12,6 +11,7 @@ from numpy.typing import NDArray
 
 from atoll.protocol.base.digest import BytesLike, blake3_digest
 from atoll.protocol.base.errors import NonFinite, PeerMisbehaved
+from atoll.protocol.base.host_limits import cores
 from atoll.protocol.codecs.kernels import frozen, table
 
 from .layout import ChunkLayout
@@ -31,7 +31,7 @@ def spread(work: Callable[[int], T], items: Sequence[int], size: int, *, spare: 
     cores that are left alone, for whoever trains there meanwhile."""
     if len(items) * size < PARALLEL_BYTES:
         return [work(item) for item in items]  # and the cores are not even counted, which is a system call
-    workers = min(len(items), 8, max((os.cpu_count() or 1) - spare, 1))
+    workers = min(len(items), 8, max(cores() - spare, 1))
     if workers < 2:
         return [work(item) for item in items]
     with ThreadPoolExecutor(workers, thread_name_prefix="state") as pool:

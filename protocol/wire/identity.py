@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from atoll.protocol.base.errors import AtollError, ResourceError, StateError, why_unreadable
+from atoll.protocol.base.filesystem import sync_folder
 
 from .transport import PeerId
 
@@ -268,26 +269,12 @@ def _create(path: Path, data: bytes) -> None:
             if os.path.lexists(path):
                 return
             os.replace(temporary, path)
-        _sync_folder(path.parent)
+        sync_folder(path.parent)
     finally:
         try:
             os.unlink(temporary)
         except FileNotFoundError:
             pass
-
-
-def _sync_folder(folder: Path) -> None:
-    """Make a new name in ``folder`` survive a power cut, where folders can be synced."""
-    try:
-        descriptor = os.open(folder, os.O_RDONLY)
-    except OSError:
-        return
-    try:
-        os.fsync(descriptor)
-    except OSError:
-        pass
-    finally:
-        os.close(descriptor)
 
 
 def _storage_error(what: str, error: OSError) -> AtollError:

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from atoll.protocol.base.process_limits import PR_SET_PDEATHSIG, prctl
+
 CODE = """
 import ctypes, resource, sys
 ctypes.CDLL(None).prctl(41, 1, 0, 0, 0)  # PR_SET_THP_DISABLE: a huge page is one fault, where there is one
@@ -40,3 +42,9 @@ def resource_page() -> int:
     import resource
 
     return resource.getpagesize()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has prctl")
+def test_prctl_reports_whether_the_kernel_accepted_the_call():
+    assert prctl(PR_SET_PDEATHSIG, 0)
+    assert not prctl(PR_SET_PDEATHSIG, 10_000)

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import struct
+import threading
 
 import numpy as np
 import pytest
@@ -10,7 +11,7 @@ from hypothesis import strategies as st
 from atoll.protocol.base.digest import blake3_digest
 from atoll.protocol.base.errors import ConfigError, NonFinite, PeerMisbehaved
 from atoll.protocol.codecs import kernels
-from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.diloco.global_state import PARALLEL_BYTES, GlobalState, spread
 from atoll.protocol.diloco.initial_weights import TensorSpec, theta0
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.outer_step import outer_step
@@ -191,3 +192,13 @@ def test_wrong_memory_is_refused() -> None:
             GlobalState(LAYOUT, wrong, good)
         with pytest.raises(ValueError, match="momentum"):
             GlobalState(LAYOUT, good, wrong)
+
+
+@pytest.mark.parametrize(("quota", "spare", "threaded"), [(1, 0, False), (2, 1, False), (2, 0, True)])
+def test_spread_respects_the_cpu_quota_of_a_container(monkeypatch, quota, spare, threaded):
+    monkeypatch.setattr("os.cpu_count", lambda: 64)
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(64)), raising=False)
+    monkeypatch.setattr("atoll.protocol.base.host_limits.allowed_processors", lambda: quota)
+    threads = set(spread(lambda _: threading.get_ident(), range(16), PARALLEL_BYTES, spare=spare))
+    assert len(threads) <= quota - spare
+    assert (threading.get_ident() not in threads) == threaded

@@ -1,0 +1,27 @@
+"""File system calls that some drives do not support, such as network, FUSE and FAT drives."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+
+UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM})
+"""The error numbers with which file systems reject a call that they do not implement."""
+
+
+def sync_folder(folder: Path) -> None:
+    """Make new and renamed entries of ``folder`` survive a power cut, if its file system can sync folders.
+
+    Raises:
+        OSError: The disk failed or is full.
+    """
+    try:
+        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        if error.errno not in UNSUPPORTED | {errno.EACCES, errno.EBADF, errno.EISDIR}:
+            raise

@@ -1,0 +1,81 @@
+"""The CPU and memory limits that control groups (cgroups) put on this process, in a container or a service.
+
+``docker run --cpus 2 --memory 2g`` does not change the processor count or the free memory that the system reports. A
+process that starts one thread per reported processor is throttled most of the time, and a process that allocates the
+reported free memory is killed.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+ROOT = Path("/sys/fs/cgroup")
+OWN = Path("/proc/self/cgroup")
+UNLIMITED = 1 << 60
+"""In cgroup v1, a memory limit of at least this many bytes means that there is no limit."""
+
+
+def allowed_processors() -> float:
+    """Return the CPU quota as a number of processors, or infinity if there is no quota."""
+    least = math.inf
+    for folder in _folders("cpu"):
+        quota, period = [*_words(folder / "cpu.max"), "", ""][:2]  # "max 100000" means no limit
+        if not quota:
+            quota, period = (" ".join(_words(folder / f"cpu.cfs_{name}_us")) for name in ("quota", "period"))
+        if quota.isdecimal() and period.isdecimal() and int(quota) and int(period):
+            least = min(least, int(quota) / int(period))
+    return least
+
+
+def free_memory() -> float:
+    """Return the bytes that this process may still allocate, or infinity if there is no limit.
+
+    File cache that the kernel can reclaim at once counts as free.
+    """
+    least = math.inf
+    for folder in _folders("memory"):
+        for most, used, prefix in (
+            ("memory.max", "memory.current", ""),
+            ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+        ):
+            limit, now = "".join(_words(folder / most)), "".join(_words(folder / used))
+            if limit.isdecimal() and now.isdecimal() and int(limit) < UNLIMITED:
+                words = _words(folder / "memory.stat")
+                stat = dict(zip(words[::2], words[1::2], strict=False))
+                files = sum(int(stat.get(f"{prefix}{kind}_file", 0)) for kind in ("active", "inactive"))
+                least = min(least, max(int(limit) - int(now) + files, 0))
+    return least
+
+
+def _folders(controller: str) -> Iterator[Path]:
+    """Yield the folders of this process's cgroup (v1 or v2) and of its ancestors, whose limits all apply.
+
+    A container sees its own group as the root, and the group's listed path may exist only on the host.
+    """
+    for line in os.fsdecode(OWN.read_bytes()).splitlines() if OWN.exists() else []:
+        _, controllers, name = line.split(":", 2)
+        if controllers and controller not in controllers.split(","):
+            continue
+        root = ROOT / controller if controllers else ROOT
+        group = root / name.lstrip("/")
+        yield from [group, *(parent for parent in group.parents if parent.is_relative_to(root))]
+
+
+def _words(path: Path) -> list[str]:
+    try:
+        return path.read_text("ascii", "replace").split()
+    except OSError:
+        return []
+
+
+def cores() -> int:
+    """Return the number of cores that this process can use, at least 1.
+
+    This is the size of its CPU affinity mask (all cores on macOS, which has none), capped at the CPU quota rounded up.
+    """
+    there = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    allowed = allowed_processors()
+    return there if allowed >= there else max(math.ceil(allowed), 1)
