@@ -1,1 +1,1 @@
-"""What the peers of a run must agree on. Knows nothing of models, data sets or devices."""
+"""The protocol that all peers of a run follow. It is independent of models, data sets and devices."""

@@ -1,7 +1,4 @@
-"""Waiting for news, with a limit: cheaper than ``asyncio.timeout`` around an ``asyncio.Event``, without exceptions.
-
-The tasks of one peer: the first that fails ends all.
-"""
+"""Small asyncio tools: a wake-up signal, a polling schedule, and a task group in which one failure cancels all."""
 
 from __future__ import annotations
 
@@ -11,7 +8,10 @@ from typing import Any
 
 
 class Wakeup:
-    """Wakes the tasks that wait for it. :meth:`set` is remembered until :meth:`clear`, :meth:`pulse` is not."""
+    """A signal that wakes waiting tasks. :meth:`set` stays in effect until :meth:`clear`; :meth:`pulse` does not.
+
+    Waiting with a timeout is cheaper than ``asyncio.timeout`` around an ``asyncio.Event`` and raises no exception.
+    """
 
     __slots__ = ("_flag", "_waiters")
 
@@ -20,7 +20,7 @@ class Wakeup:
         self._waiters: list[asyncio.Future[bool]] = []
 
     def set(self) -> None:
-        """Wake all who wait, and whoever waits before it is cleared."""
+        """Wake all waiting tasks, and let later waits return at once until :meth:`clear` is called."""
         self._flag = True
         self.pulse()
 
@@ -28,13 +28,13 @@ class Wakeup:
         self._flag = False
 
     def pulse(self) -> None:
-        """Wake all who wait now."""
+        """Wake the tasks that are waiting now."""
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(True)
 
     async def wait(self, seconds: float) -> bool:
-        """Until woken, at most ``seconds``; whether it was."""
+        """Wait for at most ``seconds``. Return True if the task was woken and False if the wait timed out."""
         if self._flag:
             return True
         loop = asyncio.get_running_loop()
@@ -54,9 +54,12 @@ def _expire(waiter: asyncio.Future[bool]) -> None:
 
 
 class Agenda:
-    """When a task looks again: what changes by news wakes it, what comes due by time alone is noted as it looks.
+    """Decides when a polling loop runs its next pass.
 
-    now: the clock.
+    An event wakes the loop through ``wake``. During a pass, the loop registers its deadlines with :meth:`reached`.
+
+    Args:
+        now: Returns the current time in seconds.
     """
 
     __slots__ = ("_now", "look_at", "wake")
@@ -65,15 +68,15 @@ class Agenda:
         self._now = now
         self.wake = Wakeup()
         self.look_at = float("-inf")
-        """When it looks again, unless woken earlier."""
+        """The time of the next pass, unless an event wakes the loop first."""
 
     def begin(self, seconds: float) -> None:
-        """It looks now, and in so many seconds at the latest."""
+        """Start a pass, and schedule the next one for at most ``seconds`` from now."""
         self.wake.clear()
         self.look_at = self._now() + seconds
 
     def reached(self, moment: float) -> bool:
-        """Whether that moment has come; if not, it looks again then."""
+        """Return whether ``moment`` has passed. If it has not, schedule a pass for that time or sooner."""
         if self._now() >= moment:
             return True
         if moment < self.look_at:
@@ -81,17 +84,17 @@ class Agenda:
         return False
 
     def wait(self) -> Awaitable[bool]:
-        """Until it is to look again."""
+        """Wait until the next pass is due or the loop is woken."""
         return self.wake.wait(max(self.look_at - self._now(), 0.001))
 
 
 class Tasks:
-    """Tasks that live as long as their peer at most."""
+    """The background tasks of one peer. When one task fails, all the others are cancelled."""
 
     def __init__(self) -> None:
         self._all: dict[asyncio.Task[None], None] = {}
         self.failure: BaseException | None = None
-        """What the first of them failed with: a defect, or something that the peer cannot go on with."""
+        """The first exception that a task raised: a bug, or an error that the peer cannot recover from."""
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str | None = None) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work, name=name)
@@ -107,7 +110,7 @@ class Tasks:
                 other.cancel()
 
     async def end(self) -> None:
-        """Cancel all, and what they start meanwhile."""
+        """Cancel all tasks and wait for them, including any that they spawn while they end."""
         while tasks := list(self._all):
             for task in tasks:
                 task.cancel()

@@ -1,7 +1,8 @@
-"""Canonical JSON (RFC 8785, the JSON Canonicalization Scheme): one value, one byte string, in every language.
+"""Canonical JSON (RFC 8785), which gives each value exactly one byte string in every programming language.
 
-Keys sorted, no blanks, UTF-8, numbers as ECMAScript writes them: 1.0 is ``1``, 0.00001 is ``0.00001``, 1e-7 is
-``1e-7``. Restricted to what manifests hold: ASCII keys, integers within ±2^53, finite floats.
+The output is UTF-8 with sorted keys and no whitespace. Numbers are written as in ECMAScript: 1.0 is ``1``, 0.00001 is
+``0.00001`` and 1e-7 is ``1e-7``. Only what manifests contain is supported: ASCII keys, integers within ±2^53 and finite
+floats.
 """
 
 from __future__ import annotations
@@ -15,7 +16,11 @@ MAX_INTEGER = 2**53
 
 
 def canonical_json(value: Any) -> bytes:
-    """The canonical form. Raises ValueError for what has none (NaN, huge integers, other types, surrogates)."""
+    """Return the canonical encoding of ``value``.
+
+    Raises:
+        ValueError: The value contains NaN, a huge integer, a surrogate character or an unsupported type.
+    """
     pieces: list[str] = []
     _write(value, pieces)
     return "".join(pieces).encode()
@@ -25,7 +30,7 @@ def _write(value: Any, pieces: list[str]) -> None:
     if value is True or value is False:
         pieces.append("true" if value else "false")
     elif isinstance(value, str):
-        # json escapes exactly what RFC 8785 does: " \ and control characters, the short forms where there are any.
+        # json.dumps escapes the same characters as RFC 8785 (quote, backslash, controls), with the same short forms.
         pieces.append(json.dumps(value, ensure_ascii=False))
     elif isinstance(value, int | float):
         pieces.append(number(value))
@@ -49,7 +54,7 @@ def _write(value: Any, pieces: list[str]) -> None:
 
 
 def number(value: int | float) -> str:
-    """A number as ECMAScript's ``String(value)`` writes it: the shortest digits that read back as the same float64."""
+    """Format a number like ECMAScript's ``String(value)``, with the fewest digits that parse to the same float64."""
     if isinstance(value, int):
         if abs(value) > MAX_INTEGER:
             raise ValueError(f"no canonical form for the integer {value}: beyond ±2^53")
@@ -60,7 +65,7 @@ def number(value: int | float) -> str:
         return "0"
     if value < 0:
         return "-" + number(-value)
-    mantissa, _, exponent = repr(value).partition("e")  # repr gives the shortest digits; only their layout differs
+    mantissa, _, exponent = repr(value).partition("e")  # repr() finds the same digits but lays them out differently.
     whole, _, fraction = mantissa.partition(".")
     point = len(whole) + int(exponent or 0)
     digits = whole + fraction

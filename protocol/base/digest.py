@@ -1,4 +1,4 @@
-"""BLAKE3, the one hash of the protocol."""
+"""BLAKE3, the only hash function of the protocol."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import TypeAlias
 from blake3 import blake3
 
 BytesLike: TypeAlias = bytes | bytearray | memoryview
-"""Anything the codecs, the digests and the transport take as bytes."""
+"""The buffer types that codecs, digests and transports accept."""
 
 
 def blake3_digest(*parts: BytesLike) -> bytes:
-    """BLAKE3 (32 bytes) of the parts, as if they were one byte string: nothing marks where a part ends."""
+    """Return the 32-byte BLAKE3 hash of the concatenated parts. The boundaries between parts do not affect it."""
     hasher = blake3()
     for part in parts:
         hasher.update(part)

@@ -1,9 +1,10 @@
-"""Where a peer keeps bytes that must survive a crash: a folder on disk, or memory that plays one.
+"""Crash-safe file storage, backed by a folder or, in simulations, by memory.
 
-The store of a run (:mod:`atoll.protocol.storage.store`) is the same on both. Names are relative, with ``/`` between
-folder and file; one level of folders. Every method may be called from any thread. Errors are those of
-:func:`disk_error`, but a missing file is ``FileNotFoundError`` and a file that cannot be read is ``OSError``: both
-are ordinary to the store, which reports and goes on.
+:mod:`atoll.protocol.storage.store` works on either. File names are relative, have at most one folder level and use
+``/`` as the separator. Every method may be called from any thread.
+
+Failures raise the errors of :func:`disk_error`, except that reading raises ``FileNotFoundError`` for a missing file and
+``OSError`` for an unreadable one. The store expects those two, reports them and continues.
 """
 
 from __future__ import annotations
@@ -28,74 +29,80 @@ FOLDERS = ("log", "checkpoints", "taken", "incoming", "lineage", "damaged")
 TEMPORARY = ".tmp"
 _WHOLE = 1 << 62
 SYNC_EVERY = 64 << 20
-"""Bytes written to a file before the disk is waited for, which then is never far behind."""
+"""Large files are synced after this many bytes, so that little unwritten data builds up."""
 REFUSED = (ResourceError, StateError)
-"""What a write to a disk raises that is full, broken, read-only or another's (:func:`disk_error`). No run ends of that:
-it goes on, and says what was not kept."""
+"""The errors that a write raises when the disk is full, broken, read-only or not writable by this user.
+
+They never end a run: the peer reports what it could not save and continues.
+"""
 
 
 class Disk(ABC):
-    """Named byte strings that survive a crash, each replaced whole or not at all."""
+    """A set of named files that survive a crash. Each write replaces a file atomically."""
 
     @abstractmethod
     def names(self, folder: str) -> list[str]:
-        """The files in a folder, as ``folder/file``, sorted."""
+        """Return the sorted names of the files in ``folder``, each as ``folder/file``."""
 
     @abstractmethod
     def size(self, name: str) -> int:
-        """Bytes of a file; -1 when there is none."""
+        """Return the size of a file in bytes, or -1 if it does not exist."""
 
     @abstractmethod
     def read(self, name: str, offset: int = 0, length: int = _WHOLE) -> bytes:
-        """At most ``length`` bytes from ``offset``; fewer at the end of the file."""
+        """Read up to ``length`` bytes starting at ``offset``. The result is shorter at the end of the file."""
 
     @abstractmethod
     def write(self, name: str, pieces: Iterable[Buffer]) -> None:
-        """Write or replace a file, atomically and durably: after a crash it is there whole, or as it was before."""
+        """Write a file atomically and durably. After a crash it has either its old or its complete new content."""
 
     @abstractmethod
     def allocate(self, name: str, size: int) -> None:
-        """Make a file of ``size`` bytes to be filled by :meth:`patch`, its space reserved. Replaces an older one."""
+        """Create or replace a file of ``size`` bytes and reserve its space. :meth:`patch` then fills it."""
 
     @abstractmethod
     def patch(self, name: str, offset: int, data: Buffer) -> None:
-        """Overwrite bytes in place. Neither atomic nor durable; :meth:`sync` makes it durable."""
+        """Overwrite bytes in place. The change is not atomic, and is durable only after :meth:`sync`."""
 
     @abstractmethod
     def sync(self, name: str) -> None:
-        """Make what was patched durable."""
+        """Make the changes from :meth:`patch` durable."""
 
     @abstractmethod
     def rename(self, old: str, new: str) -> None:
-        """Rename, durably; replaces ``new``."""
+        """Rename a file durably, replacing ``new`` if it exists."""
 
     @abstractmethod
     def remove(self, name: str) -> None:
-        """Remove a file; nothing happens when there is none."""
+        """Remove a file if it exists."""
 
     @abstractmethod
     def hurry(self, seconds: float) -> None:
-        """This process is about to end: :meth:`write` leaves the rest to the operating system, as durable as whoever
-        reads it can check, and ends with a :class:`ResourceError` when from now on so many seconds were spent in it."""
+        """Switch to fast writes because the process is about to exit.
+
+        From now on :meth:`write` skips fsync, so readers must verify what they load. Once writes have taken ``seconds``
+        in total, it raises :class:`ResourceError`.
+        """
 
     @abstractmethod
     def close(self) -> None:
-        """Let the place go. Idempotent."""
+        """Release the storage. Calling this again has no effect."""
 
 
 class FolderDisk(Disk):
-    """A private folder (mode 0700), locked for this process.
+    """A :class:`Disk` in a private folder (mode 0700) that is locked for this process.
 
-    Raises :class:`~atoll.protocol.base.errors.StateLocked` when another process holds it, and the errors of
-    :func:`disk_error` when it cannot be used.
+    Raises:
+        StateLocked: Another process holds the folder.
+        AtollError: The folder cannot be used; see :func:`disk_error`.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._left: float | None = None
-        """Seconds that writing may still take; None: as many as it needs."""
+        """The seconds that writes may still take after :meth:`hurry`, or None if there is no limit."""
         self._hurried = 0.0
-        """Since when, on the monotonic clock."""
+        """The monotonic time at which :meth:`hurry` was called."""
         with self._errors():
             path.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._lock = StateFolder(path)
@@ -182,7 +189,7 @@ class FolderDisk(Disk):
         self._left = seconds
 
     def _spent(self, began: float) -> float:
-        """Seconds that count of a write that began then."""
+        """Return the seconds that a write started at ``began`` has taken since :meth:`hurry` was called."""
         return time.monotonic() - max(began, self._hurried)
 
     def _flush(self, descriptor: int) -> None:
@@ -237,12 +244,14 @@ class FolderDisk(Disk):
 
 
 class MemoryDisk(Disk):
-    """A disk in memory, for the simulated network and for peers that keep nothing.
+    """A :class:`Disk` in memory, for simulations and for peers that save nothing.
 
-    capacity: bytes that fit, or None for no limit. failing: the error number with which whatever would change it ends,
-    and with EIO reading too; 0 for none. The object outlives its store, as a disk outlives a process; give
-    it to the next :class:`~atoll.protocol.storage.store.Store` to play a restart, or damage ``files`` to play an old
-    disk.
+    The object outlives its store. Pass it to a new :class:`~atoll.protocol.storage.store.Store` to simulate a restart,
+    or edit ``files`` to simulate corruption. Set ``failing`` to an error number to make every change fail with it;
+    ``EIO`` makes reads fail too, and 0 turns failures off.
+
+    Args:
+        capacity: The total size limit in bytes, or None for no limit.
     """
 
     def __init__(self, capacity: int | None = None) -> None:
@@ -321,11 +330,11 @@ class MemoryDisk(Disk):
 
 
 def disk_error(path: Path, error: OSError) -> AtollError:
-    """The error of this project for an operating system's complaint; :class:`DiskFull` when space ran out."""
-    # EFBIG: the process's own limit of file size, or the file system's, which to us is the same as no space.
+    """Convert an ``OSError`` about ``path`` into an atoll error. Lack of space becomes :class:`DiskFull`."""
+    # EFBIG is the file size limit of the process or the file system, which has the same effect as a full disk.
     if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         reason = "file size limit reached" if error.errno == errno.EFBIG else "no space left on the disk"
-        return DiskFull(f"{reason} of {path}; free some, or choose another place with --state")
+        return DiskFull(f"{reason} of {path}; free some, or choose another folder with --state")
     if error.errno == errno.EIO:
         return ResourceError(
             f"the disk of {path} reports input/output errors; check it, or choose another with --state"
@@ -334,10 +343,18 @@ def disk_error(path: Path, error: OSError) -> AtollError:
 
 
 def replace_file(target: Path, data: bytes, *, durable: bool = False) -> None:
-    """Write or replace a file as a whole: whoever reads it, and whatever happens, finds the old or the new one.
+    """Write a file atomically, so that readers always see either the old or the complete new content.
 
-    Links stay, and so do permissions. What is no regular file (``/dev/stdout``, a pipe) is written to. durable: also
-    after a power cut. Raises OSError, and leaves nothing of the new one then.
+    Symbolic links and permissions are preserved. A target that is not a regular file, such as ``/dev/stdout`` or a
+    pipe, is written to directly.
+
+    Args:
+        target: The file to create or replace.
+        data: The new content.
+        durable: Sync the file so that it also survives a power cut.
+
+    Raises:
+        OSError: The write failed. No partial file is left behind.
     """
     try:
         found = target.stat()
@@ -366,9 +383,9 @@ def replace_file(target: Path, data: bytes, *, durable: bool = False) -> None:
 
 
 def _write_into(target: Path, found: os.stat_result, data: bytes) -> bool:
-    """Write to what must not be replaced; False when it is a file like others."""
+    """Write directly to a target that must not be replaced. Return False, without writing, for an ordinary file."""
     for number in (1, 2):
-        if os.path.samestat(found, os.fstat(number)):  # what this process prints to, a regular file perhaps
+        if os.path.samestat(found, os.fstat(number)):  # Our own stdout or stderr, which may be a regular file.
             _write_all(number, data)
             return True
     if stat.S_ISREG(found.st_mode):
@@ -379,22 +396,22 @@ def _write_into(target: Path, found: os.stat_result, data: bytes) -> bool:
 
 
 def temporary_home() -> Path:
-    """Where temporary files go. Raises :class:`ResourceError` where there is no such place."""
+    """Return the system's folder for temporary files. Raises :class:`ResourceError` if there is none."""
     try:
         return Path(tempfile.gettempdir())
     except OSError as error:
         raise ResourceError(
-            f"there is no place for temporary files ({error.strerror or error}); free some space, or set TMPDIR to a "
+            f"there is no folder for temporary files ({error.strerror or error}); free some space, or set TMPDIR to a "
             "folder that can be written"
         ) from None
 
 
 @contextlib.contextmanager
 def temporary_folder(prefix: str) -> Iterator[Path]:
-    """A folder that is gone at the end. Raises :class:`ResourceError`.
+    """Create a temporary folder and remove it on exit. Raises :class:`ResourceError` if it cannot be created.
 
-    Outside of the event loop that works in it: threads that nobody waits for may still write there when a task is
-    cancelled, and the end of a loop waits for them.
+    Enter this context outside the event loop that uses the folder. Worker threads of a cancelled task may still be
+    writing there, and only the shutdown of the loop waits for them.
     """
     home = temporary_home()
     try:
@@ -415,7 +432,7 @@ def _write_all(descriptor: int, piece: Buffer) -> None:
 
 
 def _reserve(descriptor: int, size: int) -> None:
-    """Make the file ``size`` bytes long, its blocks reserved where the system can, so that space runs out now."""
+    """Extend a file to ``size`` bytes and, if possible, reserve its blocks so that a full disk is noticed now."""
     if size and hasattr(os, "posix_fallocate"):
         try:
             os.posix_fallocate(descriptor, 0, size)

@@ -1,37 +1,37 @@
-"""The one exception tree of atoll.
+"""The exception hierarchy of atoll, with exit codes.
 
 ::
 
     AtollError                      exit code
-    ├── UsageError                  2   the command was called wrongly
-    ├── ConfigError                 3   a manifest or a config is wrong
+    ├── UsageError                  2   the command line is invalid
+    ├── ConfigError                 3   a manifest or configuration is invalid
     │   ├── NonFinite               3   NaN or infinite numbers: the training diverged
     │   ├── ManifestError           3
     │   │   └── SignatureError      3   a manifest whose signature does not verify
-    ├── NetworkError                4   an address is wrong or nobody answers
-    │   ├── AddressError            4   a run address that cannot be read
+    ├── NetworkError                4   an address is invalid or unreachable
+    │   ├── AddressError            4   a run address that cannot be parsed
     │   ├── TransportError          4   (see below; normally handled inside the protocol)
-    │   │   ├── PeerUnreachable         nobody answers there                                    gone
-    │   │   ├── StreamClosed            the stream ended before its explicit end                gone
-    │   │   ├── PeerSlow                it lives, and does not do its part in time              slow
-    │   │   ├── PeerMisbehaved          the peer broke the protocol (attributed to it)          hostile
+    │   │   ├── PeerUnreachable         the peer does not answer                                gone
+    │   │   ├── StreamClosed            the stream ended before its end marker                  gone
+    │   │   ├── PeerSlow                the peer is alive but misses a deadline                 slow
+    │   │   ├── PeerMisbehaved          the peer violated the protocol                          hostile
     │   │   │   └── FrameTooLarge       a frame above the reader's limit                        hostile
-    │   │   └── NetworkDown             this machine's own way out is down                      local
-    │   └── WrongRun                4   the other side serves another run
+    │   │   └── NetworkDown             the local network is down                               local
+    │   └── WrongRun                4   the remote peer serves another run
     ├── DataError                   5   training data missing, empty or different
     ├── StateError                  6   a state folder or a checkpoint is unusable
     │   ├── CheckpointError         6   truncated, of another run or of another model
     │   └── StateLocked             6   a second node on the same state folder
     ├── ResourceError               7   port, disk, memory or device
     │   └── DiskFull                7   no space left; a run goes on without checkpoints
-    ├── VersionError                8   the run speaks another protocol version
-    ├── SimulationError             1   a simulated run cannot go on (tests and tools only)
+    ├── VersionError                8   the run uses another protocol version
+    ├── SimulationError             1   a simulation cannot continue (tests and tools only)
     └── RoundVoid                   -   a round ended without a commit (never reaches the user)
 
-Exit codes are stable: 0 done, 1 a defect in atoll, 130 Ctrl-C; the others stand above. A message says what was
-expected, what was found and what to do.
+Exit codes are stable. Besides those above, 0 means success, 1 a bug in atoll and 130 Ctrl-C. A message should say what
+was expected, what was found and what to do.
 
-Whose fault an error is (:class:`Fault`) stands at the right; where nothing stands it is local, and no peer is blamed.
+The right-hand column gives each error's :class:`Fault`. Errors without an entry are local and blame no peer.
 """
 
 from __future__ import annotations
@@ -43,29 +43,29 @@ from typing import ClassVar
 
 
 class Fault(Enum):
-    """Where the cause of a failure between two peers lies. Only the first three are the other peer's."""
+    """The cause of a failure between two peers. Every value but ``LOCAL`` blames the other peer."""
 
     GONE = "gone"
-    """It cannot be reached, or the stream to it broke: it, or something on the way, is no longer there."""
+    """The peer is unreachable or its stream broke, because it or a link to it is down."""
     SLOW = "slow"
-    """It lives, and does not do in time what it owes."""
+    """The peer is alive but misses its deadlines."""
     HOSTILE = "hostile"
-    """It broke the protocol."""
+    """The peer violated the protocol."""
     LOCAL = "local"
-    """This machine: its disk, its memory, its own way to the network."""
+    """The cause is on this machine: its disk, memory or network connection."""
 
 
 class AtollError(Exception):
-    """Root of every error that atoll raises on purpose. ``exit_code`` is what the command line ends with."""
+    """The base class of all errors that atoll raises on purpose. The command line exits with ``exit_code``."""
 
     exit_code = 1
     fault: ClassVar[Fault] = Fault.LOCAL
 
 
 def fault_of(error: BaseException) -> Fault:
-    """Whose fault a failure is that came up while something was done with a peer.
+    """Return who is to blame for an error that occurred while talking to a peer.
 
-    A wait that ran out is the peer's slowness; what is not atoll's own error (a full disk, no memory) is local.
+    A timeout means that the peer is slow. Any other error from outside atoll, such as a full disk, is local.
     """
     if isinstance(error, AtollError):
         return error.fault
@@ -73,7 +73,7 @@ def fault_of(error: BaseException) -> Fault:
 
 
 def why_unreadable(path: str | os.PathLike[str], error: OSError) -> str:
-    """Why a file that a user has named cannot be read, in words: a message begins with it and says what to do."""
+    """Explain why a file that the user named cannot be read. The caller appends the remedy."""
     kinds = {
         errno.ENOENT: f"there is no file {path}",
         errno.EISDIR: f"{path} is a folder, not a file",
@@ -85,71 +85,71 @@ def why_unreadable(path: str | os.PathLike[str], error: OSError) -> str:
 
 
 class UsageError(AtollError):
-    """The command was called wrongly."""
+    """The command line is invalid."""
 
     exit_code = 2
 
 
 class ConfigError(AtollError):
-    """A manifest or a config is wrong."""
+    """A manifest or configuration is invalid."""
 
     exit_code = 3
 
 
 class NonFinite(ConfigError):
-    """Parameters, gradients or an average hold NaN, infinities or absurd magnitudes: the training diverged."""
+    """Training diverged: parameters, gradients or an average contain NaN, infinite or extremely large values."""
 
 
 class ManifestError(ConfigError):
-    """A manifest is wrong: unknown key, wrong type, out of range, contradiction."""
+    """A manifest has an unknown key, a wrong type, a value out of range or contradictory settings."""
 
 
 class SignatureError(ManifestError):
-    """A manifest whose signature is missing or does not verify."""
+    """A manifest's signature is missing or does not verify."""
 
 
 class NetworkError(AtollError):
-    """An address is wrong or nobody answers there."""
+    """An address is invalid or unreachable."""
 
     exit_code = 4
 
 
 class AddressError(NetworkError):
-    """A run address or multiaddress that cannot be read."""
+    """A run address or multiaddress cannot be parsed."""
 
 
 class WrongRun(NetworkError):
-    """The other side serves another run than the one asked for."""
+    """The remote peer serves a different run from the one requested."""
 
 
 class TransportError(NetworkError):
-    """Something between two peers failed; the protocol handles it."""
+    """Communication with a peer failed. The protocol normally recovers from this."""
 
     fault = Fault.GONE
 
 
 class PeerUnreachable(TransportError):
-    """Nobody answers at that peer, in the time given."""
+    """The peer did not answer before the timeout."""
 
 
 class StreamClosed(TransportError):
-    """The stream ended before its explicit end, or was used after it."""
+    """The stream ended before its end marker, or was used after it was closed."""
 
 
 class PeerSlow(TransportError):
-    """A peer lives, and does not do in time what it owes."""
+    """The peer is alive but missed a deadline."""
 
     fault = Fault.SLOW
 
 
 class NetworkDown(TransportError):
-    """This machine's own way to the network is down (its p2p daemon restarts): says nothing about any peer."""
+    """The local network is down, for example while the p2p daemon restarts. No peer is to blame."""
 
     fault = Fault.LOCAL
 
 
 class PeerMisbehaved(TransportError):
-    """A peer broke the protocol. ``peer`` names it."""
+    """A peer violated the protocol. ``peer`` is its id, if known."""
 
     fault = Fault.HOSTILE
 
@@ -159,7 +159,7 @@ class PeerMisbehaved(TransportError):
 
 
 class FrameTooLarge(PeerMisbehaved):
-    """A frame above the limit that the reader set; it was not read into memory."""
+    """A frame exceeds the reader's size limit. It was not read into memory."""
 
 
 class DataError(AtollError):
@@ -183,24 +183,24 @@ class StateLocked(StateError):
 
 
 class ResourceError(AtollError):
-    """A port is taken, a disk full or read-only, a device absent, memory exhausted."""
+    """A port is taken, a disk is full or read-only, a device is missing or memory is exhausted."""
 
     exit_code = 7
 
 
 class DiskFull(ResourceError):
-    """No space left for the state folder. What was there stays as it was; a run goes on without writing."""
+    """The state folder's disk is full. Existing files are intact, and a run continues without saving."""
 
 
 class VersionError(AtollError):
-    """The run speaks another protocol version than this atoll."""
+    """The run uses a protocol version that this version of atoll does not support."""
 
     exit_code = 8
 
 
 class RoundVoid(AtollError):
-    """A round ended without a commit; everything in it is as if never sent."""
+    """A round was aborted without a commit. An aborted round changes nothing."""
 
 
 class SimulationError(AtollError):
-    """A simulated run cannot go on: a deadlock, a task that spins, or its time is over."""
+    """A simulation cannot continue because of a deadlock, a busy loop or its time limit."""

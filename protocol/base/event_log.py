@@ -1,9 +1,8 @@
-"""The event log: one JSON object a line, appended by the process whose life it tells.
+"""The event log: a file of JSON lines in which a node or bootstrap peer records what it does.
 
-Every line has ``t`` (seconds since 1970), ``event`` and ``peer``. The events and their fields stand in
-:mod:`atoll.node.monitor.events`; the bootstrap peer writes the same kind of file.
-
-That too few peers for a round are here, in words: as the reason of a state, and read again where it is shown.
+Every line has the fields ``t`` (Unix time), ``event`` and ``peer``. :mod:`atoll.node.monitor.events` lists the events
+and their other fields. :func:`missing` and :func:`is_missing` write and recognise the ``reason`` field of a peer that
+is waiting for a quorum.
 """
 
 from __future__ import annotations
@@ -24,17 +23,23 @@ from .state_folder import folder_error
 
 EVENT_FILE = "events.jsonl"
 TEXTS = "reason", "message"
-"""Fields in words, which may be those of other peers."""
+"""The free-text fields. They may quote other peers, so they are sanitised."""
 ROTATE_AT = 64 * 1024 * 1024
-"""Bytes after which the file becomes ``events.jsonl.1`` and a new one begins: a volunteer's disk must not fill."""
+"""At this size in bytes the log is renamed to ``events.jsonl.1`` and restarted, so that it cannot fill the disk."""
 _BELOW_QUORUM = "peers that a round needs are here"
 
 
 class EventLog:
-    """Appends events to a file; safe to use from several threads.
+    """Appends events to a file. The methods are thread-safe.
 
-    path: the file, or None to write none (``echo`` still sees the events). ``echo`` is called with each event, for a
-    console. A disk that fills later does not stop the process: the events that did not fit are counted in ``dropped``.
+    A full disk does not stop the process: events that cannot be written are counted in ``dropped``.
+
+    Args:
+        path: The log file, or None to write no file.
+        peer: The id of the peer that owns the log.
+        echo: Called with every event, for example to show it on a console.
+        clock: Returns the Unix time.
+        rotate_at: The size in bytes at which the file is rotated.
     """
 
     def __init__(
@@ -65,14 +70,14 @@ class EventLog:
     def _open(self, path: Path) -> None:
         self._file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
         size = os.fstat(self._file).st_size
-        # A crash may have left half a line; what follows must not be glued to it.
+        # A crash may have left a partial line, which must not swallow the next event.
         if size and os.pread(self._file, 1, size - 1) != b"\n":
             os.write(self._file, b"\n")
 
     def write(self, event: str, /, **fields: Any) -> None:
-        """Append one event. Bytes (ids, digests) are written as hex; NaN and infinity as null.
+        """Append one event. Bytes are written as hex, and NaN and infinity as null.
 
-        A field ``peer`` is about another peer and is written as ``from``: ``peer`` is whose log this is.
+        A field named ``peer`` is stored as ``from``, because ``peer`` always names the owner of the log.
         """
         record: dict[str, Any] = {"t": round(self._clock(), 3), "event": event, "peer": self.peer}
         for key, value in fields.items():
@@ -89,7 +94,7 @@ class EventLog:
                         try:
                             self._rotate(self.path)
                         except OSError:
-                            # The next event tries again; meanwhile there is room for as much once more.
+                            # The next event retries the rotation. Until then the file may grow to twice its limit.
                             if size > 2 * self._rotate_at:
                                 raise
                     try:
@@ -97,7 +102,7 @@ class EventLog:
                     except OSError as error:
                         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                             raise
-                        # The newest events are what health checks read; the older ones give way to them.
+                        # Health checks read the newest events, so delete the rotated log to make room.
                         self.path.with_name(self.path.name + ".1").unlink()
                         self._append(line)
                 except OSError:
@@ -106,19 +111,19 @@ class EventLog:
             self._echo(record)
 
     def _append(self, line: bytes) -> None:
-        """A whole line, or nothing; raises OSError. Half a line would swallow the first event after there is room."""
+        """Append a whole line, or raise OSError and append nothing. A partial line would corrupt the next event."""
         size = os.fstat(self._file).st_size
         if os.write(self._file, line) < len(line):
             os.ftruncate(self._file, size)
-            raise OSError(errno.ENOSPC, "only a part of a line has found room")
+            raise OSError(errno.ENOSPC, "only part of the line could be written")
 
     def _rotate(self, path: Path) -> None:
-        """Begin a new file; raises OSError, and then the old one goes on."""
+        """Start a new log file. If this raises OSError, the old file stays in use."""
         new = path.with_name(path.name + ".new")
         opened = os.open(new, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
         kept = path.with_name(path.name + ".1")
         try:
-            with contextlib.suppress(FileNotFoundError):  # somebody has removed it
+            with contextlib.suppress(FileNotFoundError):  # The log may have been deleted.
                 os.replace(path, kept)
             try:
                 os.replace(new, path)
@@ -128,12 +133,12 @@ class EventLog:
         except OSError:
             os.close(opened)
             raise
-        # Never a closed number in _file: the system gives it to whatever is opened next.
+        # Swap before closing: the system reuses a closed descriptor's number for the next file it opens.
         old, self._file = self._file, opened
         os.close(old)
 
     def close(self) -> None:
-        """Close the file. Idempotent; later events reach only ``echo``."""
+        """Close the file if it is open. Later events go only to ``echo``."""
         with self._lock:
             if not self._closed:
                 self._closed = True
@@ -141,10 +146,10 @@ class EventLog:
 
 
 def missing(here: int, quorum: int) -> str:
-    """The reason of a state below the quorum."""
+    """Return the ``reason`` text of a peer that sees only ``here`` of the ``quorum`` peers that a round needs."""
     return f"{here} of {quorum} {_BELOW_QUORUM}"
 
 
 def is_missing(reason: str) -> bool:
-    """Whether a reason is :func:`missing`'s."""
+    """Return whether ``reason`` was produced by :func:`missing`."""
     return reason.endswith(_BELOW_QUORUM)

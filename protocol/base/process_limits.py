@@ -1,7 +1,4 @@
-"""What the C library does with memory that was freed: a process that moves chunks should keep it.
-
-How many files and sockets this process may have open.
-"""
+"""Process-wide operating system settings: malloc thresholds, the open-file limit and Linux's ``prctl``."""
 
 from __future__ import annotations
 
@@ -11,14 +8,14 @@ import sys
 from collections.abc import Callable
 
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
-"""Of ``mallopt`` in glibc's malloc.h."""
+"""The ``mallopt`` parameter numbers from glibc's malloc.h."""
 LARGEST = 32 << 20
-"""Bytes; glibc takes no more. What is larger still comes from and goes back to the system on its own."""
+"""The largest block, in bytes, that glibc lets the heap serve. Larger blocks are always mapped individually."""
 KEPT = 64 << 20
-"""Bytes of freed memory that stay with the process, at most, at the end of each heap."""
+"""The most bytes of freed memory that the process retains at the top of each heap."""
 
 ENOUGH = 1 << 16
-"""More than the streams that :mod:`atoll.protocol.wire.stream_quota` has places for, those to others, and files."""
+"""The open-file limit to request. It covers all incoming stream quotas, outgoing streams and files."""
 
 PR_SET_PDEATHSIG = 1
 """The :func:`prctl` option that sets the signal a process receives when its parent dies."""
@@ -27,30 +24,33 @@ PR_SET_CHILD_SUBREAPER = 36
 
 
 def keep_freed_memory() -> bool:
-    """Keep freed blocks up to :data:`LARGEST` for the next ones, in the whole process; False where there is no glibc.
+    """Make malloc reuse freed blocks of up to :data:`LARGEST` bytes. Return False if glibc is not in use.
 
-    Chunks of about a megabyte come and go by the hundred in a round. By default each is mapped anew, and the kernel's
-    clearing and mapping of their pages took a fifth of a peer's CPU time (docs/benchmarks.md).
+    A round allocates and frees hundreds of chunks of about a megabyte. By default glibc maps each one afresh, and
+    mapping and zeroing those pages takes about a fifth of a peer's CPU time (docs/benchmarks.md).
     """
     try:
         mallopt = ctypes.CDLL(None).mallopt
-    except (OSError, AttributeError, TypeError):  # another C library, or another system
+    except (OSError, AttributeError, TypeError):  # The C library is not glibc.
         return False
     mallopt.argtypes, mallopt.restype = [ctypes.c_int, ctypes.c_int], ctypes.c_int
     return bool(mallopt(_MMAP_THRESHOLD, LARGEST) and mallopt(_TRIM_THRESHOLD, KEPT))
 
 
 def allow_descriptors() -> None:
-    """Raise the limit of this process, and of those that it starts, as far as it may by itself. Most systems begin with
-    1024, and each stream takes one: with some hundred peers a node would take its p2p daemon for dead."""
+    """Raise the soft limit on open files towards :data:`ENOUGH`, for this process and its children.
+
+    Most systems start at 1024 and every stream uses one descriptor. With a few hundred peers a node would run out and
+    mistake that for a dead p2p daemon.
+    """
     try:
         import resource
-    except ImportError:  # not on Windows
+    except ImportError:  # Windows has no such module.
         return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = ENOUGH if hard == resource.RLIM_INFINITY else min(hard, ENOUGH)
     if soft != resource.RLIM_INFINITY and soft < wanted:
-        with contextlib.suppress(ValueError, OSError):  # macOS has a lower one besides
+        with contextlib.suppress(ValueError, OSError):  # macOS enforces an additional, lower limit.
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 

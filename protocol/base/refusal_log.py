@@ -1,4 +1,4 @@
-"""Bounds what refused peers cost the log: who breaks rules in a loop must not drown what else happens."""
+"""Rate-limits ``refused`` events, so that a peer that keeps breaking the rules cannot flood the log."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Any, Protocol
 from .errors import Fault
 
 WINDOW = 60.0
-"""Seconds over which events are counted."""
+"""The length of a rate-limit window in seconds."""
 OF_A_PEER, OF_ALL = 30, 300
-"""``refused`` events of one peer, and of all, that are passed on in a window."""
+"""The most ``refused`` events that are logged in one window, per peer and in total."""
 MAX_PEERS = 4096
 
 
 class Events(Protocol):
-    """Where the protocol reports what happens: ``events(name, **fields)``."""
+    """The callback through which the protocol reports events: ``events(name, **fields)``."""
 
     def __call__(self, event: str, /, **fields: Any) -> None: ...
 
@@ -34,8 +34,10 @@ class _Count:
 
 
 class Refusals:
-    """Passes every event on, but of ``refused`` only so many; the next of that peer then says how many were not
-    (field ``unlogged``)."""
+    """An :class:`Events` wrapper that rate-limits ``refused`` events and forwards all others.
+
+    The next logged refusal of a peer reports the number of suppressed ones in its ``unlogged`` field.
+    """
 
     def __init__(self, events: Events, now: Callable[[], float]) -> None:
         self._events = events
@@ -44,7 +46,7 @@ class Refusals:
         self._peers: OrderedDict[str, _Count] = OrderedDict()
 
     def forget(self) -> None:
-        """Begin a new window for everybody."""
+        """Reset all counters and start a new window."""
         self._all = _Count(self._now())
         self._peers.clear()
 
@@ -69,5 +71,5 @@ class Refusals:
         self._events(event, **fields)
 
     def refuse(self, peer: str, reason: str, fault: Fault = Fault.HOSTILE) -> None:
-        """A peer has broken a rule, or is out of reach."""
+        """Log that a peer broke a rule or is unreachable."""
         self("refused", peer=peer, reason=reason, fault=fault.value)

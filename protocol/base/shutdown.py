@@ -1,7 +1,7 @@
-"""Run a coroutine as a process: a signal ends it in order, so that nothing it started is left behind.
+"""Runs a command's main coroutine and turns signals into an orderly shutdown that leaves no process behind.
 
-Ctrl-C (SIGINT) and a closed terminal (SIGHUP) interrupt: exit code 130. SIGTERM asks a service to leave, which then is
-done what was asked: exit code 0.
+SIGINT (Ctrl-C) and SIGHUP (a closed terminal) give exit code 130. SIGTERM is the normal way to stop a service, so a
+service then exits with code 0.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class Ending:
-    """Which signal, if any, has asked this process to end; the first one counts."""
+    """Records the first signal that asked this process to exit."""
 
     def __init__(self, *, service: bool) -> None:
         self.signal: int | None = None
@@ -28,7 +28,7 @@ class Ending:
 
     @property
     def code(self) -> int:
-        """The exit code of an orderly end: 0, or 130 when it was interrupted."""
+        """The exit code after an orderly shutdown: 130 if the process was interrupted, otherwise 0."""
         return 0 if self.signal is None or (self._service and self.signal == signal.SIGTERM) else INTERRUPTED
 
     @property
@@ -38,7 +38,7 @@ class Ending:
         return "interrupted" if self.code else "asked to end"
 
     def heard(self, number: int) -> bool:
-        """Note a signal; True when it is the first."""
+        """Record a signal and return whether it is the first one."""
         first = self.signal is None
         if first:
             self.signal = number
@@ -49,7 +49,7 @@ _ending: ContextVar[Ending] = ContextVar("ending")
 
 
 def ending() -> Ending:
-    """Of the process that :func:`run_to_end` runs; where it does not, one that nothing has asked to end."""
+    """Return the :class:`Ending` of the enclosing :func:`run_to_end`, or a fresh one outside of it."""
     try:
         return _ending.get()
     except LookupError:
@@ -57,10 +57,16 @@ def ending() -> Ending:
 
 
 def run_to_end(work: Coroutine[Any, Any, int], *, service: bool = False) -> int:
-    """``asyncio.run``, with a signal cancelling the work, once. Returns its exit code, or that of the signal.
+    """Run ``work`` like ``asyncio.run`` and cancel it on the first signal. Later signals are ignored.
 
-    service: the work goes on until it is asked to end, so SIGTERM is an end like any other (code 0). A second signal
-    does not interrupt the leaving. Work that must not be cancelled takes the signals itself (:func:`on_signals`).
+    Work that must not be cancelled handles the signals itself with :func:`on_signals`.
+
+    Args:
+        work: The coroutine, which returns an exit code.
+        service: The work runs until it is stopped, so SIGTERM gives exit code 0.
+
+    Returns:
+        The exit code of ``work``, or that of the signal that cancelled it.
     """
     return asyncio.run(_guarded(work, Ending(service=service)))
 
@@ -87,9 +93,9 @@ async def _guarded(work: Coroutine[Any, Any, int], now: Ending) -> int:
 
 @contextlib.contextmanager
 def on_signals(stop: Callable[[], None]) -> Iterator[None]:
-    """Call ``stop`` at a signal instead of cancelling; :func:`ending` tells which one.
+    """Call ``stop`` on the first signal instead of cancelling the work. :func:`ending` tells which signal it was.
 
-    The process leaves after this, whatever the reason, and in bounded time; so from then on signals say nothing more.
+    Signals are ignored after the block, because the process then always exits within a bounded time.
     """
     loop, now = asyncio.get_running_loop(), ending()
 
@@ -108,15 +114,15 @@ def on_signals(stop: Callable[[], None]) -> Iterator[None]:
 
 
 def signals() -> list[int]:
-    """What asks us to end. SIGHUP is left alone where it is ignored: ``nohup`` wants the process to go on."""
+    """Return the signals that trigger a shutdown. SIGHUP is excluded if it is ignored, as it is under ``nohup``."""
     hangup = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN
     return [signal.SIGINT, signal.SIGTERM, *([signal.SIGHUP] if hangup else [])]
 
 
 async def aside(function: Callable[[], T]) -> T:
-    """Run what may take long (imports, compiling, scoring) in a daemon thread, which nobody waits for when leaving.
+    """Run a slow function, such as an import or an evaluation, in a daemon thread that does not delay exit.
 
-    ``asyncio.to_thread`` is for what must be finished: the end of the loop, and of the process, waits for it.
+    Use ``asyncio.to_thread`` instead for work that must finish: the loop and the process wait for that.
     """
     loop = asyncio.get_running_loop()
     result: asyncio.Future[T] = loop.create_future()
@@ -131,7 +137,7 @@ async def aside(function: Callable[[], T]) -> T:
             told = result.set_result, function()
         except BaseException as error:
             told = result.set_exception, error
-        with contextlib.suppress(RuntimeError):  # the loop has ended meanwhile
+        with contextlib.suppress(RuntimeError):  # The loop may have closed in the meantime.
             loop.call_soon_threadsafe(tell, *told)
 
     threading.Thread(target=work, daemon=True, name="atoll aside").start()

@@ -1,4 +1,4 @@
-"""Notices when this process does not run: suspended, stopped, or starved."""
+"""Detects process stalls: periods in which this process was suspended, stopped or starved of CPU."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ from collections.abc import Callable
 
 
 class HoldUps:
-    """Looks at the clock again and again, by a timer: a task for so little would cost twice as much.
+    """Detects stalls by checking how late a periodic timer fires. A timer costs half as much as a task.
 
-    now: a clock that goes on meanwhile. every: seconds between two looks. most: seconds that a look may be late.
-    told: called with the seconds by which one was later.
+    Args:
+        now: A clock that keeps running during a stall.
+        told: Called after a stall with the seconds by which the timer was late.
+        every: The seconds between two checks.
+        most: The largest delay, in seconds, that does not count as a stall.
     """
 
     def __init__(self, now: Callable[[], float], told: Callable[[float], None], *, every: float, most: float) -> None:
@@ -36,14 +39,17 @@ class HoldUps:
         late = self._last - before - self._every
         loop = asyncio.get_running_loop()
         if late > self._most:
-            # After what has become due meanwhile: some of it may have been said by others.
+            # Report after the callbacks that are already due, which may deliver messages from other peers.
             self._timer, self._telling = loop.call_soon(self._late, late), True
         else:
             self._timer = loop.call_later(self._every, self._look)
 
     def just_ended(self) -> bool:
-        """Whether one has just ended, and is told in a moment: who decides by how much time has passed must wait for
-        it. Looks at once: other timers may have run before this one's."""
+        """Return whether a stall has just ended and is about to be reported.
+
+        Code that acts on elapsed time must wait for that report. This method checks the clock itself, because other
+        timers may fire before the detector's own.
+        """
         if self._timer is None:
             return False
         if not self._telling and self._now() - self._last - self._every > self._most:

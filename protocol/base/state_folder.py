@@ -1,6 +1,6 @@
-"""The folder in which a process keeps what must survive a restart: identity, commits, checkpoints, event log.
+"""The state folder, which holds a process's identity, commits, checkpoints and event log across restarts.
 
-One process at a time uses a folder; the lock goes with the process, however it ends.
+A lock ensures that only one process uses a folder at a time.
 """
 
 from __future__ import annotations
@@ -16,15 +16,18 @@ from types import TracebackType
 from .errors import AtollError, ResourceError, StateError, StateLocked
 
 LOCK_FILE = "lock"
-# What replace_file of atoll.protocol.base.disk leaves when its process is killed in the middle.
+# Matches the temporary file that disk.replace_file leaves behind if its process is killed.
 HALF_WRITTEN = re.compile(r"\..+\.\d+\.tmp")
 
 
 def state_home() -> Path:
-    """Where atoll keeps state unless told otherwise: ``$XDG_STATE_HOME/atoll``, by default ``~/.local/state/atoll``.
-    Raises :class:`StateError` for a user without a home."""
+    """Return the root of the default state folders: ``$XDG_STATE_HOME/atoll``, or else ``~/.local/state/atoll``.
+
+    Raises:
+        StateError: The user has no home folder.
+    """
     base = os.environ.get("XDG_STATE_HOME")
-    if base and os.path.isabs(base):  # the XDG specification says to ignore relative paths
+    if base and os.path.isabs(base):  # The XDG specification says to ignore relative paths.
         return Path(base) / "atoll"
     try:
         return Path.home() / ".local" / "state" / "atoll"
@@ -35,18 +38,20 @@ def state_home() -> Path:
 
 
 def default_state(run_id: bytes | str, prefix: str = "") -> Path:
-    """The default state folder of one run: the run id's first 12 hex digits under :func:`state_home`."""
+    """Return a run's default state folder in :func:`state_home`: ``prefix`` plus 12 hex digits of the run id."""
     text = run_id.hex() if isinstance(run_id, bytes) else run_id
     return state_home() / f"{prefix}{text[:12]}"
 
 
 class StateFolder:
-    """A state folder that this process holds. Use as a context manager, or call :meth:`close`.
+    """Creates and locks a state folder. Use it as a context manager, or call :meth:`close`.
 
-    What a process that was killed left half written here, or one folder below, is removed.
+    Temporary files that a killed process left in the folder or its direct subfolders are removed.
 
-    Raises :class:`StateLocked` when another process holds it, :class:`StateError` when it cannot be used, and
-    :class:`ResourceError` when the disk is full or read-only.
+    Raises:
+        StateLocked: Another process holds the folder.
+        StateError: The folder cannot be used.
+        ResourceError: The disk is full or read-only.
     """
 
     def __init__(self, path: Path) -> None:
@@ -76,12 +81,12 @@ class StateFolder:
             raise folder_error(path, error) from error
         for leftover in [*path.glob(".*.tmp"), *path.glob("*/.*.tmp")]:
             if HALF_WRITTEN.fullmatch(leftover.name):
-                # It is in nobody's way, so an error is none.
+                # A leftover file is harmless, so failing to remove it is not an error.
                 with contextlib.suppress(OSError):
                     leftover.unlink()
 
     def close(self) -> None:
-        """Let the folder go. Idempotent."""
+        """Release the lock. Calling this again has no effect."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
@@ -94,13 +99,13 @@ class StateFolder:
 
 
 def folder_error(path: Path, error: OSError) -> AtollError:
-    """The error of this project for an operating system's complaint about ``path``."""
+    """Convert an ``OSError`` about the state folder ``path`` into an atoll error that names the remedy."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return ResourceError(f"no space left on the disk of {path}; free some, or choose another place with --state")
+        return ResourceError(f"no space left on the disk of {path}; free some, or choose another folder with --state")
     if error.errno == errno.EROFS:
-        return ResourceError(f"{path} is on a read-only file system; choose another place with --state")
+        return ResourceError(f"{path} is on a read-only file system; choose another folder with --state")
     if error.errno in (errno.EACCES, errno.EPERM):
-        return StateError(f"no permission to write to {path}; change its owner, or choose another place with --state")
+        return StateError(f"no permission to write to {path}; change its owner, or choose another folder with --state")
     if error.errno in (errno.ENOTDIR, errno.EEXIST):
-        return StateError(f"{path} is not a folder (or a parent of it is a file); choose another place with --state")
+        return StateError(f"{path} is not a folder (or a parent of it is a file); choose another folder with --state")
     return StateError(f"cannot use the state folder {path}: {error.strerror or error}; choose another with --state")

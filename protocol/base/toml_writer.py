@@ -1,4 +1,4 @@
-"""Writing TOML values (reading is the standard library's)."""
+"""Formats values and comments for TOML files, using tomlkit."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ if TYPE_CHECKING:
 
 
 def toml_value(value: Any) -> str:
-    """A scalar, or an array of scalars on one line, as TOML; it reads back as the same value."""
+    """Format a scalar or an array as one line of TOML that parses back to the same value."""
     return _item(value).as_string()
 
 
 def toml_array(values: Sequence[Any]) -> str:
-    """An array of scalars or of such arrays, one a line when there are several."""
+    """Format an array as TOML, with one item per line if it has more than one."""
     return _array(values).multiline(len(values) > 1).as_string()
 
 
@@ -38,7 +38,7 @@ def _array(values: Sequence[Any]) -> Array:
 
 
 def wrapped_comment(line: str, comment: str, column: int = 28, width: int = 120) -> str:
-    """``line`` with ``comment`` behind it, or above it when there is no room."""
+    """Append ``comment`` to ``line``, or put it on the line above if it does not fit."""
     if not comment:
         return line
     behind = f"{line:<{column}}  # {comment}"

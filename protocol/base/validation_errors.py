@@ -1,4 +1,4 @@
-"""What is wrong with a table, in words a user can act on: expected, found, nearest known key."""
+"""Turns pydantic validation errors into messages that give the expected value, the found one and likely typos."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pydantic import BaseModel, ValidationError
 
 MAX_PROBLEMS = 20
 ALIKE = 0.51
-"""Above it, more than half of the letters of two words are the same, in one order."""
+"""The similarity ratio from which a word counts as a typo of another: over half their letters match in order."""
 ALIASES = {
     "h": "inner_steps",
     "local_steps": "inner_steps",
@@ -32,7 +32,7 @@ ALIASES = {
     "μ": "momentum",
     "k": "checkpoint_every",
 }
-"""What papers, and docs/protocol.md, call a key."""
+"""Maps the names used in papers and in docs/protocol.md to manifest keys."""
 _KINDS: list[tuple[type | tuple[type, ...], str]] = [
     (bool, "a boolean"),
     (str, "a string"),
@@ -61,10 +61,14 @@ _BOUNDS = {
 
 
 def explain(error: ValidationError, model: type[BaseModel], where: str = "") -> str:
-    """All problems of a pydantic error about ``model`` in one line.
+    """Describe all problems of a validation error in one line.
 
-    where: the table's place, put in front of each key: ``explain(error, ModelConfig, "model")`` gives
-    ``model.widht: unknown key; did you mean 'width'?``
+    For example, ``explain(error, ModelConfig, "model")`` returns ``model.widht: unknown key; did you mean 'width'?``
+
+    Args:
+        error: The error that validating ``model`` raised.
+        model: The pydantic model class.
+        where: The path of the table, which is prefixed to each key.
     """
     problems = []
     for item in error.errors(include_url=False):
@@ -78,7 +82,7 @@ def explain(error: ValidationError, model: type[BaseModel], where: str = "") -> 
 
 
 def shown(value: Any) -> str:
-    """A value as an error message shows it: short, on one line, with its kind."""
+    """Format a value and its type briefly, on one line, for an error message."""
     if isinstance(value, Mapping):
         return "a table"
     if isinstance(value, list | tuple):
@@ -94,7 +98,7 @@ def _brief(value: Any) -> str:
 
 
 def nearest(word: str, known: Iterable[str]) -> str | None:
-    """The known word that ``word`` is another name of, or that is most like it; None where none is."""
+    """Return the word in ``known`` that ``word`` is an alias or a likely typo of, or None."""
     words = list(known)
     if (usual := ALIASES.get(word.lower())) in words:
         return usual
@@ -197,7 +201,7 @@ def _model_of(annotation: Any) -> type[BaseModel] | None:
 
 
 def _plain(annotation: Any) -> Any:
-    """The annotation without Annotated and ``| None``."""
+    """Strip ``Annotated`` and ``| None`` from a type annotation."""
     if get_origin(annotation) is Annotated:
         return _plain(get_args(annotation)[0])
     if get_origin(annotation) in (Union, types.UnionType):

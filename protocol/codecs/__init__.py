@@ -1,6 +1,7 @@
-"""Codecs: how a chunk of float32 crosses the network. The bytes are specified in docs/wire/codecs.md.
+"""Codecs that encode float32 chunks for the network. docs/wire/codecs.md specifies the formats.
 
-A payload carries its data and nothing else: the manifest names the codec and the frame around it gives the length.
+A payload has no header: the manifest names the codec, and the enclosing frame gives the length. The entry point is
+:func:`get_codec`. This package may import only ``base``.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from .sparse import Sparse
 from .union import Union
 
 CODECS: dict[str, Codec] = {codec.name: codec for codec in (Float32(), Float16(), Int8(), Int4(), Sparse(), LowRank())}
-"""Those that a manifest names: of contributions, and of averages where they have no other."""
+"""The codecs that a manifest can name. They encode contributions and, by default, averages too."""
 AVERAGES: dict[str, Codec] = {codec.name: codec for codec in (Union(),)}
-"""Those of averages alone."""
+"""The codecs that are used only for averages."""
 
 __all__ = [
     "AVERAGES",
@@ -40,7 +41,7 @@ __all__ = [
 
 
 def get_codec(name: str) -> Codec:
-    """The codec of that name. Raises :class:`ConfigError` for an unknown one."""
+    """Return the codec called ``name``. Raises :class:`ConfigError` if there is none."""
     codec = CODECS.get(name)
     if codec is None:
         raise ConfigError(f"unknown codec {name!r}; choose one of {', '.join(CODECS)}")
@@ -48,11 +49,13 @@ def get_codec(name: str) -> Codec:
 
 
 def averages_codec(name: str) -> Codec:
-    """The codec of averaged chunks in a run whose contributions are packed by ``name``.
+    """Return the codec for averaged chunks in a run whose contributions use the codec ``name``.
 
-    The same one, except for ``sparse``: a mean of sparse contributions keeps more values than any of them, and what a
-    reducer dropped from it would be lost, since no residual takes it up. Raises :class:`ConfigError` as
-    :func:`get_codec` does.
+    This is the same codec except for ``sparse``. An average of sparse contributions has more nonzero values than any
+    one of them, and a reducer has no error-feedback residual in which to keep values that it drops.
+
+    Raises:
+        ConfigError: The codec is unknown.
     """
     codec = get_codec(name)
     return AVERAGES[codec.averages] if codec.averages else codec

@@ -1,4 +1,4 @@
-"""What every codec does the same way: checks, buffers, errors."""
+"""The base class of all codecs, which handles argument checks, buffers and errors."""
 
 from __future__ import annotations
 
@@ -17,51 +17,55 @@ Bytes = NDArray[np.uint8]
 Floats = NDArray[np.float32]
 
 MAX_MAGNITUDE = 2.0**64
-"""Largest magnitude that is encoded. Real pseudo-gradients are many orders below; the bound keeps any sum of weighted
-contributions finite, so that no single peer can spoil an average by overflow."""
+"""The largest magnitude that can be encoded.
+
+Real pseudo-gradients are far smaller. The bound keeps every weighted sum finite, so that no peer can overflow an
+average.
+"""
 MAX_WEIGHT = 2.0**53
 LIMIT_BITS = np.uint32(0x5F800000)
-"""``MAX_MAGNITUDE`` as float32 bits: magnitudes compare like their bits, NaN and infinities lie above."""
+"""``MAX_MAGNITUDE`` as float32 bits. Magnitudes sort like their bits, and NaN and infinity sort above this."""
 
 
 class Codec(ABC):
-    """One way to write ``n`` float32 values as bytes. Stateless, and safe to use from several threads at once.
+    """An encoding of float32 vectors as bytes. Codecs are stateless and thread-safe.
 
-    Arrays are float32, one-dimensional and C-contiguous (:class:`ValueError` otherwise). A codec is deterministic:
-    the same values give the same bytes on every machine, and the same bytes the same values.
+    Arrays must be float32, one-dimensional and C-contiguous, or :class:`ValueError` is raised. Encoding and decoding
+    give the same bits on every machine.
     """
 
     name: ClassVar[str]
-    """As in the manifest."""
+    """The codec's name in the manifest."""
     version: ClassVar[int] = 1
-    """Version of the wire format of contributions and averages. A manifest names it (``codec.version``), so that peers
-    of which one does not know the format never meet in a run."""
+    """The version of the wire format. The manifest pins it (``codec.version``), so that all peers of a run agree."""
     lossless: ClassVar[bool]
     """Whether decoding gives back exactly what was encoded."""
     fixed: ClassVar[bool] = True
-    """Whether the length of a payload follows from the number of values."""
+    """Whether the length of a payload depends only on the number of values."""
     averages: ClassVar[str] = ""
-    """Name of the codec in which averages of such contributions travel; empty: this one."""
+    """The name of the codec that encodes averages of these contributions, or empty for this codec."""
 
     @abstractmethod
     def encoded_size(self, n: int) -> int:
-        """Bytes of a payload of ``n`` values; the most, where that depends on them."""
+        """Return the payload size in bytes for ``n`` values, or its maximum if the size varies."""
 
     def average_size(self, n: int, contributions: int) -> int:
-        """The most that an average of so many contributions takes, of ``n`` values each."""
+        """Return the maximum payload size in bytes for an average of ``contributions`` chunks of ``n`` values."""
         return self.encoded_size(n)
 
     def error(self, largest: float) -> float:
-        """The most that a decoded value can be off, where no value of the chunk exceeds that magnitude: all of it, if
-        the codec says nothing better."""
+        """Return a bound on the error of a decoded value, given the ``largest`` magnitude in the chunk.
+
+        The default for a lossy codec is ``largest`` itself.
+        """
         return 0.0 if self.lossless else largest
 
     def encode(self, values: Floats, out: bytearray | memoryview | None = None) -> bytearray | memoryview:
-        """Encode. Returns a new bytearray, or the written beginning of ``out``, which has room for
-        :meth:`encoded_size`.
+        """Encode ``values`` into a new bytearray, or into ``out``, in which case the written prefix is returned.
 
-        Raises :class:`NonFinite` when a value is NaN, infinite or above ``MAX_MAGNITUDE`` (``out`` then holds
-        rubbish), :class:`ValueError` when ``out`` is too small.
+        Raises:
+            NonFinite: A value is NaN, infinite or above ``MAX_MAGNITUDE``. The content of ``out`` is then undefined.
+            ValueError: ``out`` is smaller than :meth:`encoded_size`.
         """
         _check(values)
         size = self.encoded_size(values.size)
@@ -85,15 +89,17 @@ class Codec(ABC):
         return result if isinstance(result, bytearray) else result[:written]
 
     def validate(self, payload: BytesLike, n: int, contributions: int | None = None) -> None:
-        """Raises :class:`PeerMisbehaved` unless ``payload`` is a valid encoding of ``n`` values: of an average of so
-        many contributions, where that is said."""
+        """Raise :class:`PeerMisbehaved` unless ``payload`` is a valid encoding of ``n`` values.
+
+        If ``contributions`` is given, the payload must be a possible average of that many contributions.
+        """
         self._validated(payload, n, contributions)
 
     def decode(self, payload: BytesLike, n: int, out: Floats) -> None:
         """Decode ``n`` values into ``out``.
 
-        Raises :class:`PeerMisbehaved`, with ``out`` untouched, when the payload has the wrong length or contents
-        that no encoder writes.
+        Raises:
+            PeerMisbehaved: The payload has the wrong length or invalid content. ``out`` is unchanged.
         """
         _check(out, n, writes=True)
         data = self._validated(payload, n)
@@ -101,14 +107,15 @@ class Codec(ABC):
         self._decode(data, out)
 
     def accumulate(self, payload: BytesLike, weight: float, into: Floats) -> None:
-        """``into += weight * decoded``: the float32 weight times the value, rounded, then added, rounded.
+        """Compute ``into += weight * decoded`` in float32, rounding after the product and after the sum.
 
-        ``weight`` is from 0 to ``MAX_WEIGHT``. Raises :class:`PeerMisbehaved` as :meth:`decode` does, with ``into``
-        untouched.
+        Raises:
+            ValueError: ``weight`` is not between 0 and ``MAX_WEIGHT``.
+            PeerMisbehaved: The payload is invalid. ``into`` is unchanged.
         """
         _check(into, writes=True)
         if not 0 <= weight <= MAX_WEIGHT:
-            raise ValueError(f"a weight lies between 0 and {MAX_WEIGHT:.3g}, found {weight}")
+            raise ValueError(f"expected a weight between 0 and {MAX_WEIGHT:.3g}, found {weight}")
         data = self._validated(payload, into.size)
         subnormals_on()
         self._add(data, np.float32(weight), into)
@@ -120,18 +127,18 @@ class Codec(ABC):
             raise PeerMisbehaved(f"a chunk of {n} values in {self.name} takes {size} bytes, received {data.size}")
         data = frozen(data)
         if not self._valid(data, n):
-            raise PeerMisbehaved(f"a chunk in {self.name} holds what no encoder writes: {self._invalid}")
+            raise PeerMisbehaved(f"a chunk in {self.name} contains what no encoder writes: {self._invalid}")
         return data
 
     _invalid: ClassVar[str] = "values that are NaN, infinite or too large"
 
     def _write(self, values: Floats, payload: Bytes) -> int:
-        """Bytes written to the beginning of a payload of :meth:`encoded_size`; negative when a value is refused."""
+        """Encode into ``payload`` and return the number of bytes written, or -1 if a value is out of range."""
         return payload.size if self._encode(values, payload) else -1
 
     @abstractmethod
     def _encode(self, values: Floats, payload: Bytes) -> bool:
-        """False when a value is refused."""
+        """Encode into ``payload``. Return False if a value is out of range."""
 
     @abstractmethod
     def _valid(self, payload: Bytes, n: int) -> bool: ...

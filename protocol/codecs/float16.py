@@ -1,4 +1,4 @@
-"""``float16``: half precision. Below 6.1e-5 its step is a fixed 6e-8, so pseudo-gradients around 1e-6 keep 4 bits."""
+"""The ``float16`` codec. Its resolution below 6.1e-5 is a fixed 6e-8, so values near 1e-6 keep only 4 bits."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from .base import LIMIT_BITS, Bytes, Codec, Floats
 from .kernels import table
 
 MOST = 65504.0
-"""The largest half."""
+"""The largest finite float16."""
 
 
 class Float16(Codec):
-    """2 bytes a value: IEEE binary16, little-endian, rounded half to even.
+    """Encodes each value in 2 bytes as little-endian IEEE binary16, rounding half to even.
 
-    Magnitudes above ``MOST`` saturate there: with error feedback the rest stays with the sender.
+    Magnitudes above ``MOST`` saturate. With error feedback, the excess stays in the sender's residual.
     """
 
     name = "float16"

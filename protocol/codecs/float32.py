@@ -1,4 +1,4 @@
-"""``float32``: the values as they are."""
+"""The lossless ``float32`` codec."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .kernels import frozen, table
 
 
 class Float32(Codec):
-    """4 bytes a value: IEEE binary32, little-endian."""
+    """Encodes each value in 4 bytes as little-endian IEEE binary32."""
 
     name = "float32"
     lossless = True
@@ -36,6 +36,6 @@ class Float32(Codec):
 
 
 def _values(payload: Bytes) -> Floats:
-    """The payload as an aligned, native array; copied only where it is not one already."""
+    """Return the payload as an aligned array in native byte order, copying only if necessary."""
     native = np.require(payload.view("<f4"), np.float32, ["C", "A"])
     return cast(Floats, frozen(native))

@@ -1,8 +1,8 @@
-"""``int4``: blocks of 64 values that share a scale, two values a byte.
+"""The ``int4`` codec, which stores two values per byte in blocks of 64 that share a scale.
 
-Blocks and scales are those of ``int8``. The sixteen levels are those of NF4 (arXiv:2305.14314), quantiles of the normal
-distribution, rounded to 127ths, so that a decoded value is an integer times the scale and exact. Measurements behind
-the choice: docs/decisions-codecs.md.
+Blocks and scales are the same as in ``int8``. The sixteen levels are the normal quantiles of NF4 (arXiv:2305.14314)
+rounded to multiples of 1/127, so a decoded value is exactly an integer times the scale. docs/decisions.md explains the
+choice.
 """
 
 from __future__ import annotations
@@ -15,21 +15,22 @@ from .kernels import table
 
 
 class Int4(Codec):
-    """All scales (bfloat16, little-endian, one a block), then the codes, 4 bits a value.
+    """Encodes one little-endian bfloat16 scale per block, followed by a 4-bit code per value.
 
-    The error of a value is at most 19.7/127 of the largest magnitude in its block, its norm about a tenth of the
-    values' norm.
+    The error of a value is at most 19.7/127 of the largest magnitude in its block. The norm of the error is about a
+    tenth of the norm of the values.
     """
 
     name = "int4"
     lossless = False
-    _invalid = "a scale that is negative, NaN, infinite or too large, or filling that is not level 0"
+    _invalid = "a scale that is negative, NaN, infinite or too large, or padding that is not level 0"
 
     def encoded_size(self, n: int) -> int:
         return -(-n // 2) + 2 * -(-n // BLOCK)
 
     def error(self, largest: float) -> float:
-        return 19.7 / 127 * largest + 19.5 * 2.0**-133  # half of the widest gap, times the smallest scale but 0
+        # The second term is half the widest gap at the smallest nonzero scale.
+        return 19.7 / 127 * largest + 19.5 * 2.0**-133
 
     def _encode(self, values: Floats, payload: Bytes) -> bool:
         return bool(table().int4_encode(values, payload, LIMIT_BITS))

@@ -1,8 +1,8 @@
-"""``int8``: blocks of 64 values that share a scale.
+"""The ``int8`` codec, which stores one byte per value in blocks of 64 that share a scale.
 
-Blockwise absmax quantization as in arXiv:2110.02861, with linear levels. The scale is a bfloat16: 8 exponent bits, so
-the relative error is the same at any magnitude (a float16 scale would fail below 1e-5), and 2 bytes, so that a block
-of 64 costs 3 % more and outliers spoil only their 63 neighbours.
+This is blockwise absmax quantization (arXiv:2110.02861) with linear levels. The scale is a bfloat16, whose 8 exponent
+bits give the same relative error at any magnitude; a float16 scale would fail below 1e-5. The scales add 3 % to the
+size, and an outlier affects only its 63 neighbours.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ from .kernels import table
 
 BLOCK = 64
 SCALE_LIMIT = 0x5C80
-"""bfloat16 bits of 2⁵⁸, just above the scale of ``MAX_MAGNITUDE``; as unsigned numbers, negative scales, infinities
-and NaN lie above it too."""
+"""The bfloat16 bits of 2⁵⁸, just above the scale of ``MAX_MAGNITUDE``.
+
+Compared as unsigned integers, negative scales, infinities and NaN also exceed it.
+"""
 
 
 class Int8(Codec):
-    """All scales (bfloat16, little-endian, one a block), then one signed byte a value, -127 … 127.
+    """Encodes one little-endian bfloat16 scale per block, followed by a signed byte (-127 to 127) per value.
 
     The error of a value is at most 0.504/127 of the largest magnitude in its block.
     """
@@ -32,7 +34,7 @@ class Int8(Codec):
         return n + 2 * -(-n // BLOCK)
 
     def error(self, largest: float) -> float:
-        return 0.504 / 127 * largest + 2.0**-134  # half of the smallest scale but 0
+        return 0.504 / 127 * largest + 2.0**-134  # The second term is half the smallest nonzero scale.
 
     def _encode(self, values: Floats, payload: Bytes) -> bool:
         return bool(table().int8_encode(values, payload, LIMIT_BITS))

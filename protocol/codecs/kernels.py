@@ -1,8 +1,8 @@
-"""Which implementation of the arithmetic kernels runs in this process, and the state of the calling thread's FPU.
+"""Selects the implementation of the arithmetic kernels, and keeps subnormal numbers enabled in each thread.
 
-Two implementations give the same bits: :mod:`.kernels_numpy`, at hand at once, and :mod:`.kernels_numba`, compiled by
-:func:`warm_up` (a few seconds the first time, a fraction of one from the cache). Until then, and where numba does not
-work, numpy runs. Importing this module imports neither numba nor torch.
+Two implementations give identical bits. :mod:`.kernels_numpy` is available at once. :mod:`.kernels_numba` is faster but
+must be compiled by :func:`warm_up`, which takes a few seconds, or less than one from the cache. The numpy kernels run
+until then, and wherever numba does not work. Importing this module imports neither numba nor torch.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ Kernel = Callable[..., Any]
 
 @dataclass(frozen=True)
 class Kernels:
-    """One implementation: arguments and meaning as in :mod:`.kernels_numba`.
+    """One implementation of all kernels. :mod:`.kernels_numba` documents their arguments.
 
-    Read-only arguments must be read-only arrays (:func:`frozen`), all arrays aligned and C-contiguous.
+    All arrays must be aligned and C-contiguous, and input arrays must be read-only (:func:`frozen`).
     """
 
     name: str
@@ -81,19 +81,21 @@ _allow_numba = True
 
 
 def table() -> Kernels:
-    """The implementation to use now."""
+    """Return the active kernels."""
     return _active
 
 
 def backend() -> str:
-    """``"numba"`` or ``"numpy"``."""
+    """Return the name of the active kernels: ``"numba"`` or ``"numpy"``."""
     return _active.name
 
 
 def configure(*, cache_dir: Path | None = None, numba: bool = True) -> None:
-    """Where compiled code is cached (None: where numba puts it), and whether to use numba at all.
+    """Switch back to the numpy kernels and set the options for the next :func:`warm_up`.
 
-    Has an effect on the next :func:`warm_up`, which starts anew.
+    Args:
+        cache_dir: The folder for compiled code, or None for numba's default.
+        numba: Whether to use numba at all.
     """
     global _cache_dir, _allow_numba, _active, _warm
     with _lock:
@@ -102,11 +104,11 @@ def configure(*, cache_dir: Path | None = None, numba: bool = True) -> None:
 
 
 def warm_up() -> str:
-    """Compile the kernels, check them against numpy's bits and use them from now on; returns :func:`backend`.
+    """Compile the numba kernels, check them against numpy's and activate them. Return :func:`backend`.
 
-    Takes seconds of CPU when the cache is cold, so call it in a thread, before the peer reports. Never fails: without
-    a usable cache it compiles for this process alone, and without a usable numba it stays with numpy, which is slower
-    and otherwise the same; a warning is logged then.
+    With a cold cache this takes seconds, so call it in a thread before the peer starts to report. It never fails.
+    Without a usable cache it compiles for this process only, and without a usable numba it logs a warning and keeps the
+    slower numpy kernels.
     """
     global _active, _warm
     with _lock:
@@ -118,7 +120,7 @@ def warm_up() -> str:
 
 @contextmanager
 def using(kernels: Kernels) -> Iterator[None]:
-    """Use these kernels within, in all threads of the process (tests and benchmarks compare implementations so)."""
+    """Temporarily activate ``kernels`` in all threads, so that tests and benchmarks can compare implementations."""
     global _active
     before, _active = _active, kernels
     try:
@@ -128,8 +130,8 @@ def using(kernels: Kernels) -> Iterator[None]:
 
 
 def _compiled() -> Kernels:
-    # numba, its cache and LLVM can fail in many ways (an incompatible numpy, a read-only or damaged cache, a CPU that
-    # LLVM does not know), and none of them may keep a peer from running: hence the broad excepts.
+    # numba, its cache and LLVM can fail in many ways: an incompatible numpy, a read-only or damaged cache, an unknown
+    # CPU. None of them may stop a peer, so every exception is caught.
     for how in ("with the cache", "with the cache emptied", "without a cache"):
         if how == "with the cache emptied" and not _empty_cache():
             continue
@@ -141,14 +143,16 @@ def _compiled() -> Kernels:
         wrong = differences(kernels, NUMPY)
         if not wrong:
             return kernels
-        log.warning("numba's kernels give other bits than numpy's on this CPU (%s)", ", ".join(wrong))
-    log.warning("using the numpy kernels: the same results, several times slower")
+        log.warning("numba's kernels do not match numpy's bit for bit on this CPU (%s)", ", ".join(wrong))
+    log.warning("using the numpy kernels, which give the same results but are several times slower")
     return NUMPY
 
 
 def _empty_cache() -> bool:
-    """Delete what is cached: numba leaves a damaged file as it is, and would fail at every start. False if there is
-    nothing that could be deleted."""
+    """Delete the cached code and return whether that worked and there was any.
+
+    numba never repairs a damaged cache file, and would fail on it at every start.
+    """
     files = list(_cache_dir.rglob("*.nb[ic]")) if _cache_dir is not None else []
     try:
         for file in files:
@@ -159,7 +163,7 @@ def _empty_cache() -> bool:
 
 
 def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
-    """All of :mod:`.kernels_numba`, compiled for this CPU. Raises whatever numba raises."""
+    """Compile :mod:`.kernels_numba` for this CPU. Errors from numba propagate."""
     import numba
     from numba import types
 
@@ -207,7 +211,7 @@ def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
         "outer_add": none(frozen_floats, frozen_floats, i8, floats),
         "orthonormal": none(frozen_floats, frozen_floats, i8, floats),
     }
-    logging.getLogger("numba").setLevel(logging.WARNING)  # below, it prints every instruction it compiles
+    logging.getLogger("numba").setLevel(logging.WARNING)  # Lower levels log every compiled instruction.
     before = numba.config.CACHE_DIR
     if cache_dir is not None:
         cache_dir.mkdir(parents=True, exist_ok=True)
@@ -216,8 +220,8 @@ def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
         return Kernels(
             "numba",
             **{
-                # fastmath stays off: with it LLVM would reorder and fuse operations; division by zero does not arise,
-                # and the "numpy" error model saves the test for it, which would stop vectorisation.
+                # fastmath would let LLVM reorder and fuse operations. The "numpy" error model omits the check for
+                # division by zero, which cannot happen here and whose check would prevent vectorisation.
                 name: numba.njit(signature, nogil=True, cache=cache, fastmath=False, error_model="numpy")(
                     getattr(kernels_numba, name)
                 )
@@ -229,24 +233,24 @@ def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
 
 
 def processor() -> str:
-    """A name for the machine code that numba makes for this CPU, to cache each kind apart; empty without numba.
+    """Return an id for numba's compilation target on this CPU, or an empty string without numba.
 
-    Several machines may have one home folder. numba's index tells their code apart, but it is written without a lock,
-    so that one may find another's under its own name.
+    It names a separate cache folder for each kind of CPU. Machines may share a home folder, and numba writes its cache
+    index without a lock, so one machine could otherwise load another's code.
     """
     try:
         from numba.core.registry import cpu_target
 
-        # platform, name of the CPU and its features: what the index tells code apart by
+        # The platform, CPU name and CPU features, which are also the key of numba's index.
         kind = cpu_target.target_context.codegen().magic_tuple()
     except Exception:
-        log.debug("numba does not tell what it compiles for", exc_info=True)
+        log.debug("cannot determine numba's compilation target", exc_info=True)
         return ""
     return blake3(repr(kind).encode()).hexdigest()[:16]
 
 
 def frozen(array: NDArray[Any]) -> NDArray[Any]:
-    """A read-only view, as the kernels take their inputs."""
+    """Return a read-only view of ``array``, as the kernels require for their inputs."""
     if not array.flags.writeable:
         return array
     view = array.view()
@@ -255,15 +259,17 @@ def frozen(array: NDArray[Any]) -> NDArray[Any]:
 
 
 def probe(n: int, seed: int = 1) -> NDArray[np.float32]:
-    """``n`` float32 of all signs and of magnitudes from subnormal to 2⁶², for tests of kernels: word i is splitmix64
-    of seed + i, its top 32 bits taken as float32 with the exponent clipped to at most 2⁶²."""
+    """Return ``n`` reproducible float32 test values of both signs, with magnitudes from subnormal to 2⁶².
+
+    Value i is the top 32 bits of splitmix64(seed + i), with the exponent reduced to that range.
+    """
     words = (np.arange(1, n + 1, dtype=np.uint64) + np.uint64(seed)) * kernels_numba.GOLDEN
     words = (words ^ (words >> np.uint64(30))) * kernels_numba.MIX_1
     words = (words ^ (words >> np.uint64(27))) * kernels_numba.MIX_2
     words = words ^ (words >> np.uint64(31))
     bits: NDArray[np.uint32] = (words >> np.uint64(32)).astype(np.uint32)
     exponent = (bits >> np.uint32(23)) & np.uint32(0xFF)
-    # a third around 1e-3, where rounding decides; a third of all sizes; a third small or subnormal
+    # A third of the values are near 1e-3 to exercise rounding, a third have any size, and a third are tiny.
     kind = np.arange(n, dtype=np.uint32) // np.uint32(64) % np.uint32(3)
     exponent = np.where(kind == 0, np.uint32(113) + exponent % np.uint32(12), exponent % np.uint32(190))
     exponent = np.where(kind == 2, exponent % np.uint32(4), exponent).astype(np.uint32)
@@ -271,7 +277,7 @@ def probe(n: int, seed: int = 1) -> NDArray[np.float32]:
 
 
 def results(kernels: Kernels) -> dict[str, bytes]:
-    """What each kernel makes of :func:`probe`, as bytes, by name: the material of self tests."""
+    """Run every kernel on :func:`probe` values and return the output bytes by kernel name, for self-tests."""
     subnormals_on()
     n = 64 * 48 + 37
     values = frozen(probe(n))
@@ -340,7 +346,7 @@ def results(kernels: Kernels) -> dict[str, bytes]:
     out = probe(rows * columns, 7)
     kernels.outer_add(left, right, rank, out)
     found["outer_add"] = out.tobytes()
-    # the second vector is the first one again, so the spare one takes its place
+    # The second vector repeats the first, so that the kernel must use the spare vector.
     vectors, out = left.copy(), np.empty(rank * rows, np.float32)
     vectors[rows : 2 * rows] = vectors[:rows]
     kernels.orthonormal(frozen(vectors), frozen(probe(rank * rows, 8)), rank, out)
@@ -349,7 +355,7 @@ def results(kernels: Kernels) -> dict[str, bytes]:
 
 
 def differences(a: Kernels, b: Kernels) -> list[str]:
-    """Names of the kernels whose results differ in any bit."""
+    """Return the names of the kernels whose results differ between ``a`` and ``b`` in any bit."""
     of_a, of_b = results(a), results(b)
     return [name for name in of_a if of_a[name] != of_b[name]]
 
@@ -359,18 +365,20 @@ _SMALLEST, _SMALLEST_NORMAL = 5e-324, 2.2250738585072014e-308
 
 
 def subnormals_work() -> bool:
-    """Whether the calling thread computes with subnormal numbers (neither flushed to zero nor read as zero)."""
-    # Python's floats go through the same control register as numpy's and numba's vector code, and a product of
-    # variables is not folded by the compiler; this costs a tenth of a microsecond.
+    """Return whether the calling thread computes with subnormal numbers instead of treating them as zero."""
+    # Python floats use the same FPU control register as numpy and numba, and a product of variables is not
+    # constant-folded. The check takes a tenth of a microsecond.
     return _SMALLEST * _ONE != 0.0 and _SMALLEST_NORMAL * _HALF != 0.0
 
 
 def subnormals_on() -> None:
-    """Make sure that the calling thread computes with subnormals.
+    """Enable subnormal numbers in the calling thread. This is nearly free if they are already enabled.
 
-    A library built with fast-math switches them off in the thread that loads it, and threads started from there
-    inherit that. Every public function with float arithmetic in this package calls this first; it only costs
-    something when there is something to repair. Raises :class:`ResourceError` when they cannot be switched on.
+    A library built with fast-math disables them in the thread that loads it, and new threads inherit that setting.
+    Every public function with float arithmetic in this package therefore calls this first.
+
+    Raises:
+        ResourceError: Subnormals cannot be enabled.
     """
     if subnormals_work():
         return
@@ -385,9 +393,9 @@ def subnormals_on() -> None:
 
 
 def _default_environment() -> None:
-    """``fesetenv(FE_DFL_ENV)``: control words as at the start of a program, subnormals on."""
+    """Call ``fesetenv(FE_DFL_ENV)`` to restore the default FPU settings, in which subnormals are enabled."""
     try:
-        library = ctypes.CDLL("ucrtbase" if sys.platform == "win32" else None)  # None: Python itself links libm
+        library = ctypes.CDLL("ucrtbase" if sys.platform == "win32" else None)  # Python itself links libm.
         if sys.platform == "darwin":
             default = ctypes.addressof(ctypes.c_char.in_dll(library, "_FE_DFL_ENV"))
         else:

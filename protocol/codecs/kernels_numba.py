@@ -1,11 +1,11 @@
-"""The kernels as loops that numba compiles (see :mod:`.kernels`). This module itself does not import numba.
+"""The kernels as plain loops for numba to compile (see :mod:`.kernels`). This module does not import numba.
 
-Each function is written so that LLVM turns it into vector code without fast-math: maxima run over integer bit
-patterns, rounding to integers adds and subtracts 1.5·2²³, and every float operation is one float32 operation whose
-result is stored or used as it is. Nothing here checks the lengths of its arguments: the callers do.
+The loops are written so that LLVM vectorises them without fast-math. Maxima are taken over integer bit patterns,
+rounding to an integer adds and subtracts 1.5·2²³, and every float operation is a single float32 operation. The callers
+must check argument lengths.
 
-``payload`` arguments are uint8, and read scalars wider than a byte byte by byte, so that a payload may begin at any
-address. Results are the same bits as those of the functions of the same names in :mod:`.kernels_numpy`.
+A ``payload`` is a uint8 array that is read byte by byte, so it needs no alignment. A ``limit`` is the bit pattern of a
+float. The results are bit-identical to those of :mod:`.kernels_numpy`.
 """
 
 from __future__ import annotations
@@ -30,18 +30,20 @@ MIX_2 = np.uint64(0x94D049BB133111EB)
 LOW = np.uint64(0x0000FFFF0000FFFF)
 CENTRE = 4 * 65535
 INT4_LEVELS = np.array([-127, -88, -67, -50, -36, -23, -12, 0, 10, 20, 31, 43, 56, 71, 92, 127], np.float32)
-"""The sixteen levels of ``int4``, by code. Integers, so that level · scale is exact in float32."""
+"""The sixteen ``int4`` levels, indexed by code. They are integers, so level · scale is exact in float32."""
 INT4_ZERO = np.uint8(7)
 """The code of level 0."""
 LEAST_SHARE = np.float64(2.0**-30)
-"""Of a vector's squared length, that must be left when the ones before it are taken out, for it to count as another
-direction: what is left of rounded float32 numbers lies below."""
+"""The fraction of its squared length that a vector must keep after orthogonalisation to count as a new direction.
+
+The rounding error of float32 inputs stays below it.
+"""
 STRETCH = 4096
-"""Values of ``sparse`` that compete for being kept; of each 64, rounded up, one is."""
+"""The number of values among which ``sparse`` selects. It keeps one in 64 of them, rounded up."""
 
 
 def largest(values: Floats) -> Any:
-    """Bits of the largest magnitude; NaN and infinities are 0x7F800000 and above."""
+    """Return the bit pattern of the largest magnitude. Infinities and NaN give 0x7F800000 or more."""
     worst = np.uint32(0)
     for i in range(values.size):
         worst = max(worst, np.uint32(np.float32(values[i]).view(np.uint32) & MAGNITUDE))
@@ -93,7 +95,7 @@ def float32_add(values: Floats, weight: Any, into: Floats) -> None:
 
 
 def int8_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
-    """False when a magnitude is above ``limit`` (bits); the payload is then partly written."""
+    """Encode as ``int8``. Return False, leaving a partial payload, if a magnitude exceeds ``limit``."""
     n = values.size
     blocks = (n + BLOCK - 1) // BLOCK
     whole = n // BLOCK
@@ -130,13 +132,13 @@ def int8_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
 
 
 def int8_valid(payload: Bytes, n: int, limit: int) -> bool:
-    """Whether every scale is below ``limit`` (bits) and no level is -128."""
+    """Return whether every scale is below ``limit`` and no level is -128."""
     blocks = (n + BLOCK - 1) // BLOCK
     for block in range(blocks):
         if np.int32(payload[2 * block]) + np.int32(payload[2 * block + 1]) * np.int32(256) >= limit:
             return False
     levels = payload[2 * blocks :]
-    # A lane for each place in a block: as one number, the flag would be widened to 64 bits.
+    # Use one flag per position in a block. A single scalar flag would be widened to 64 bits.
     bad = np.zeros(BLOCK, np.uint8)
     whole = n // BLOCK * BLOCK
     for start in range(0, whole, BLOCK):
@@ -186,11 +188,11 @@ def int8_add(payload: Bytes, weight: Any, into: Floats) -> None:
 
 
 def int4_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
-    """False when a magnitude is above ``limit`` (bits); the payload is then partly written."""
+    """Encode as ``int4``. Return False, leaving a partial payload, if a magnitude exceeds ``limit``."""
     n = values.size
     blocks = (n + BLOCK - 1) // BLOCK
     whole = n // BLOCK
-    # Each block passes through these two, so that the last one, filled up with zeros, is like the others.
+    # Every block goes through these buffers, so that the zero-padded last block needs no special code.
     part = np.zeros(BLOCK, np.float32)
     codes = np.empty(BLOCK, np.int32)
     for block in range(blocks):
@@ -218,8 +220,8 @@ def int4_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
             scale = np.float32(1)
         for j in range(BLOCK):
             q = np.float32(part[j] / scale)
-            # The half-way points between levels that q has passed; on one, the level nearer to zero is taken.
-            # Counting all of them makes vector code, a search does not.
+            # Count the midpoints between levels that lie below q; a tie goes to the level nearer zero. Counting
+            # vectorises, whereas a search does not.
             code = np.int32(q >= np.float32(-107.5)) + np.int32(q >= np.float32(-77.5))
             code += np.int32(q >= np.float32(-58.5)) + np.int32(q >= np.float32(-43))
             code += np.int32(q >= np.float32(-29.5)) + np.int32(q >= np.float32(-17.5))
@@ -240,7 +242,7 @@ def int4_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
 
 
 def int4_valid(payload: Bytes, n: int, limit: int) -> bool:
-    """Whether every scale is below ``limit`` (bits) and the half of a byte that holds no value is level 0."""
+    """Return whether every scale is below ``limit`` and the padding nibble, if any, is level 0."""
     blocks = (n + BLOCK - 1) // BLOCK
     for block in range(blocks):
         if np.int32(payload[2 * block]) + np.int32(payload[2 * block + 1]) * np.int32(256) >= limit:
@@ -299,7 +301,7 @@ def int4_add(payload: Bytes, weight: Any, into: Floats) -> None:
 
 
 def sparse_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
-    """False when a magnitude is above ``limit`` (bits); the payload is then partly written."""
+    """Encode as ``sparse``. Return False, leaving a partial payload, if a magnitude exceeds ``limit``."""
     n = values.size
     bits = np.empty(STRETCH, np.uint32)
     lanes = np.empty(BLOCK, np.uint32)
@@ -328,13 +330,13 @@ def sparse_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
         if high > limit:
             return False
 
-        # The smallest of 64 disjoint maxima: at least 64 >= k magnitudes reach it, usually few more.
+        # low is the smallest of 64 disjoint maxima, so at least k magnitudes reach it, and usually few more.
         count = np.int64(0)
         for i in range(m):
             candidates[count] = bits[i]
             places[count] = i
             count += np.int64(bits[i] >= low)
-        # The k-th largest, by halving; low always is reached by k or more, high + 1 by fewer.
+        # Bisect for the k-th largest magnitude. At least k values reach low, and fewer reach high + 1.
         while low < high:
             middle = np.uint32(low + (high - low + np.uint32(1)) // np.uint32(2))
             reached = np.int32(0)
@@ -357,7 +359,7 @@ def sparse_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
                 kept[found] = places[i]
                 found += 1
 
-        # Magnitudes from the largest down (an insertion sort: 64 at most), and their sums one by one.
+        # Insertion-sort the at most 64 magnitudes in descending order, then take their prefix sums.
         for i in range(k):
             magnitude_ = np.float64(np.uint32(bits[kept[i]]).view(np.float32))
             j = i
@@ -369,7 +371,7 @@ def sparse_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
         for i in range(k):
             total = total + order[i]
             sums[i] = total
-        # The split into c large and k - c small ones whose means leave the least squared error.
+        # Find the split into c large and k - c small values whose two means give the least squared error.
         best, split = np.float64(-1), 1
         for c in range(1, k + 1):
             score = sums[c - 1] * sums[c - 1] / np.float64(c)
@@ -412,7 +414,7 @@ def sparse_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
 
 
 def sparse_valid(payload: Bytes, n: int, limit: int) -> bool:
-    """Whether every magnitude is at most ``limit`` (12 bits), indices rise and lie inside, and spare bits are 0."""
+    """Return whether magnitudes are within ``limit`` (12 bits), indices ascend within range and padding is 0."""
     position = 0
     for start in range(0, n, STRETCH):
         m = min(STRETCH, n - start)
@@ -444,7 +446,7 @@ def sparse_valid(payload: Bytes, n: int, limit: int) -> bool:
 
 
 def sparse_decode(payload: Bytes, out: Floats) -> None:
-    """Zeros, and at the places kept ± large or small."""
+    """Write ± the large or small magnitude at each kept index, and zeros elsewhere."""
     n = out.size
     position = 0
     out[:] = np.float32(0)
@@ -469,7 +471,7 @@ def sparse_decode(payload: Bytes, out: Floats) -> None:
 
 
 def sparse_add(payload: Bytes, weight: Any, into: Floats) -> None:
-    """``into += weight * value`` at the places kept; the others are not touched."""
+    """``into += weight * value`` at the kept indices. Other elements are not touched."""
     n = into.size
     position = 0
     for start in range(0, n, STRETCH):
@@ -494,7 +496,7 @@ def sparse_add(payload: Bytes, weight: Any, into: Floats) -> None:
 
 
 def union_encode(values: Floats, payload: Bytes, limit: Any) -> Any:
-    """Bytes written, into a payload that has room for all values; -1 when a magnitude is above ``limit`` (bits)."""
+    """Encode as ``union`` into a full-size payload. Return its length, or -1 if a magnitude exceeds ``limit``."""
     n = values.size
     places = np.empty(STRETCH, np.int32)
     position = np.int64(0)
@@ -534,7 +536,7 @@ def union_encode(values: Floats, payload: Bytes, limit: Any) -> Any:
                     rest >>= 8
                     octet += 1
         position += octets
-        # The values kept, as ``int8``.
+        # Encode the kept values as ``int8``.
         blocks = (count + BLOCK - 1) // BLOCK
         levels = position + 2 * blocks
         for block in range(blocks):
@@ -559,9 +561,12 @@ def union_encode(values: Floats, payload: Bytes, limit: Any) -> Any:
 
 
 def union_valid(payload: Bytes, n: int, limit: int, share: int) -> bool:
-    """Whether the payload is the records of ``n`` values and nothing else; none keeps more than ``share`` of each 64
-    values begun; indices rise and lie inside, spare bits are 0, and the values are ``int8`` with scales below ``limit``
-    (bits). Nothing beyond the payload's end is read."""
+    """Return whether the payload is exactly a valid ``union`` encoding of ``n`` values.
+
+    A record may keep at most ``share`` values per started block of 64. Its indices must ascend within range, its
+    padding bits must be 0, and its values must be valid ``int8`` with scales below ``limit``. Nothing beyond the end of
+    the payload is read.
+    """
     end = np.int64(payload.size)
     position = np.int64(0)
     for start in range(0, n, STRETCH):
@@ -618,7 +623,7 @@ def union_valid(payload: Bytes, n: int, limit: int, share: int) -> bool:
 
 
 def union_decode(payload: Bytes, out: Floats) -> None:
-    """Zeros, and at the places kept level * scale."""
+    """Write level * scale at each kept index, and zeros elsewhere."""
     n = out.size
     position = np.int64(0)
     out[:] = np.float32(0)
@@ -655,7 +660,7 @@ def union_decode(payload: Bytes, out: Floats) -> None:
 
 
 def float16_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
-    """False when a magnitude is above ``limit`` (bits); the payload is then partly written."""
+    """Encode as ``float16``. Return False, leaving an invalid payload, if a magnitude exceeds ``limit``."""
     worst = np.uint32(0)
     for i in range(values.size):
         bits = np.uint32(np.float32(values[i]).view(np.uint32))
@@ -663,12 +668,12 @@ def float16_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
         worst = max(worst, magnitude)
         sign = np.uint32((bits >> np.uint32(16)) & np.uint32(0x8000))
         magnitude = min(magnitude, np.uint32(0x477FE000))  # 65504
-        # normal: rebias the exponent, and add half of the last place, less one bit where that place is even
+        # Normal numbers: rebias the exponent and round half to even.
         normal = np.uint32(
             (magnitude - np.uint32(0x38000000) + np.uint32(0xFFF) + ((magnitude >> np.uint32(13)) & np.uint32(1)))
             >> np.uint32(13)
         )
-        # subnormal: adding 0.5 lets the float adder round at 2^-24
+        # Subnormal numbers: adding 0.5 makes the float adder round at 2^-24.
         shifted = np.float32(np.uint32(magnitude).view(np.float32) + np.float32(0.5)).view(np.uint32)
         small = np.uint32(shifted - np.uint32(0x3F000000))
         half = small if magnitude < np.uint32(0x38800000) else normal
@@ -679,8 +684,8 @@ def float16_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
 
 
 def float16_valid(payload: Bytes, n: int) -> bool:
-    """Whether no element is an infinity or NaN."""
-    bad = np.zeros(BLOCK, np.uint8)  # lanes as in int8_valid
+    """Return whether all values are finite."""
+    bad = np.zeros(BLOCK, np.uint8)  # One flag per position, as in int8_valid.
     whole = n // BLOCK * BLOCK
     for start in range(0, whole, BLOCK):
         for j in range(BLOCK):
@@ -697,7 +702,7 @@ def float16_decode(payload: Bytes, out: Floats) -> None:
         sign = np.uint32((half & np.uint32(0x8000)) << np.uint32(16))
         shifted = np.uint32((half & np.uint32(0x7FFF)) << np.uint32(13))
         normal = np.uint32(shifted + np.uint32(0x38000000))
-        # subnormal: k · 2^-24 as (0.5 + k · 2^-24) - 0.5, so that no float32 subnormal arises
+        # Subnormal numbers: compute k · 2^-24 as (0.5 + k · 2^-24) - 0.5 to avoid float32 subnormals.
         raised = np.uint32((half & np.uint32(0x7FFF)) | np.uint32(0x3F000000)).view(np.float32)
         small = np.float32(raised - np.float32(0.5)).view(np.uint32)
         bits = small if shifted < np.uint32(0x00800000) else normal
@@ -719,8 +724,7 @@ def float16_add(payload: Bytes, weight: Any, into: Floats) -> None:
 
 
 def theta0_normal(out: Floats, first: Any, factor: Any) -> None:
-    """See :func:`atoll.protocol.diloco.initial_weights.fill`; ``first`` is the counter of the first element's first
-    word."""
+    """Fill ``out`` with normal variates for ``initial_weights.fill``. ``first`` is the generator's first counter."""
     state = np.uint64(first)
     for i in range(out.size):
         z = state + np.uint64(2 * i) * GOLDEN
@@ -737,7 +741,7 @@ def theta0_normal(out: Floats, first: Any, factor: Any) -> None:
 
 
 def matrix_times(x: Floats, factor: Floats, rank: int, out: Floats) -> None:
-    """``out[c, i] = sum over j of x[i, j] * factor[j, c]``, j rising; x [rows, columns], factor [columns, rank]."""
+    """``out[c, i] = sum_j x[i, j] * factor[j, c]`` with j ascending, for x [rows, columns], factor [columns, rank]."""
     rows = out.size // rank
     columns = factor.size // rank
     sums = np.empty(rank, np.float32)
@@ -754,7 +758,7 @@ def matrix_times(x: Floats, factor: Floats, rank: int, out: Floats) -> None:
 
 
 def times_matrix(factor: Floats, x: Floats, rank: int, out: Floats) -> None:
-    """``out[c, j] = sum over i of factor[c, i] * x[i, j]``, i rising; factor [rank, rows], x [rows, columns]."""
+    """``out[c, j] = sum_i factor[c, i] * x[i, j]`` with i ascending, for factor [rank, rows], x [rows, columns]."""
     rows = factor.size // rank
     columns = out.size // rank
     out[:] = np.float32(0)
@@ -768,7 +772,7 @@ def times_matrix(factor: Floats, x: Floats, rank: int, out: Floats) -> None:
 
 
 def outer_add(left: Floats, right: Floats, rank: int, out: Floats) -> None:
-    """``out[i, j] += left[c, i] * right[c, j]``, c rising; left [rank, rows], right [rank, columns]."""
+    """``out[i, j] += left[c, i] * right[c, j]`` with c ascending, for left [rank, rows], right [rank, columns]."""
     rows = left.size // rank
     columns = right.size // rank
     for i in range(rows):
@@ -781,7 +785,11 @@ def outer_add(left: Floats, right: Floats, rank: int, out: Floats) -> None:
 
 
 def orthonormal(vectors: Floats, spare: Floats, rank: int, out: Floats) -> None:
-    """See :func:`atoll.protocol.diloco.lowrank.orthonormal`; all three [rank, length]."""
+    """Orthonormalise the rows of ``vectors`` into ``out`` by two passes of Gram-Schmidt in float64.
+
+    All arrays are [rank, length]. A row that depends on the previous ones is replaced by the same row of ``spare``, or
+    by zeros if that one depends on them too.
+    """
     length = out.size // rank
     basis = np.zeros((rank, length), np.float64)
     line = np.empty(length, np.float64)

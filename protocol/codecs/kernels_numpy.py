@@ -1,7 +1,7 @@
-"""The kernels in numpy: used before :func:`atoll.protocol.codecs.kernels.warm_up` and wherever numba cannot compile.
+"""The kernels in numpy, used before :func:`.kernels.warm_up` and wherever numba cannot compile.
 
-Same names, arguments and result bits as :mod:`.kernels_numba`; these allocate temporaries and are some five to ten
-times slower. ``payload`` may begin at any address.
+The functions have the same names, arguments and result bits as those in :mod:`.kernels_numba`. They allocate
+temporaries and are five to ten times slower. A ``payload`` needs no alignment.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ Bytes = NDArray[np.uint8]
 Floats = NDArray[np.float32]
 HALF_MAX = np.float32(65504)
 PIECE = 1 << 16
-# Codes of ``int4`` by twice the quotient, rounded away from zero, from -255 to 255: half-way points between levels are
-# multiples of a half, and a quotient on one of them takes the level nearer to zero.
+# A lookup table from twice the quotient (rounded away from zero, -255 to 255) to its ``int4`` code. Midpoints between
+# levels are multiples of 0.5, and a quotient on a midpoint takes the level nearer zero.
 _MIDPOINTS = INT4_LEVELS[1:] + INT4_LEVELS[:-1]
 _INT4_CODES: NDArray[np.uint8] = np.array(
     [np.sum(np.where(_MIDPOINTS > 0, twice > _MIDPOINTS, twice >= _MIDPOINTS)) for twice in range(-255, 256)], np.uint8
@@ -74,7 +74,7 @@ def outer_sgd(params: Floats, mean: Floats, lr: Any) -> None:
 
 def contribution(params: Floats, local: Floats, residual: Floats, decay: Any, out: Floats) -> None:
     with np.errstate(all="ignore"):
-        for start in range(0, out.size, PIECE):  # each stays in a core's cache between the passes over it
+        for start in range(0, out.size, PIECE):  # A piece stays in the CPU cache between passes.
             part = slice(start, start + PIECE)
             np.subtract(params[part], local[part], out=out[part])
             out[part] += residual[part] * decay
@@ -91,7 +91,7 @@ def _scales(payload: Bytes, blocks: int) -> Floats:
 
 
 def _blocks(values: Floats, payload: Bytes, limit: Any) -> tuple[Floats, Floats] | None:
-    """Write the scales; rows of 64 (zeros fill the last) and what to divide each by. None: a value is refused."""
+    """Write the block scales, and return the zero-padded blocks and their divisors. Return None above ``limit``."""
     n = values.size
     blocks = -(-n // BLOCK)
     if n % BLOCK:
@@ -192,13 +192,13 @@ def int4_add(payload: Bytes, weight: Any, into: Floats) -> None:
 
 
 def _record(k: int) -> tuple[int, int]:
-    """Where the 2-bit codes of a stretch with k kept values begin, and where it ends."""
+    """Return the offset of the 2-bit codes and the total size of a ``sparse`` record with ``k`` kept values."""
     codes = 2 + (3 * k + 1) // 2
     return codes, codes + (k + 3) // 4
 
 
 def _stretches(n: int) -> list[tuple[slice, slice, int, int, int]]:
-    """Runs of equal stretches: values, payload, how many, values in each, kept in each."""
+    """Batch stretches of equal size as (value slice, payload slice, count, values per stretch, kept per stretch)."""
     whole, rest = divmod(n, STRETCH)
     _, size = _record(STRETCH // BLOCK)
     found = []
@@ -225,7 +225,7 @@ def sparse_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
         code_at, size = _record(k)
         out = np.zeros((count, size), np.uint8)
         bits = rows.view(np.uint32) & MAGNITUDE
-        # magnitude first, then the lower index: no two keys are equal
+        # Sort by magnitude and then by lower index, so that all keys are distinct.
         keys = (bits.astype(np.uint64) << np.uint64(12)) | np.arange(STRETCH - 1, STRETCH - 1 - m, -1, dtype=np.uint64)
         top = np.sort(np.partition(keys, m - k, axis=1)[:, m - k :], axis=1)[:, ::-1]
         magnitudes = (top >> np.uint64(12)).astype(np.uint32).view(np.float32)
@@ -269,9 +269,9 @@ def sparse_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
 
 
 def _encode_one(values: Floats, payload: Bytes) -> None:
-    """What :func:`sparse_encode` comes to where one value is kept: without some sixty calls for next to nothing."""
+    """A fast path of :func:`sparse_encode` for a single kept value, which saves about sixty numpy calls."""
     bits = values.view(np.uint32) & MAGNITUDE
-    place = int(bits.argmax())  # of equal ones the first
+    place = int(bits.argmax())  # The first maximum wins a tie.
     raw = int(bits[place])
     upper = (raw + 0x3FFFF + (raw >> 19 & 1)) >> 19
     half = np.uint32(upper << 19).view(np.float32) * np.float32(0.5)
@@ -281,7 +281,7 @@ def _encode_one(values: Floats, payload: Bytes) -> None:
 
 
 def _places(records: Bytes, k: int) -> NDArray[np.int64]:
-    """Indices in each record (one more than k where k is odd: the spare bits)."""
+    """Unpack the indices of each record. If ``k`` is odd, an extra column holds the padding bits."""
     code_at, _ = _record(k)
     triples = np.zeros((len(records), (k + 1) // 2 * 3), np.int64)
     triples[:, : code_at - 2] = records[:, 2:code_at]
@@ -292,7 +292,7 @@ def _places(records: Bytes, k: int) -> NDArray[np.int64]:
 
 
 def _codes(records: Bytes, k: int) -> Bytes:
-    """Codes in each record, spare bits included."""
+    """Unpack the 2-bit codes of each record, including the padding bits."""
     octets = records[:, _record(k)[0] :, None]
     codes: Bytes = (octets >> np.arange(0, 8, 2, dtype=np.uint8)) & np.uint8(3)
     return codes.reshape(len(records), -1)
@@ -315,7 +315,7 @@ def sparse_valid(payload: Bytes, n: int, limit: int) -> bool:
 
 
 def _kept(payload: Bytes, n: int) -> tuple[NDArray[np.int64], Floats]:
-    """Places of all kept values, and the values."""
+    """Return the indices and values of all kept elements of a ``sparse`` payload."""
     if 0 < n <= BLOCK:
         low, high, place, more, code = payload.tolist()
         word = low | high << 8
@@ -349,7 +349,10 @@ def sparse_add(payload: Bytes, weight: Any, into: Floats) -> None:
 
 
 def _union_index(count: int, m: int) -> tuple[int, int]:
-    """Bits of the index of so many values kept of m, and how many low ones each has apart; 0: a bit for each value."""
+    """Return the index size in bits and the Elias-Fano low-bit width for ``count`` of ``m`` values.
+
+    A width of 0 means that a plain bitmap is used.
+    """
     bits, low = m, 0
     for width in range(1, 13):
         size = count * (width + 1) + ((m - 1) >> width)
@@ -390,7 +393,7 @@ def union_encode(values: Floats, payload: Bytes, limit: Any) -> int:
 
 
 def _union_places(octets: Bytes, count: int, m: int) -> NDArray[np.int64]:
-    """Where the values kept lie, as the index says; nowhere when it does not name so many, or spare bits are set."""
+    """Decode the indices of the kept values. Return an empty array if their count is wrong or padding bits are set."""
     bits, low = _union_index(count, m)
     flags = np.unpackbits(octets, bitorder="little")
     places: NDArray[np.int64] = np.flatnonzero(flags[: bits - count * low])
@@ -527,5 +530,5 @@ def orthonormal(vectors: Floats, spare: Floats, rank: int, out: Floats) -> None:
 
 
 def _dot(a: NDArray[np.float64], b: NDArray[np.float64]) -> Any:
-    """The products added one after the other, in order."""
+    """Return the dot product, added strictly in order."""
     return np.add.accumulate(a * b)[-1]

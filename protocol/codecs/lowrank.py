@@ -1,5 +1,8 @@
-"""``lowrank``: the values of :mod:`atoll.protocol.diloco.lowrank`, factors of matrices and what is too small for them,
-as ``int4``; averages too. Measurements behind the choice: docs/decisions-codecs.md."""
+"""The ``lowrank`` codec, which encodes the payloads of :mod:`atoll.protocol.diloco.lowrank` as ``int4``.
+
+A payload holds the factors of matrices and the tensors that are too small to factor. Averages use the same format.
+docs/decisions.md explains the choice.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,6 @@ from .int4 import Int4
 
 
 class LowRank(Int4):
-    """``int4`` of the values that travel. What becomes of a chunk before and after is no matter of the codec."""
+    """``int4`` applied to low-rank payloads. The caller projects a chunk before encoding and expands it afterwards."""
 
     name = "lowrank"

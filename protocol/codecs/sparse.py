@@ -1,7 +1,8 @@
-"""``sparse``: of every 4096 values the 64 largest, as signs and two magnitudes (SparseLoCo, arXiv:2508.15706).
+"""The ``sparse`` codec, which keeps the 64 largest of every 4096 values (SparseLoCo, arXiv:2508.15706).
 
-What is not sent must come back as residual: this codec is of no use without error feedback. The mean of sparse
-contributions keeps what any of them does, so averages travel in another codec (:attr:`~.base.Codec.averages`).
+Each kept value is sent as a sign and one of two magnitudes. The codec needs error feedback, so that dropped values are
+sent later. An average is nonzero wherever any contribution is, so averages use another codec
+(:attr:`~.base.Codec.averages`).
 """
 
 from __future__ import annotations
@@ -14,23 +15,23 @@ from .kernels import table
 STRETCH = 4096
 KEPT = 64
 MAGNITUDE_LIMIT = 0xBF0
-"""Exponent and four mantissa bits of ``MAX_MAGNITUDE``; infinities and NaN lie above."""
+"""The exponent and top four mantissa bits of ``MAX_MAGNITUDE``. Infinities and NaN exceed it."""
 
 
 class Sparse(Codec):
-    """For each stretch of 4096 values: two magnitudes in 16 bits, 64 indices of 12 bits, 64 codes of 2 bits.
+    """Encodes each stretch of 4096 values as two magnitudes (16 bits), 64 indices (12 bits each) and 64 2-bit codes.
 
-    114 bytes, 143.7 times less than float32. The magnitudes are the means of the larger and the smaller kept values,
-    split where that leaves the least squared error; so a lone outlier does not blow up its neighbours, and zeros that
-    had to be kept, because too little else was there, stay zeros or, among small values, near them.
+    That is 114 bytes, 143.7 times smaller than float32. The magnitudes are the means of the larger and of the smaller
+    kept values, split so as to minimise the squared error. A single outlier therefore does not inflate the other
+    values, and zeros that are kept to fill the 64 slots decode to zero or nearly zero.
     """
 
     name = "sparse"
     version = 2
-    """1: averages in ``int8``."""
+    """Version 1 encoded averages as ``int8``."""
     lossless = False
     averages = "union"
-    _invalid = "indices out of order, twice or out of range, a magnitude that is too large, or spare bits that are set"
+    _invalid = "indices out of order, repeated or out of range, a magnitude that is too large, or nonzero padding"
 
     def encoded_size(self, n: int) -> int:
         whole, rest = divmod(n, STRETCH)
@@ -50,6 +51,6 @@ class Sparse(Codec):
 
 
 def _size(m: int) -> int:
-    """Bytes of a stretch of m values."""
+    """Return the encoded size in bytes of a stretch of ``m`` values."""
     kept = -(-m * KEPT // STRETCH)
     return 2 + (12 * kept + 7) // 8 + (2 * kept + 7) // 8

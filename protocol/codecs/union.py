@@ -1,8 +1,8 @@
-"""``union``: averages of ``sparse`` contributions, which are zero but where somebody kept a value.
+"""The ``union`` codec for averages of ``sparse`` contributions, which are zero wherever no peer kept a value.
 
-No codec of a run by itself: a manifest that says ``sparse`` has its averages written so. The places are an Elias-Fano
-code (Elias, J. ACM 21, 1974; Fano, MIT CSG memo 61, 1971), whose length follows from their number and is some 0.6 bits
-a value above the least; the values are ``int8``. The reducer drops nothing, so it needs no residual.
+A manifest cannot name this codec; a run that uses ``sparse`` gets it for its averages. The indices use an Elias-Fano
+code (Elias, J. ACM 21, 1974; Fano, MIT CSG memo 61, 1971), whose length depends only on their number and is about 0.6
+bits per value above the minimum. The values are ``int8``. The reducer drops nothing, so it needs no residual.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from .kernels import frozen, table
 from .sparse import KEPT, STRETCH
 
 MOST = STRETCH // KEPT
-"""Contributions that keep all values between them: more have no larger averages."""
+"""The number of contributions that can together cover every index. More do not make an average larger."""
 
 
 class Union(Codec):
-    """For each stretch of 4096 values: how many are not zero, where, and these as ``int8``.
+    """Encodes each stretch of 4096 values as the count, the indices and the ``int8`` values of its nonzero elements.
 
-    246 bytes for the 128 values of two contributions that keep no place in common, 458 for four, 850 for eight.
+    A stretch takes 246 bytes for two contributions with disjoint indices, 458 for four and 850 for eight.
     """
 
     name = "union"
     lossless = False
     fixed = False
-    _invalid = "counts, indices or scales that are out of range, or another length than they make"
+    _invalid = "counts, indices or scales that are out of range, or a length that does not match them"
 
     def encoded_size(self, n: int) -> int:
         return self.average_size(n, MOST)
@@ -57,7 +57,7 @@ class Union(Codec):
         if data.size > most:
             raise PeerMisbehaved(f"a chunk of {n} values in {self.name} takes {most} bytes, received {data.size}")
         if not table().union_valid(data, n, SCALE_LIMIT, share):
-            raise PeerMisbehaved(f"{data.size} bytes in {self.name} hold what no encoder writes: {self._invalid}")
+            raise PeerMisbehaved(f"{data.size} bytes in {self.name} contain what no encoder writes: {self._invalid}")
         return data
 
     def _valid(self, payload: Bytes, n: int) -> bool:
@@ -67,7 +67,7 @@ class Union(Codec):
         table().union_decode(payload, out)
 
     def _add(self, payload: Bytes, weight: np.float32, into: Floats) -> None:
-        # Nobody adds averages up; this is here because every codec has it.
+        # Averages are never accumulated, but the Codec interface requires this method.
         values = np.empty_like(into)
         table().union_decode(payload, values)
         table().float32_add(frozen(values), weight, into)
@@ -75,8 +75,7 @@ class Union(Codec):
 
 @cache
 def _size(m: int, share: int) -> int:
-    """Most bytes of the record of m values, when of each 64 begun at most ``share`` are not zero. It grows with their
-    number."""
+    """Return the maximum record size in bytes for ``m`` values with up to ``share`` nonzeros per started 64."""
     count = min(m, share * -(-m // BLOCK))
     if count == 0:
         return 2

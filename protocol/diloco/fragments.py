@@ -1,8 +1,9 @@
-"""Fragments: parts of the model that have rounds of their own, so that the peak of the traffic falls by their number.
+"""Splits a model into fragments that are averaged in separate rounds, dividing peak traffic by their number.
 
-Streaming DiLoCo (arXiv 2501.18512) sends one fragment after the other, each every H inner steps at an offset of its
-own, and takes layers in strides; Decoupled DiLoCo (arXiv 2604.21428) packs tensors into fragments of even size. A
-fragment is made of whole tensors. Pure functions: every peer must come to the same answer (docs/protocol.md).
+Streaming DiLoCo (arXiv 2501.18512) assigns layers to fragments in strides and sends the fragments in turn, each once
+per period of inner steps at its own offset. Decoupled DiLoCo (arXiv 2604.21428) packs tensors into fragments of equal
+size. A fragment consists of whole tensors. The functions are pure, because all peers must get the same result
+(docs/protocol.md).
 """
 
 from __future__ import annotations
@@ -16,18 +17,21 @@ from .lowrank import LowRankLayout, Piece, cut
 
 Packing = Literal["balanced", "strided"]
 Layers = Sequence[Sequence[int]]
-"""Elements of the tensors of each layer, in the order in which they lie in the flat vector; what stands before and
-behind the layers proper (embedding, last norm, head) counts as one each."""
+"""For each layer, the sizes of its tensors in the order of the flat vector.
+
+The embedding, the final norm and the head each count as one layer.
+"""
 
 
 def pack(layers: Layers, fragments: int, packing: Packing) -> list[int]:
-    """The fragment of each tensor, in flat order.
+    """Return the fragment number of each tensor, in flat order.
 
-    ``strided``: layer i goes to fragment i modulo P. ``balanced``: tensors, the largest first and of equal ones the
-    earlier, go each to the fragment that is the smallest so far, of equal ones to the lower number; then the fragments
-    are numbered by their first tensors.
+    With ``strided``, layer i goes to fragment ``i % fragments``. With ``balanced``, tensors are taken from largest to
+    smallest and each goes to the currently smallest fragment; ties go to the lower index in both cases. Balanced
+    fragments are then renumbered in the order of their first tensors.
 
-    Raises :class:`ValueError` for fewer tensors (or layers) than fragments, or sizes below 1.
+    Raises:
+        ValueError: There are fewer tensors (or layers) than fragments, or a size is below 1.
     """
     sizes = list(chain.from_iterable(layers))
     if fragments < 1 or min(sizes, default=0) < 1:
@@ -56,25 +60,33 @@ def make_layout(
     parameters: int, chunk: int, layers: Layers, fragments: int, packing: Packing, columns: Sequence[int] = (),
     rank: int = 0,
 ) -> ChunkLayout:  # fmt: skip
-    """How a model of ``parameters`` elements is cut, for any number of fragments.
+    """Return the layout that cuts a model into chunks and fragments.
 
-    With one fragment, every ``chunk`` elements. With several, each run of neighbouring tensors of one fragment by
-    itself, every ``chunk`` elements from its beginning, its last chunk being shorter: so a chunk lies in one piece, and
-    in one fragment. Chunks are numbered in flat order, those of a fragment in the same order.
+    Each run of adjacent tensors of the same fragment is cut every ``chunk`` elements, and its last chunk may be
+    shorter. A chunk is therefore contiguous and belongs to one fragment. Chunks are numbered in flat order, both
+    overall and within a fragment.
 
-    columns: of each tensor (of a vector all its elements), where matrices travel as factors of that ``rank``: chunks
-    then begin and end with their rows (:func:`.lowrank.cut`), with one fragment too.
+    Args:
+        parameters: The number of elements in the model.
+        chunk: The maximum number of elements in a chunk.
+        layers: The tensor sizes of each layer.
+        fragments: The number of fragments.
+        packing: How tensors are assigned to fragments; see :func:`pack`.
+        columns: The column count of each tensor (a vector's is its length). It is needed only with ``rank``.
+        rank: If not 0, matrices are sent as factors of this rank, and chunks are aligned to matrix rows
+            (:func:`.lowrank.cut`), even with one fragment.
 
-    Raises as :func:`pack`, and :class:`ValueError` when ``layers`` do not make so many elements, or no whole number of
-    rows.
+    Raises:
+        ValueError: :func:`pack` fails, ``layers`` does not add up to ``parameters``, or a tensor is not a whole number
+            of rows.
     """
     if fragments == 1 and not rank:
         return ChunkLayout(parameters, chunk)
     sizes = list(chain.from_iterable(layers))
     if sum(sizes) != parameters:
-        raise ValueError(f"layers of {sum(sizes)} elements do not make a model of {parameters}")
+        raise ValueError(f"layers of {sum(sizes)} elements do not add up to a model of {parameters}")
     if rank and (len(columns) != len(sizes) or any(size % width for size, width in zip(sizes, columns, strict=True))):
-        raise ValueError(f"{len(columns)} numbers of columns do not fit {len(sizes)} tensors")
+        raise ValueError(f"{len(columns)} column counts do not fit {len(sizes)} tensors")
     spans: list[tuple[int, int]] = []
     pieces: list[tuple[Piece, ...]] = []
     members: list[list[int]] = [[] for _ in range(fragments)]

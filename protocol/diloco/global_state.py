@@ -1,4 +1,4 @@
-"""The global state of one fragment: parameters and outer momentum, the same bits at every peer at one head."""
+"""The global weights and outer momentum, which are bit-identical on all peers that have the same head."""
 
 from __future__ import annotations
 
@@ -23,14 +23,20 @@ T = TypeVar("T")
 DOMAIN = b"atoll state 1\0"
 INFINITE_BITS = 0x7F800000
 PARALLEL_BYTES = 32 << 20
-"""Bytes from which work on chunks spreads over threads; below, starting them costs more than it saves."""
+"""The amount of work in bytes from which :func:`spread` uses threads. Below it, threads cost more than they save."""
 
 
 def spread(work: Callable[[int], T], items: Sequence[int], size: int, *, spare: int = 0) -> list[T]:
-    """``work`` of each item, over several threads where they pay. ``size``: bytes that an item stands for; ``spare``:
-    cores that are left alone, for whoever trains there meanwhile."""
+    """Return ``[work(item) for item in items]``, computed in up to eight threads if the job is large.
+
+    Args:
+        work: The function to apply.
+        items: Its arguments, usually chunk numbers.
+        size: The bytes that one item covers.
+        spare: The number of this process's usable cores to leave free for training.
+    """
     if len(items) * size < PARALLEL_BYTES:
-        return [work(item) for item in items]  # and the cores are not even counted, which is a system call
+        return [work(item) for item in items]  # Counting the cores would cost system calls.
     workers = min(len(items), 8, max(cores() - spare, 1))
     if workers < 2:
         return [work(item) for item in items]
@@ -39,14 +45,14 @@ def spread(work: Callable[[int], T], items: Sequence[int], size: int, *, spare: 
 
 
 class GlobalState:
-    """Parameters g and outer momentum b of one fragment, float32[N] each, in chunks.
+    """The global weights and outer momentum of one fragment, as two chunked float32 vectors.
 
-    ``params`` and ``momentum`` may be the caller's memory (shared with a trainer, say): they are written in place and
-    never replaced. Whoever else writes there calls :meth:`forget`. Not for use by two threads at once, except that
-    :meth:`hashes` and :meth:`blob` may run in one thread while another only reads.
+    ``params`` and ``momentum`` may be memory that the caller shares with a trainer. They are updated in place and never
+    replaced. Any other code that writes to them must call :meth:`forget`. The class is not thread-safe, except that one
+    thread may run :meth:`hashes` and :meth:`blob` while another only reads.
 
-    For transfer and hashing the state is a list of *blobs*, little-endian float32: blob 2i is chunk i of the
-    parameters, blob 2i + 1 chunk i of the momentum.
+    For transfer and hashing, the state is a list of *blobs* of little-endian float32. Blob 2i is chunk i of the
+    weights, and blob 2i + 1 is chunk i of the momentum.
     """
 
     def __init__(self, layout: ChunkLayout, params: Floats, momentum: Floats, *, fragment: int = 0) -> None:
@@ -65,21 +71,25 @@ class GlobalState:
 
     @classmethod
     def fresh(cls, layout: ChunkLayout, params: Floats, *, fragment: int = 0) -> GlobalState:
-        """The state at the start of a run: momentum zero. ``params`` is kept, not copied."""
+        """Return the state at the start of a run, with zero momentum. ``params`` is used without copying."""
         return cls(layout, params, np.zeros(layout.parameters, np.float32), fragment=fragment)
 
     def copy(self) -> GlobalState:
-        """The same state in memory of its own."""
+        """Return a deep copy of the state."""
         other = GlobalState(self.layout, self.params.copy(), self.momentum.copy(), fragment=self.fragment)
         other._hashes = list(self._hashes)
         return other
 
     def apply(self, chunks: Sequence[Floats | None], *, lr: float, mu: float, kind: str = "nesterov") -> None:
-        """One outer step with the averaged chunks (float32, decoded), see :func:`.outer_step.outer_step`.
+        """Apply one outer step (:func:`.outer_step.outer_step`) with the decoded float32 averages in ``chunks``.
 
-        A chunk that is None had no contributors and stays as it is, momentum included. All or nothing: everything is
-        checked before the first write. Raises :class:`NonFinite` when an average is not finite, :class:`ValueError`
-        when chunks are missing or have another size, :class:`ConfigError` for a wrong optimizer.
+        A chunk that is None had no contributors, and its weights and momentum stay unchanged. All checks run before the
+        first write, so an error leaves the state intact.
+
+        Raises:
+            NonFinite: An average is not finite.
+            ValueError: Chunks are missing or have the wrong size.
+            ConfigError: The outer optimizer's settings are invalid.
         """
         check_outer(lr, mu, kind)
         if len(chunks) != self.layout.count:
@@ -103,25 +113,28 @@ class GlobalState:
     def step(
         self, index: int, mean: Floats, *, lr: float, mu: float, kind: str = "nesterov", phase: int = 0, period: int = 1
     ) -> None:
-        """One outer step of one chunk, see :func:`.outer_step.outer_step`, for callers who have checked all chunks of
-        the commit before; several threads may work on different chunks."""
+        """Apply the outer step to one chunk. The caller must already have validated all chunks of the commit.
+
+        Several threads may step different chunks at the same time.
+        """
         span = self.layout.span(index)
         outer_step(self.params[span], self.momentum[span], mean, lr, mu, kind, phase=phase, period=period)
         self._hashes[2 * index] = self._hashes[2 * index + 1] = None
 
     @property
     def blob_count(self) -> int:
-        """Two blobs a chunk."""
+        """The number of blobs, which is two per chunk."""
         return 2 * self.layout.count
 
     def blob(self, index: int) -> bytes:
-        """The bytes of one blob. Raises :class:`IndexError` for an unknown one."""
+        """Return the bytes of one blob. Raises :class:`IndexError` if it does not exist."""
         return self._part(index).astype("<f4", copy=False).tobytes()
 
     def set_blob(self, index: int, data: BytesLike) -> None:
-        """Take over one blob. Its hash is the caller's to check.
+        """Overwrite one blob. The caller must verify its hash.
 
-        Raises :class:`PeerMisbehaved`, with nothing changed, when the length is wrong or a value is not finite.
+        Raises:
+            PeerMisbehaved: The length is wrong or a value is not finite. The state is unchanged.
         """
         part = self._part(index)
         array = np.frombuffer(data, np.uint8)
@@ -134,11 +147,11 @@ class GlobalState:
         self._hashes[index] = None
 
     def forget(self) -> None:
-        """Forget all cached hashes: someone else has written into ``params`` or ``momentum``."""
+        """Discard the cached hashes after other code has written to ``params`` or ``momentum``."""
         self._hashes = [None] * self.blob_count
 
     def hashes(self) -> list[bytes]:
-        """BLAKE3 of every blob; only those that changed since the last call are computed."""
+        """Return the BLAKE3 hash of every blob, recomputing only those that changed since the last call."""
         stale = [index for index, known in enumerate(self._hashes) if known is None]
         fresh = spread(self._hash, stale, 4 * self.layout.chunk)
         for index, digest in zip(stale, fresh, strict=True):
@@ -146,12 +159,12 @@ class GlobalState:
         return [known for known in self._hashes if known is not None]
 
     def digest(self) -> bytes:
-        """The state digest (32 bytes), as it stands in commits and, for θ₀, in the manifest."""
+        """Return the 32-byte state digest. Commits contain it, and the manifest pins that of the initial state."""
         return self.digest_of(self.layout, self.hashes(), fragment=self.fragment)
 
     @staticmethod
     def digest_of(layout: ChunkLayout, hashes: Sequence[bytes], *, fragment: int = 0) -> bytes:
-        """The state digest from the hashes of all blobs. Raises :class:`PeerMisbehaved` when their number is wrong."""
+        """Compute the state digest from all blob hashes. Raises :class:`PeerMisbehaved` if their number is wrong."""
         if len(hashes) != 2 * layout.count or any(len(digest) != 32 for digest in hashes):
             raise PeerMisbehaved(f"expected {2 * layout.count} blob hashes of 32 bytes, found {len(hashes)}")
         numbers = (layout.parameters, layout.chunk, fragment)

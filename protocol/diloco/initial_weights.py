@@ -1,9 +1,9 @@
-"""θ₀: the parameters a run begins with, the same bits on every machine, from a generator of our own.
+"""Generates a run's initial weights from a seed, with the same bits on every machine.
 
-Random words are splitmix64 (Steele, Lea, Flood 2014) used as a counter-based generator: integer arithmetic modulo
-2⁶⁴, so any element can be computed by itself. A normal variate is the centred sum of eight uniform 16-bit integers,
-an exact integer, times one float32 factor: no logarithm, no cosine, one rounding. Its tails end at 4.9 standard
-deviations, and its excess kurtosis is −0.15. Specification and test vectors: docs/wire/codecs.md.
+Random words come from splitmix64 (Steele, Lea, Flood 2014) used as a counter-based generator modulo 2⁶⁴, so each
+element can be computed independently. A normal variate is the centred sum of eight uniform 16-bit integers times one
+float32 factor, which needs no logarithm or cosine and rounds only once. The tails end at 4.9 standard deviations and
+the excess kurtosis is −0.15. docs/wire/codecs.md has the specification and test vectors.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ Init = Literal["normal", "zeros", "ones"]
 MASK = 2**64 - 1
 GOLDEN = 0x9E3779B97F4A7C15
 UNIT = np.float32(float.fromhex("0x1.3988e2p-16"))
-"""1 / sqrt(8 · (2³² − 1) / 12), rounded to float32: it makes the sum of eight 16-bit integers of unit variance."""
+"""1 / sqrt(8 · (2³² − 1) / 12) in float32, which scales a sum of eight 16-bit integers to unit variance."""
 
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """One tensor of a model. ``std`` is the standard deviation of ``normal``, rounded to float32."""
+    """The name, shape and initialiser of a tensor. ``std`` applies to ``normal`` and is rounded to float32."""
 
     name: str
     shape: tuple[int, ...]
@@ -40,9 +40,9 @@ class TensorSpec:
         if self.init not in get_args(Init):
             raise ValueError(f"{self.name}: unknown init {self.init!r}; choose one of {', '.join(get_args(Init))}")
         if any(side < 1 for side in self.shape):
-            raise ValueError(f"{self.name}: every side of a shape is at least 1, found {self.shape}")
+            raise ValueError(f"{self.name}: every dimension must be at least 1, found {self.shape}")
         if not 0 <= self.std < 2.0**64:
-            raise ValueError(f"{self.name}: the standard deviation is finite and not negative, found {self.std}")
+            raise ValueError(f"{self.name}: the standard deviation must be finite and not negative, found {self.std}")
 
     @property
     def size(self) -> int:
@@ -51,25 +51,28 @@ class TensorSpec:
 
 
 def elements(specs: Sequence[TensorSpec]) -> int:
-    """Length of the flattened model."""
+    """Return the length of the flattened model."""
     return sum(spec.size for spec in specs)
 
 
 def mix(z: int) -> int:
-    """The finaliser of splitmix64."""
+    """Apply the output function of splitmix64 to a 64-bit word."""
     z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & MASK
     z = ((z ^ (z >> 27)) * 0x94D049BB133111EB) & MASK
     return z ^ (z >> 31)
 
 
 def fill(run_seed: int, index: int, spec: TensorSpec, out: Floats, start: int = 0) -> None:
-    """Elements ``start … start + out.size - 1`` of tensor number ``index`` of the model, flattened, into ``out``.
+    """Fill ``out`` with the initial values of a flattened tensor, beginning at element ``start``.
 
-    ``run_seed`` is from 0 to 2⁶⁴ − 1 (:class:`ValueError` otherwise). Each tensor has a stream of its own, keyed by
-    its index, so tensors and their pieces can be made in any order.
+    Each tensor has its own random stream, keyed by its ``index`` in the model, so tensors and their slices can be
+    generated in any order.
+
+    Raises:
+        ValueError: ``run_seed`` is not between 0 and 2⁶⁴ − 1, or the range is outside the tensor.
     """
     if not 0 <= run_seed <= MASK:
-        raise ValueError(f"a seed lies between 0 and 2^64 - 1, found {run_seed}")
+        raise ValueError(f"expected a seed between 0 and 2^64 - 1, found {run_seed}")
     if start < 0 or start + out.size > spec.size:
         raise ValueError(f"{spec.name} has {spec.size} elements, asked for {start} … {start + out.size - 1}")
     if spec.init == "zeros":
@@ -84,10 +87,10 @@ def fill(run_seed: int, index: int, spec: TensorSpec, out: Floats, start: int = 
 
 
 def theta0(run_seed: int, specs: Sequence[TensorSpec], out: Floats | None = None) -> Floats:
-    """The flattened model at the start of a run: float32[N], tensors one after the other in the order of ``specs``.
+    """Return the initial weights as one float32 vector, with the tensors concatenated in the order of ``specs``.
 
-    Writes into ``out`` (float32[N], contiguous) when given, and returns it. The manifest's ``theta0`` is the digest of
-    the state that :meth:`.global_state.GlobalState.fresh` makes of it.
+    If ``out`` (contiguous float32) is given, it is filled and returned. The manifest's ``theta0`` is the digest of the
+    state that :meth:`.global_state.GlobalState.fresh` builds from this vector.
     """
     total = elements(specs)
     if out is None:

@@ -1,4 +1,4 @@
-"""How the flattened model is cut into chunks, the unit of transfer, averaging and hashing, and into fragments."""
+"""Divides the flattened model into fragments and into chunks, the unit of transfer, averaging and hashing."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True)
 class ChunkLayout:
-    """A vector of ``parameters`` elements in chunks of ``chunk`` elements; the last one may be shorter.
+    """A vector of ``parameters`` elements, cut into chunks of ``chunk`` elements. The last chunk may be shorter.
 
-    It is one fragment; :class:`FragmentedLayout` has several. Raises :class:`ValueError` when either is below 1.
+    This layout has one fragment; :class:`FragmentedLayout` has several. Raises :class:`ValueError` if either number is
+    below 1.
     """
 
     parameters: int
@@ -25,54 +26,61 @@ class ChunkLayout:
         return -(-self.parameters // self.chunk)
 
     def span(self, i: int) -> slice:
-        """Elements of chunk ``i``. Raises :class:`IndexError` outside ``0 … count - 1``."""
+        """Return the element range of chunk ``i``. Raises :class:`IndexError` if there is no such chunk."""
         if not 0 <= i < self.count:
             raise IndexError(f"chunk {i} of {self.count}")
         return slice(i * self.chunk, min((i + 1) * self.chunk, self.parameters))
 
     def size(self, i: int) -> int:
-        """Number of elements in chunk ``i``."""
+        """Return the number of elements in chunk ``i``."""
         span = self.span(i)
         return int(span.stop - span.start)
 
     def stretches(self) -> tuple[slice, ...]:
-        """The elements of all chunks, as few slices in order as there can be."""
+        """Return the fewest slices that cover all chunks, in order."""
         return (slice(0, self.parameters),)
 
     # --- fragments
 
     @property
     def fragments(self) -> int:
-        """Parts of the model that have rounds of their own."""
+        """The number of fragments. Each fragment is averaged in its own rounds."""
         return 1
 
     def fragment(self, number: int) -> ChunkLayout:
-        """The chunks of one fragment, numbered from 0; their spans lie in the whole vector. Raises
-        :class:`IndexError` for a fragment that there is not."""
+        """Return the layout of one fragment, whose chunks are numbered from 0 but still index the whole vector.
+
+        Raises:
+            IndexError: There is no such fragment.
+        """
         if number != 0:
             raise IndexError(f"fragment {number} of 1")
         return self
 
     def place(self, number: int, i: int) -> int:
-        """The number that chunk ``i`` of a fragment has among all chunks."""
+        """Return the model-wide number of chunk ``i`` of fragment ``number``."""
         return i
 
     def wire(self, fragment: int, rank: int = 0) -> ChunkLayout:
-        """The chunks of one fragment as they travel, each with as many values as its payload holds: its elements,
-        unless matrices travel as factors of some rank (:mod:`.lowrank`)."""
+        """Return a fragment's layout as it is sent, in which a chunk's size is the number of values in its payload.
+
+        This differs from :meth:`fragment` only if matrices are sent as low-rank factors (:mod:`.lowrank`).
+        """
         return self.fragment(fragment)
 
     def due(self, outer_step: int) -> int:
-        """The fragment of the rounds that follow so many outer steps: one after the other, again and again."""
+        """Return the fragment that is averaged next after ``outer_step`` outer steps. Fragments take turns."""
         return outer_step % self.fragments
 
 
 @dataclass(frozen=True)
 class Chunks(ChunkLayout):
-    """Chunks that are told one by one: of a fragment, or of a vector in which fragments lie side by side.
+    """A layout whose chunks are listed explicitly, for one fragment or for a vector of several fragments.
 
-    parameters: elements in all of them together. chunk: most elements of one. spans: start and stop of each, in the
-    whole vector, in order.
+    Args:
+        parameters: The total number of elements in all chunks.
+        chunk: The maximum number of elements in one chunk.
+        spans: The start and stop of each chunk in the whole vector, in order.
     """
 
     spans: tuple[tuple[int, int], ...] = field(repr=False)
@@ -81,7 +89,7 @@ class Chunks(ChunkLayout):
         super().__post_init__()
         sizes = [stop - start for start, stop in self.spans]
         if sum(sizes) != self.parameters or not all(0 < size <= self.chunk for size in sizes):
-            raise ValueError(f"{len(sizes)} spans do not make {self}")
+            raise ValueError(f"{len(sizes)} spans do not add up to {self}")
 
     @property
     def count(self) -> int:
@@ -104,9 +112,10 @@ class Chunks(ChunkLayout):
 
 @dataclass(frozen=True)
 class FragmentedLayout(Chunks):
-    """A vector of several fragments. Its chunks are numbered in the order in which they lie; none is in two fragments.
+    """A layout with several fragments. Chunks are numbered in flat order, and each belongs to one fragment.
 
-    members: of each fragment, the numbers of its chunks, in order.
+    Args:
+        members: For each fragment, the numbers of its chunks in order.
     """
 
     members: tuple[tuple[int, ...], ...] = field(repr=False)
@@ -116,10 +125,10 @@ class FragmentedLayout(Chunks):
         at = 0
         for start, stop in self.spans:
             if start != at:
-                raise ValueError(f"the chunks of a layout follow one another, found one at {start} after {at}")
+                raise ValueError(f"expected contiguous chunks, found one at {start} after {at}")
             at = stop
         if sorted(i for chunks in self.members for i in chunks) != list(range(self.count)) or not all(self.members):
-            raise ValueError("each chunk of a layout is in one fragment, and no fragment is empty")
+            raise ValueError("each chunk must be in exactly one fragment, and no fragment may be empty")
         parts = tuple(self._part(chunks) for chunks in self.members)
         object.__setattr__(self, "_parts", parts)
 

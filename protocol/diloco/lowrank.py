@@ -1,19 +1,22 @@
-"""``lowrank``: matrices travel as their parts along a few directions that all peers share.
+"""Low-rank compression: a matrix is sent as its projection onto a few directions that all peers share.
 
-In the manner of PowerSGD (arXiv 1905.13727), as DiLoCoX (arXiv 2506.21263) uses it with int4 behind, but with one
-average a round in place of two. What all peers share already is the outer momentum b: it is part of the state, so the
-directions in which the last averages went are known to all, to a joiner too, and need not be sent, agreed upon or kept.
-For a matrix X of m rows and n columns let U [r, m] and Q [r, n] be orthonormal directions found in b. Sent are
+The method follows PowerSGD (arXiv 1905.13727) as DiLoCoX (arXiv 2506.21263) combines it with int4, but needs one
+average per round instead of two. The directions are derived from the outer momentum, which summarises the recent
+averages. Every peer has the momentum, including one that has just joined, so the directions are never sent, negotiated
+or stored.
 
-    A = Q·Xᵀ  [r, m]        and        C = U·X − (U·Aᵀ)·Q  [r, n]
+For a matrix X with m rows and n columns, let U [r, m] and Q [r, n] be orthonormal directions of its momentum. A peer
+sends the factors
 
-and what they are decoded to is Aᵀ·Q + Uᵀ·C: the part of X that lies in the rows of Q or in the columns of U (the
-tangent space of the matrices of rank r at b). This is linear in X and the directions are everybody's, so a reducer
-averages A and C as they are: averages are as small as contributions, and need no directions. New directions come in on
-both sides with each round, into the momentum, and so into the next U and Q: the warm start of PowerSGD.
+``A = Q·Xᵀ`` [r, m] and ``C = U·X − (U·Aᵀ)·Q`` [r, n].
 
-Everything here is float32 and float64 in a fixed order of operations (:mod:`atoll.protocol.codecs.kernels`): all peers
-must decode an average to the same bits. Specification: docs/wire/codecs.md; why: docs/decisions-codecs.md.
+They decode to Aᵀ·Q + Uᵀ·C, the projection of X onto the tangent space of the rank-r matrices at the momentum. The map
+is linear and the same for all peers, so a reducer averages A and C directly, without the directions, and an average is
+as small as a contribution. Each round adds new directions on both sides to the momentum and thus to the next U and Q,
+which corresponds to PowerSGD's warm start.
+
+All peers must decode an average to the same bits, so the arithmetic is float32 and float64 in a fixed order
+(:mod:`atoll.protocol.codecs.kernels`). docs/wire/codecs.md has the specification and docs/decisions.md the reasons.
 """
 
 from __future__ import annotations
@@ -36,34 +39,34 @@ from .layout import ChunkLayout, Chunks, FragmentedLayout
 
 Floats = NDArray[np.float32]
 Both = tuple[Floats, Floats]
-"""U [r, rows] and Q [r, columns] of a piece, each as one vector, line after line."""
+"""The directions U [r, rows] and Q [r, columns] of a piece, each flattened in row-major order."""
 BLOCK = 64
-"""Values that share a scale (:mod:`.codecs.int4`): each factor, and each tensor that is sent whole, begins a block."""
+"""The number of values that share an int4 scale. Each factor and each unfactored tensor starts a new block."""
 GAIN = 2
-"""A matrix is sent as factors where these have at most one in so many of its elements."""
+"""A matrix is sent as factors only if that makes it at least this many times smaller."""
 
 
 def gains(rows: int, columns: int, rank: int) -> bool:
-    """Whether two factors of that rank are at most half as large as the matrix. Vectors never gain."""
+    """Return whether factors of this rank are at most half the size of the matrix. This is never so for a vector."""
     return 0 < rank < min(rows, columns) and GAIN * rank * (rows + columns) <= rows * columns
 
 
 def largest_rank(shapes: Sequence[tuple[int, int]]) -> int:
-    """The highest rank at which some matrix [rows, columns] still gains; 0 when none ever does."""
+    """Return the highest rank at which :func:`gains` holds for any of the (rows, columns) shapes, or 0."""
     return max((min(m * n // (GAIN * (m + n)), min(m, n) - 1) for m, n in shapes), default=0)
 
 
 @dataclass(frozen=True)
 class Piece:
-    """What lies in one chunk of one tensor: a tensor, or some rows of it."""
+    """The part of one tensor that lies in one chunk: the whole tensor or some of its rows."""
 
     at: int
-    """Its first element in the chunk."""
+    """The offset of its first element in the chunk."""
     rows: int
     columns: int
-    """A vector is one row."""
+    """The length of a row. A vector counts as one row."""
     number: int
-    """Among all pieces of the model; it picks the random directions."""
+    """Its index among all pieces of the model, which seeds its random directions."""
 
     @property
     def size(self) -> int:
@@ -72,21 +75,21 @@ class Piece:
 
 @dataclass(frozen=True)
 class Segment:
-    """A piece, and where its values are among those of its chunk that travel."""
+    """A piece and the position of its values in the chunk's payload."""
 
     piece: Piece
     rank: int
-    """0: it travels whole."""
+    """The rank of the factors, or 0 if the piece is sent unfactored."""
     left: int
-    """Of A, or of the whole piece."""
+    """The offset of the factor A, or of the unfactored piece."""
     right: int
-    """Of C."""
+    """The offset of the factor C."""
     end: int
 
 
 @lru_cache(maxsize=4096)
 def segments(pieces: tuple[Piece, ...], rank: int) -> tuple[Segment, ...]:
-    """The values of a chunk in the order in which they travel; what a block lacks before the next begins is zeros."""
+    """Lay out a chunk's pieces in its payload. The gaps before block boundaries are padded with zeros."""
     found = []
     at = 0
     for piece in pieces:
@@ -103,9 +106,11 @@ def segments(pieces: tuple[Piece, ...], rank: int) -> tuple[Segment, ...]:
 
 @dataclass(frozen=True)
 class LowRankLayout(FragmentedLayout):
-    """A vector whose chunks begin and end with rows of matrices.
+    """A layout whose chunk boundaries fall between matrix rows.
 
-    pieces: of each chunk, what lies in it, in order. rank: of the factors, where a round names no other.
+    Args:
+        pieces: For each chunk, its pieces in order.
+        rank: The rank of the factors, unless a round specifies another.
     """
 
     pieces: tuple[tuple[Piece, ...], ...] = field(repr=False)
@@ -127,10 +132,11 @@ def _wire(layout: LowRankLayout, fragment: int, rank: int) -> ChunkLayout:
 
 
 def cut(sizes: Sequence[int], columns: Sequence[int], chunk: int) -> Iterator[list[tuple[int, int]]]:
-    """The chunks of neighbouring tensors; of each chunk its pieces, as (elements, columns).
+    """Cut adjacent tensors into chunks, and yield each chunk as a list of (elements, columns) pieces.
 
-    Whole tensors as long as they fit; a larger one by itself, as many whole rows as fit, its last chunk being shorter;
-    and one whose rows are longer than a chunk, every ``chunk`` elements, each of them a vector.
+    Whole tensors share a chunk while they fit. A larger tensor gets its own chunks, each with as many whole rows as
+    fit. If a single row exceeds a chunk, the tensor is cut every ``chunk`` elements and each piece is treated as a
+    vector.
     """
     filled: list[tuple[int, int]] = []
     for size, width in zip(sizes, columns, strict=True):
@@ -149,16 +155,18 @@ def cut(sizes: Sequence[int], columns: Sequence[int], chunk: int) -> Iterator[li
 
 
 def directions(parts: Sequence[Segment], momentum: Floats) -> list[Both | None]:
-    """U [r, rows] and Q [r, columns] of each piece of a chunk; None where it travels whole.
+    """Return U [r, rows] and Q [r, columns] for each piece of a chunk, or None for an unfactored piece.
 
-    momentum: float32, of the elements of the chunk.
+    Args:
+        parts: The chunk's segments.
+        momentum: The chunk's outer momentum in float32.
     """
     subnormals_on()
     return [_found(part, momentum)[0] if part.rank else None for part in parts]
 
 
 def _found(part: Segment, momentum: Floats) -> tuple[Both, Floats]:
-    """U and Q of a piece that is split, and U·B [r, columns]."""
+    """Find a piece's U and Q by two power iterations. Also return U times the momentum matrix, [r, columns]."""
     piece, rank = part.piece, part.rank
     matrix = frozen(momentum[piece.at : piece.at + piece.size])
     by_chance = [
@@ -176,15 +184,18 @@ def _found(part: Segment, momentum: Floats) -> tuple[Both, Floats]:
 
 
 def estimate(layout: LowRankLayout, momentum: Floats, kept: float) -> int:
-    """The rank for the rounds to come: the smallest at which the directions of the momentum's left side hold at least
-    the share ``kept`` of its energy, over all pieces that are split at the layout's rank; at most that rank.
+    """Choose the rank for the coming rounds, which is at most the layout's rank.
 
-    DiLoCoX (arXiv 2506.21263) re-estimates the rank over a window of rounds; the momentum is one, of 1 / (1 − μ)
-    rounds. It is the same for all who hold the state: float64 in a fixed order. Takes as long as all directions do.
+    The result is the smallest rank at which the left directions U capture the fraction ``kept`` of the momentum's
+    energy, summed over all pieces that are factored at the layout's rank.
+
+    DiLoCoX (arXiv 2506.21263) estimates the rank over a window of rounds. Here the momentum, with coefficient μ, acts
+    as a window of 1 / (1 − μ) rounds. The sums are float64 in a fixed order, so peers with the same state get the same
+    rank. This takes as long as computing all directions.
     """
 
     def one(place: int) -> list[tuple[float, list[float]]]:
-        subnormals_on()  # of the thread that this is called in
+        subnormals_on()  # The setting is per thread.
         start = layout.span(place)
         energies = []
         for part in segments(layout.pieces[place], layout.rank):
@@ -208,27 +219,28 @@ def estimate(layout: LowRankLayout, momentum: Floats, kept: float) -> int:
 
 
 def _energy(values: Floats) -> float:
-    """The squares added one after the other, in order."""
+    """Return the sum of squares, added strictly in order."""
     wide = values.astype(np.float64)
     return float(np.add.accumulate(wide * wide)[-1])
 
 
 def fill_normal(number: int, size: int) -> Floats:
-    """Normally distributed float32 [size], the same everywhere: those of tensor ``number`` of seed 0 in θ₀."""
+    """Return ``size`` reproducible standard normal float32 values: the initialiser of tensor ``number``, seed 0."""
     out = np.empty(size, np.float32)
     fill(0, number, TensorSpec("directions", (size,), "normal", 1.0), out)
     return out
 
 
 def turned(lines: Floats, rank: int) -> Floats:
-    """[rank, length] as [length, rank]."""
+    """Transpose a flattened [rank, length] matrix to [length, rank]."""
     return np.ascontiguousarray(lines.reshape(rank, -1).T).reshape(-1)
 
 
 def project(parts: Sequence[Segment], found: Sequence[Both | None], x: Floats) -> Floats:
-    """The values of a chunk that travel: float32 [parts[-1].end]. Those above 2⁶⁴ in magnitude become 2⁶⁴.
+    """Project the chunk ``x`` to its float32 payload of ``parts[-1].end`` values, which are clipped to ±2⁶⁴.
 
-    Raises :class:`NonFinite` when an element of ``x`` is NaN, infinite or above that.
+    Raises:
+        NonFinite: An element of ``x`` is NaN, infinite or larger than 2⁶⁴ in magnitude.
     """
     subnormals_on()
     if table().largest(frozen(x)) > LIMIT_BITS:
@@ -248,7 +260,7 @@ def project(parts: Sequence[Segment], found: Sequence[Both | None], x: Floats) -
         c = values[part.right : part.end]
         table().matrix_times(own, frozen(turned(right, rank)), rank, a)
         table().times_matrix(left, own, rank, c)
-        # what A has taken already of the columns of U
+        # Subtract the component along U that the factor A already carries.
         taken = np.empty(rank * rank, np.float32)
         table().matrix_times(left, frozen(turned(a, rank)), rank, taken)
         np.negative(taken, out=taken)
@@ -258,7 +270,7 @@ def project(parts: Sequence[Segment], found: Sequence[Both | None], x: Floats) -
 
 
 def expand(parts: Sequence[Segment], found: Sequence[Both | None], values: Floats, out: Floats) -> None:
-    """Write a chunk as the values that travelled say it is."""
+    """Reconstruct a chunk from its payload ``values`` into ``out``."""
     subnormals_on()
     for part, both in zip(parts, found, strict=True):
         piece, rank = part.piece, part.rank
@@ -273,10 +285,10 @@ def expand(parts: Sequence[Segment], found: Sequence[Both | None], values: Float
 
 
 class Factors:
-    """Between the elements of chunks and the values that travel, while the outer momentum stays as it is.
+    """Converts between chunks and their low-rank payloads. An instance is valid until the momentum changes.
 
-    The directions of a chunk are found when they are first needed, and kept: r·(m + n) numbers of each matrix. For use
-    by several threads; two that need the same directions at once both find them, and find the same.
+    The directions of a chunk are computed on first use and cached, which takes r·(m + n) numbers per matrix. The
+    methods are thread-safe: at worst, two threads compute the same directions.
     """
 
     def __init__(self, layout: LowRankLayout) -> None:
@@ -284,16 +296,16 @@ class Factors:
         self._found: dict[tuple[int, int], list[Both | None]] = {}
 
     def size(self, place: int, rank: int = 0) -> int:
-        """Values of chunk ``place`` (of all chunks) that travel. rank: the layout's, unless told."""
+        """Return the payload length of the model's chunk number ``place``. A ``rank`` of 0 means the layout's rank."""
         return segments(self._layout.pieces[place], rank or self._layout.rank)[-1].end
 
     def project(self, place: int, x: Floats, momentum: Floats, rank: int = 0) -> Floats:
-        """The values of a chunk that travel. x: its elements; momentum: of the whole model."""
+        """Return the payload for the elements ``x`` of chunk ``place``. ``momentum`` covers the whole model."""
         parts = segments(self._layout.pieces[place], rank or self._layout.rank)
         return project(parts, self._directions(place, parts, momentum), x)
 
     def expand(self, place: int, values: Floats, momentum: Floats, out: Floats, rank: int = 0) -> None:
-        """The opposite: write the chunk's elements into ``out``."""
+        """Reconstruct the elements of chunk ``place`` from its payload into ``out``."""
         parts = segments(self._layout.pieces[place], rank or self._layout.rank)
         expand(parts, self._directions(place, parts, momentum), values, out)
 

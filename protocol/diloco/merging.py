@@ -1,7 +1,7 @@
-"""How contributions become an average, by the manifest: how much each weighs, and whether directions are averaged.
+"""The manifest's rules for averaging: the weight of each contribution, and whether merging is radial.
 
-What a member states in its roster, tokens and inner steps, is what totals, leases and forks go by. The weight in the
-average follows from it, so that every peer that sees a roster knows the weights, and no message holds them.
+A roster lists each member's tokens and inner steps, on which totals, leases and fork choice are based. The averaging
+weights are derived from the same numbers, so every peer that has the roster knows them and no message carries them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ Weights = Literal["tokens", "tokens2/steps", "equal"]
 
 
 class Stated(Protocol):
-    """What a member says of its contribution: tokens (``weight``, 0: none) and inner steps in it."""
+    """The size that a member reports for its contribution: tokens (``weight``, 0 for none) and inner steps."""
 
     @property
     def weight(self) -> int: ...
@@ -27,17 +27,16 @@ class Stated(Protocol):
 
 @dataclass(frozen=True)
 class Merging:
-    """Weights by rule.
+    """Computes the weight of each contribution to an average.
 
-    ``tokens``: the tokens. ``equal``: 1. ``tokens2/steps``: tokens · tokens / steps (Decoupled DiLoCo,
-    arXiv 2604.21428), by which of two contributions of as many tokens the one of fewer and larger steps counts more.
-
-    cap: tokens that a contribution counts for at most, ``round.weight_cap``. inner_steps: H. A statement of tokens is
-    at most the cap; one of steps is bounded by it, too, for who states none would weigh everything: a step counts for
-    cap / H tokens at most.
-
-    radial: where the tensors lie that are merged by norms and directions; None: all by the weighted mean. fragment:
-    the one whose chunks are meant.
+    Args:
+        weights: The rule. ``tokens`` weights by tokens and ``equal`` gives every contributor 1. ``tokens2/steps`` uses
+            tokens² / steps (Decoupled DiLoCo, arXiv 2604.21428), which favours fewer and larger steps.
+        cap: The most tokens that one contribution counts for (``round.weight_cap``).
+        inner_steps: The inner steps per round. One step counts for at most ``cap / inner_steps`` tokens, so that a
+            member cannot dominate the average by reporting too few steps.
+        radial: The tensors that are merged radially, or None to use the weighted mean for all.
+        fragment: The fragment that chunk indices refer to.
     """
 
     weights: Weights
@@ -47,32 +46,34 @@ class Merging:
     fragment: int = 0
 
     def of(self, fragment: int) -> Merging:
-        """The same, for the chunks of that fragment."""
+        """Return the same rules for the chunks of ``fragment``."""
         return self if fragment == self.fragment else replace(self, fragment=fragment)
 
     @property
     def part(self) -> Part | None:
-        """The tensors of the fragment, if they are merged by norms and directions."""
+        """The fragment's radially merged tensors, or None if merging is not radial."""
         return Part(self.radial, self.fragment) if self.radial is not None else None
 
     def pieces(self, index: int) -> int | None:
-        """In how many pieces such tensors lie in a chunk; None without norms."""
+        """Return the number of radially merged pieces in a chunk, or None if merging is not radial."""
         return len(self.radial.pieces(self.fragment, index)) if self.radial is not None else None
 
     @property
     def most_norms(self) -> int:
-        """Norms of one contribution to any chunk, at most."""
+        """An upper bound on the number of norms that a contribution to one chunk carries."""
         return self.radial.most if self.radial is not None else 0
 
     def stated(self, tokens: int, steps: int) -> tuple[int, int]:
-        """What a peer states of a contribution: of what is above the cap, the steps that as many tokens took, so that
-        these steps are no smaller than they were."""
+        """Return the tokens and steps to report for a contribution.
+
+        Tokens are clipped to the cap, and steps are scaled down with them so that the tokens per step stay the same.
+        """
         if tokens <= self.cap:
             return tokens, steps
         return self.cap, -(-steps * self.cap // tokens)
 
     def weight(self, member: Stated) -> int:
-        """The weight of a member's contribution, at least 1 where it has any tokens, else 0."""
+        """Return a member's averaging weight: at least 1 if it contributes any tokens, otherwise 0."""
         tokens = member.weight
         if not tokens:
             return 0
@@ -84,5 +85,5 @@ class Merging:
         return max(tokens * tokens // max(member.steps, least), 1)
 
     def total(self, members: Sequence[Stated], inside: Sequence[int]) -> int:
-        """The sum of the weights of those members, by number."""
+        """Return the total weight of the members whose indices are in ``inside``."""
         return sum(self.weight(members[i]) for i in inside)

@@ -1,7 +1,7 @@
-"""The outer step: the one kernel that turns an averaged pseudo-gradient into the next global parameters.
+"""The outer step, which updates the global weights with an averaged pseudo-gradient.
 
-Every peer and the archive run it on the same inputs and must get the same bits, on any CPU: float32 throughout,
-one rounding an operation in the order written in :func:`outer_step`, no fused operations, subnormals kept.
+Every peer must get the same bits on any CPU. The arithmetic is therefore float32 throughout, rounds once per operation
+in the order given in :func:`outer_step`, uses no fused operations and keeps subnormals.
 """
 
 from __future__ import annotations
@@ -22,23 +22,34 @@ def outer_step(
     params: Floats, momentum: Floats, mean: Floats, lr: float, mu: float, kind: str = "nesterov", *,
     phase: int = 0, period: int = 1,
 ) -> None:  # fmt: skip
-    """One outer step on one chunk, in place (DiLoCo, arXiv:2311.08105; pseudo-gradients are θ_global − θ_local).
+    """Apply one outer step of DiLoCo (arXiv:2311.08105) to one chunk, in place.
 
-    With lr, μ and w = 1/period rounded to float32 and ``[·]`` one rounding to float32, per element::
+    The constants lr, μ and w = 1/period are rounded to float32, and ``[·]`` marks one rounding to float32. Each
+    element is updated as follows::
 
         nesterov:          b ← [[μ·b] + m]      g ← [g − [lr·[m + [μ·b]]]]      (with the new b)
         sgd:               g ← [g − [lr·m]]                                     (b stays as it is)
         delayed-nesterov:  p = [w·m];  in phase 0 first b ← [μ·b];  b ← [b + p]
                            g ← [g − [lr·p]];  in the last phase instead g ← [g − [lr·[p + [μ·b]]]]
 
-    Delayed Nesterov (arXiv:2401.09135, algorithm 3 with c = 0) is for outer steps that each hold the work of few peers:
-    every step moves by a share of it, and the momentum, taken over ``period`` steps, moves once a period. One vector
-    holds it and the sum of the period. phase: this step's place in its period, 0 … period − 1. A period of 1 is
-    ``nesterov``, bit for bit.
+    Delayed Nesterov (arXiv:2401.09135, algorithm 3 with c = 0) suits outer steps that each hold the work of few peers.
+    Every step applies a fraction of its average, and the momentum is applied once per period. One vector holds both the
+    momentum and the running sum of the period. With a period of 1 it is bit-identical to ``nesterov``.
 
-    params g, momentum b, mean m: float32 vectors of one length, contiguous, not overlapping. Raises
-    :class:`ValueError` for other arrays or phases, :class:`ConfigError` for an unknown kind or constants that are not
-    finite.
+    Args:
+        params: The global weights g.
+        momentum: The outer momentum b.
+        mean: The averaged pseudo-gradient m (global minus local weights). The three arrays must be contiguous float32
+            vectors of one length, and must not overlap.
+        lr: The outer learning rate.
+        mu: The momentum coefficient μ.
+        kind: One of :data:`KINDS`.
+        phase: This step's position in its period, from 0 to ``period - 1``.
+        period: The number of steps per momentum update of ``delayed-nesterov``.
+
+    Raises:
+        ValueError: An array or the phase is invalid.
+        ConfigError: ``kind`` is unknown or a constant is not finite.
     """
     check_outer(lr, mu, kind)
     for array in (params, momentum, mean):
@@ -63,7 +74,7 @@ def outer_step(
 
 
 def check_outer(lr: float, mu: float, kind: str) -> None:
-    """Raises :class:`ConfigError` unless these are constants of an outer optimizer."""
+    """Raise :class:`ConfigError` unless the outer optimizer is known and its constants are finite."""
     if kind not in KINDS:
         raise ConfigError(f"unknown outer optimizer {kind!r}; choose one of {', '.join(KINDS)}")
     if not (math.isfinite(lr) and math.isfinite(mu)):

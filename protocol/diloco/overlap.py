@@ -1,27 +1,28 @@
-"""Overlap: what training goes on from while a round is in flight, and how the commit changes what it has become.
+"""The arithmetic of overlap, in which training continues while a round is running.
 
-Pure arithmetic on float32 vectors of one span (a chunk, a fragment). With g the global parameters, b the outer
-momentum, θ the local parameters, the progress that has not been handed over is Δ = g − θ, and a round takes it in
-three steps:
+The functions work on float32 vectors that cover one chunk or fragment. Let g be the global weights and θ the local
+weights, so that g − θ is the progress that has not been contributed yet.
 
-CONTRIBUTE. ``frozen`` ← θ is what the round averages (as g − frozen). Training goes on from θ̃, :meth:`Overlap.start`.
+When a round starts, the peer takes the snapshot ``frozen`` ← θ and contributes g − frozen. Training resumes from the
+weights θ̃ that :meth:`Overlap.start` returns.
 
-COMMIT, g_old → g_new, some inner steps later. Where the own contribution is in the average::
+Some inner steps later, a commit changes g_old to g_new. If it includes this peer's contribution::
 
     carry, delay, eager:  θ ← θ + (g_new − θ̃)
     mix:                  θ ← (1 − α)·g_new + α·θ
     overwrite:            θ ← g_new
 
-Where it is not, it is as if it had never been sent: θ ← θ + (frozen − θ̃) + (g_new − g_old), whatever the rule.
+Otherwise the peer gets its contribution back, under every rule::
 
-ABORT: θ ← θ + (frozen − θ̃).
+    left out of the commit:  θ ← θ + (frozen − θ̃) + (g_new − g_old)
+    round aborted:           θ ← θ + (frozen − θ̃)
 
-All of them are ``θ ← keep·θ + shift`` with a number ``keep`` and a vector ``shift`` that do not depend on θ
-(:meth:`Overlap.committed`, :meth:`Overlap.left_out`, :meth:`Overlap.aborted`, then :func:`move`): so the shift is
-computed while training goes on, and only the last pass over θ stops it.
+Each update has the form ``θ ← keep·θ + shift``, where the number ``keep`` and the vector ``shift`` do not depend on θ.
+:meth:`Overlap.committed`, :meth:`Overlap.left_out` and :meth:`Overlap.aborted` can therefore compute them during
+training, which pauses only for the single pass of :func:`move`.
 
-Sources: carry is Decoupled DiLoCo's (arXiv 2604.21428), mix and overwrite Streaming DiLoCo's (arXiv 2501.18512), eager
-arXiv 2502.12996, the delay of one round DiLoCoX's (arXiv 2506.21263).
+The rules come from Decoupled DiLoCo (carry; arXiv 2604.21428), Streaming DiLoCo (mix and overwrite; arXiv 2501.18512),
+arXiv 2502.12996 (eager) and DiLoCoX (delay; arXiv 2506.21263).
 """
 
 from __future__ import annotations
@@ -35,30 +36,36 @@ from numpy.typing import NDArray
 
 Floats = NDArray[np.float32]
 STRETCH = 1 << 13
-"""Elements worked on at once where a second term needs memory: small enough to be had without asking the kernel."""
+"""The slice length for operations that need a temporary. Small temporaries are allocated without a system call."""
 
 
 class Merge(StrEnum):
-    """What becomes of the inner steps that were made while the round was in flight."""
+    """What a commit does with the inner steps that were taken while its round was running."""
 
     CARRY = "carry"
-    """They stay, on top of the new global parameters. Exact: every inner step counts once."""
+    """The steps are kept on top of the new global weights. Every inner step counts exactly once."""
     MIX = "mix"
-    """The share α of the way from the global parameters to the local ones stays; the rest of those steps is lost."""
+    """The fraction α of the difference between the local and the new global weights is kept. The rest is lost."""
     OVERWRITE = "overwrite"
-    """They are lost."""
+    """The steps are discarded."""
     EAGER = "eager"
-    """As carry, but training goes on from a preview of the outer step with a share of the own progress. Exact."""
+    """Like carry, but training resumes from a local estimate of the outer step. Every inner step counts once."""
     DELAY = "delay"
-    """As carry, but training goes on from the old global parameters, without the own progress of the round."""
+    """Like carry, but training resumes from the old global weights, without the progress that it contributed."""
 
 
 @dataclass(frozen=True)
 class Overlap:
-    """A rule with its constants. Vectors are float32 and of one length; ``out`` may be any of a method's arguments.
+    """An overlap rule and its constants.
 
-    alpha: α of mix. For the preview of eager: lr, mu: the outer learning rate η and momentum μ (0 for plain SGD);
-    share: of the own progress, σ, which is about what a mean over peers that pull apart keeps of it.
+    All vectors are float32 and have the same length. ``out`` may be the same array as any other argument.
+
+    Args:
+        merge: The rule.
+        lr: The outer learning rate, for the estimate of ``eager``.
+        mu: The outer momentum coefficient (0 for plain SGD), for the estimate of ``eager``.
+        alpha: The α of ``mix``.
+        share: The fraction of this peer's own progress that ``eager`` expects to remain in the average.
     """
 
     merge: Merge = Merge.CARRY
@@ -69,11 +76,14 @@ class Overlap:
 
     @property
     def departs(self) -> bool:
-        """Whether θ̃ is another point than ``frozen``."""
+        """Whether training resumes from weights other than the snapshot ``frozen``."""
         return self.merge in (Merge.EAGER, Merge.DELAY)
 
     def start(self, frozen: Floats, params: Floats, out: Floats) -> Floats:
-        """θ̃, from the parameters g that the round is based on. The same bits every time."""
+        """Compute the weights from which training resumes, given the round's global weights ``params``.
+
+        The result is written to ``out`` and is bit-identical on every call.
+        """
         if self.merge is Merge.EAGER:
             lead = np.float32(self.share * self.lr * (1 + self.mu))
             for part in _stretches(len(out)):
@@ -84,7 +94,7 @@ class Overlap:
         return out
 
     def committed(self, start: Floats, new: Floats, out: Floats) -> float:
-        """The commit where the own contribution is in the average: ``shift`` into ``out``, and ``keep``."""
+        """Write ``shift`` to ``out`` and return ``keep``, for a commit that includes this peer's contribution."""
         match self.merge:
             case Merge.OVERWRITE:
                 out[:] = new
@@ -97,7 +107,7 @@ class Overlap:
                 return 1.0
 
     def left_out(self, frozen: Floats, start: Floats, old: Floats, new: Floats, out: Floats) -> float:
-        """The commit where the own contribution is not in the average: ``shift`` into ``out``, and ``keep``."""
+        """Write ``shift`` to ``out`` and return ``keep``, for a commit without this peer's contribution."""
         for part in _stretches(len(out)):
             moved = new[part] - old[part]
             if self.departs:
@@ -106,28 +116,33 @@ class Overlap:
         return 1.0
 
     def aborted(self, frozen: Floats, start: Floats, out: Floats) -> float:
-        """The round ended without a commit: ``shift`` into ``out``, and ``keep``. Zero unless the rule departs."""
+        """Write ``shift`` to ``out`` and return ``keep``, for an aborted round. ``shift`` is 0 unless :attr:`departs`."""
         np.subtract(frozen, start, out=out)
         return 1.0
 
     def remaining(self, now: int, snapshot: int, share: float) -> int:
-        """What is left of a counter after a commit, see :func:`left`. With overwrite the steps since ``frozen`` was
-        taken are lost as well, in the same share, and must not count either."""
+        """Return the value of a progress counter after a commit; see :func:`left`.
+
+        ``overwrite`` also discards the same fraction of the steps since the snapshot, so those stop counting too.
+        """
         return left(now, share, None if self.merge is Merge.OVERWRITE else snapshot)
 
 
 def left(now: int, share: float, snapshot: int | None = None) -> int:
-    """What is left of a counter (steps, tokens, sample units) when a share of it has been handed over.
+    """Return what remains of a progress counter (steps, tokens or sample units) after a commit.
 
-    now: its value; share: of the parameters in which the own contribution was averaged, 0 … 1; snapshot: the value
-    that the share is of, when it is not ``now`` but that of the freeze: what was done since then stays. An aborted
-    round changes no counter.
+    An aborted round changes no counter.
+
+    Args:
+        now: The counter's current value.
+        share: The fraction of the parameters, from 0 to 1, for which this peer's contribution was averaged.
+        snapshot: The counter's value at the snapshot. If given, ``share`` applies to it and later progress is kept.
     """
     return round(now * (1 - share)) if snapshot is None else max(now - round(snapshot * share), 0)
 
 
 def move(theta: Floats, keep: float, shift: Floats) -> None:
-    """θ ← keep·θ + shift, in place; with keep 0 or 1 without rounding more than need be."""
+    """Set ``theta = keep * theta + shift`` in place, skipping the multiplication if ``keep`` is 0 or 1."""
     if keep == 0:
         theta[:] = shift
         return

@@ -1,13 +1,13 @@
 """Radial-directional merging: the mean of norms times the mean direction, tensor by tensor (arXiv 2604.21428).
 
-With w the weights, v the contributions to one tensor as the others decode them, and φ(v) = v / ‖v‖, what is merged is
+Let w be the weights, v the decoded contributions to one tensor, and φ(v) = v / ‖v‖. The merged tensor is::
 
     Σ w‖v‖ / Σw  ·  φ(Σ w φ(v))
 
-A member states the norms of its tensors with each chunk that it sends; the reducer averages directions, φ(v), and puts
-the norms beside them into the averaged chunk, which the commit names by hash. What follows is everybody's own
-arithmetic, and must come out the same to the last bit: ‖Σ w φ(v)‖ is computed from the directions as all decode them,
-by :func:`squares`. docs/wire/codecs.md is the specification.
+A member sends its tensors' norms with each chunk. The reducer averages the directions φ(v) and copies the norms into
+the averaged chunk, whose hash is in the commit. Every peer then rescales the directions itself and must get the same
+bits, so it computes ‖Σ w φ(v)‖ from the decoded directions with :func:`squares`. docs/wire/codecs.md has the
+specification.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ from .layout import ChunkLayout
 
 Floats = NDArray[np.float32]
 BLOCK = 1 << 16
-"""Values whose squares are summed at once."""
+"""The number of values per block in :func:`squares`."""
 LEAST, MOST = 2.0**-100, 2.0**84
-"""Norms that are not 0 lie between: below, 1 / norm would leave float32; above, no tensor of encoded values gets."""
+"""The range of nonzero norms. Below it 1 / norm is too large for float32, and no encodable tensor exceeds it."""
 SLACK = 2.0**-9
-"""By which share the square of a stated norm may be off: it was rounded to float32."""
+"""The relative tolerance for the square of a reported norm, which was rounded to float32."""
 TIMES = 100.0
-"""A norm counts for at most this many times the largest of the other contributors."""
+"""A norm is clipped to this multiple of the largest norm among the other contributors."""
 SHORTEST = 1 / 64
-"""Where contributions cancel one another, their mean direction is not lengthened by more than 1 / this."""
+"""When contributions cancel out, their mean direction is scaled up by at most the inverse of this value."""
 NORM_BYTES = 4
 
 
 def squares(values: Floats) -> float:
-    """The sum of the squares of float32 values, the same bits everywhere.
+    """Return the sum of the squares of float32 values, with the same bits on every machine.
 
-    In blocks of 65,536 values, the last one shorter; each value is squared in float64, which is exact. Within a block
-    of n, with h = ⌈n/2⌉, sᵢ ← sᵢ + sᵢ₊ₕ for i < n − h, and n ← h, until one is left. The sums of the blocks are added
-    in order. All in float64, one rounding an addition; no library's sum is used, since their orders differ.
+    The values are taken in blocks of 65,536 and squared in float64, which is exact. A block of n squares is folded in
+    half until one is left: with h = ⌈n/2⌉, sᵢ ← sᵢ + sᵢ₊ₕ for i < n − h, then n ← h. The block sums are added in order.
+    Library sums are avoided because their order of addition varies.
     """
     subnormals_on()
     total = 0.0
@@ -68,19 +68,21 @@ def squares(values: Floats) -> float:
 
 @dataclass(frozen=True)
 class Piece:
-    """What lies of a tensor in one chunk."""
+    """The part of one tensor that lies in one chunk."""
 
     tensor: int
-    """Its number, from 0 in flat order."""
+    """The tensor's index in flat order."""
     place: slice
-    """Elements within the chunk."""
+    """The piece's element range within the chunk."""
 
 
 class Radial:
-    """Where the tensors lie that are merged so: all but the embeddings.
+    """Locates the radially merged tensors, which are all but the embeddings, within the chunks.
 
-    layers: elements of the tensors, as in the manifest. embeddings: numbers of the tensors, in flat order, that are
-    merged by the weighted mean.
+    Args:
+        layout: The model's chunk layout.
+        layers: The tensor sizes of each layer, as in the manifest.
+        embeddings: The flat indices of the tensors that use the weighted mean instead.
     """
 
     def __init__(self, layout: ChunkLayout, layers: Sequence[Sequence[int]], embeddings: Sequence[int]) -> None:
@@ -92,7 +94,7 @@ class Radial:
         self._pieces: dict[tuple[int, int], tuple[Piece, ...]] = {}
 
     def pieces(self, fragment: int, index: int) -> tuple[Piece, ...]:
-        """The pieces of such tensors in a chunk of a fragment, in order."""
+        """Return the pieces of radially merged tensors in chunk ``index`` of ``fragment``, in order."""
         known = self._pieces.get((fragment, index))
         if known is None:
             known = self._pieces[fragment, index] = self._cut(fragment, index)
@@ -110,7 +112,7 @@ class Radial:
         return tuple(found)
 
     def chunks(self, fragment: int, tensor: int) -> range:
-        """The chunks of a fragment in which a tensor of it lies."""
+        """Return the indices of the fragment's chunks that contain a part of ``tensor``."""
         firsts = self._firsts.get(fragment)
         if firsts is None:
             part = self._layout.fragment(fragment)
@@ -120,7 +122,7 @@ class Radial:
 
     @cached_property
     def most(self) -> int:
-        """At least as many pieces as any chunk has."""
+        """An upper bound on the number of pieces in any chunk."""
         starts = [self._layout.span(i).start for i in range(self._layout.count)]
         begun = [0] * len(starts)
         for start in self._starts[:-1]:
@@ -130,7 +132,7 @@ class Radial:
 
 @dataclass(frozen=True)
 class Part:
-    """The tensors of one fragment."""
+    """A view of :class:`Radial` for one fragment."""
 
     radial: Radial
     fragment: int
@@ -142,13 +144,16 @@ class Part:
         return self.radial.chunks(self.fragment, tensor)
 
 
-# --- what a member sends --------------------------------------------------------------------------------------------
+# --- Sending a contribution ---
 
 
 class Norms:
-    """The norms of one contribution, tensor by tensor, each computed when a chunk of it is first sent.
+    """The per-tensor norms of one contribution. A norm is computed when its tensor's first chunk is sent.
 
-    sent: what the others decode of a chunk, float32. chunk: elements of the largest, for the number of threads.
+    Args:
+        part: The fragment's tensors.
+        sent: Returns a chunk of the contribution in float32, as other peers will decode it.
+        chunk: The size of the largest chunk, which decides whether to use threads.
     """
 
     def __init__(self, part: Part, sent: Callable[[int], Floats], chunk: int) -> None:
@@ -160,7 +165,7 @@ class Norms:
         self._norms: dict[int, np.float32] = {}
 
     def of(self, index: int) -> bytes:
-        """The norms of the tensors that have pieces in a chunk, in order, as they are sent before its payload."""
+        """Return the encoded norms that precede the payload of chunk ``index``, one for each of its pieces."""
         with self._lock:
             return np.array([self._norm(piece.tensor) for piece in self._part.pieces(index)], "<f4").tobytes()
 
@@ -184,28 +189,33 @@ class Norms:
         return [squares(values[piece.place]) for piece in self._part.pieces(index)]
 
 
-# --- what a reducer does --------------------------------------------------------------------------------------------
+# --- Reducing a partition ---
 
 
 class Directions:
-    """The contributions to one part, as its reducer adds them: directions, each weighted, and the norms beside them.
+    """A reducer's accumulator for the weighted directions of the contributions, and for their norms.
 
-    A norm that is too small would let its owner's direction outweigh all others, so what comes of a tensor must not be
-    longer than was stated; and where all of a tensor comes to this reducer, not shorter. What a member sends of a
-    tensor to other reducers is not seen here: by understating it can gain the root of their number.
+    A member that understates a norm would outweigh the others, so the received part of a tensor must not be longer than
+    its reported norm. If this reducer receives the whole tensor, it must not be shorter either. A reducer cannot see
+    what other reducers receive, so a member can still gain a factor of √k on a tensor that spans k reducers.
     """
 
     def __init__(self, part: Part, codec: Codec) -> None:
         self._part = part
         self._codec = codec
         self._energy: dict[tuple[int, int], tuple[float, int]] = {}
-        """By member and tensor: the squares of what came of it, and of how many chunks."""
+        """For each (member, tensor): the sum of the squares received so far, and the number of chunks that they came
+        from.
+        """
         self._norms: dict[int, dict[int, Floats]] = {}
-        """By chunk and member: the norms that it stated."""
+        """For each chunk and member: the reported norms."""
 
     def add(self, member: int, index: int, data: BytesLike, weight: float, into: Floats) -> None:
-        """Add a contribution to a chunk. Raises :class:`PeerMisbehaved`, with ``into`` untouched, for what no honest
-        member sends."""
+        """Normalise a member's contribution to chunk ``index``, weight it and add it to ``into``.
+
+        Raises:
+            PeerMisbehaved: The data is invalid or contradicts its norms. ``into`` is unchanged.
+        """
         pieces = self._part.pieces(index)
         norms, payload = split(data, len(pieces))
         values = np.empty(into.size, np.float32)
@@ -228,29 +238,28 @@ class Directions:
             raise PeerMisbehaved(f"tensor {piece.tensor} is shorter than the norm {norm:.3g} that was stated for it")
 
     def norms(self, index: int, inside: Sequence[int]) -> bytes:
-        """The norms that stand in an averaged chunk; they are forgotten here."""
+        """Remove and return the encoded norms of the members in ``inside``, for the averaged chunk ``index``."""
         stated = self._norms.pop(index, {})
         rows = [stated[member] for member in inside]
         return np.stack(rows, axis=1).astype("<f4").tobytes() if rows else b""
 
 
 def normalise(values: Floats, pieces: Sequence[Piece], norms: Floats) -> None:
-    """Each piece over the norm of its tensor, in place; zeros where that is 0. What is in no piece stays."""
+    """Divide each piece by its tensor's norm in place, or zero it if the norm is 0. Other values are unchanged."""
     for piece, norm in zip(pieces, norms, strict=True):
         values[piece.place] *= np.float32(1) / norm if norm else np.float32(0)
 
 
 def split(data: BytesLike, pieces: int) -> tuple[Floats, memoryview]:
-    """The norms before a contribution, and its payload. Raises :class:`PeerMisbehaved`."""
+    """Split a contribution into its norms and its payload. Raises :class:`PeerMisbehaved` if it is malformed."""
     view = memoryview(data)
     if view.nbytes < pieces * NORM_BYTES:
-        raise PeerMisbehaved(f"a contribution of {view.nbytes} bytes, which has {pieces} norms")
+        raise PeerMisbehaved(f"a contribution of {view.nbytes} bytes is too short for its {pieces} norms")
     return read(view[: pieces * NORM_BYTES]), view[pieces * NORM_BYTES :]
 
 
 def read(data: BytesLike) -> Floats:
-    """Norms as they were sent. Raises :class:`PeerMisbehaved` for one that is negative, not finite, or none that a
-    tensor can have."""
+    """Decode norms. Raises :class:`PeerMisbehaved` if one is negative, not finite or out of range."""
     norms = np.frombuffer(data, "<f4").astype(np.float32)
     good = (norms == 0) & ~np.signbit(norms) | (norms >= LEAST) & (norms <= MOST)
     if not good.all():
@@ -258,11 +267,11 @@ def read(data: BytesLike) -> Floats:
     return norms
 
 
-# --- what everybody does --------------------------------------------------------------------------------------------
+# --- Applying an average, on every peer ---
 
 
 def bounded(norms: Sequence[float]) -> list[float]:
-    """Norms of one tensor, each at most a hundred times the largest of the others, unless these are all 0."""
+    """Clip each contributor's norm of a tensor to :data:`TIMES` the largest other norm, unless all others are 0."""
     if len(norms) < 2:
         return list(norms)
     second, largest = sorted(norms)[-2:]
@@ -274,12 +283,14 @@ def bounded(norms: Sequence[float]) -> list[float]:
 
 
 def outsized(norms: Sequence[float], steps: Sequence[int]) -> dict[int, float]:
-    """Of a piece's contributors, by number, those whose norm :func:`bounded` cuts down, and how many times the largest
-    of the others it is. Not who has made so many more inner steps than these: for each step, too, it must be as far
-    above all others."""
+    """Map the index of each outlier among a piece's contributors to its norm divided by the largest other norm.
+
+    An outlier's norm is clipped by :func:`bounded`, and is also that far above the others per inner step. A peer that
+    merely took many more steps is therefore not an outlier.
+    """
     found: dict[int, float] = {}
     if len(norms) < 3:
-        return found  # of two that differ nothing says which is wrong
+        return found  # With two contributors there is no way to tell which is wrong.
     paces = [norm / max(count, 1) for norm, count in zip(norms, steps, strict=True)]
     for number, (norm, kept) in enumerate(zip(norms, bounded(norms), strict=True)):
         if kept < norm and paces[number] > TIMES * max(paces[:number] + paces[number + 1 :]):
@@ -288,7 +299,7 @@ def outsized(norms: Sequence[float], steps: Sequence[int]) -> dict[int, float]:
 
 
 def radius(weights: Sequence[int], norms: Sequence[float]) -> float:
-    """The mean of the norms of a piece's contributors, by weight."""
+    """Return the weighted mean of the clipped norms of a piece's contributors."""
     total, whole = 0.0, 0.0
     for weight, norm in zip(weights, bounded(norms), strict=True):
         total += float(weight) * norm
@@ -297,10 +308,12 @@ def radius(weights: Sequence[int], norms: Sequence[float]) -> float:
 
 
 def scales(part: Part, found: Sequence[tuple[Sequence[float], Sequence[float]] | None]) -> list[tuple[np.float32, ...]]:
-    """By which number each piece of the averaged directions is to be multiplied, chunk by chunk.
+    """Return, for each chunk, the factor by which each piece of the averaged directions must be multiplied.
 
-    found: for each chunk the sums of the squares of its pieces, and their mean norms (:func:`radius`); None where
-    nobody contributed.
+    Args:
+        part: The fragment's tensors.
+        found: For each chunk, its pieces' sums of squares and their mean norms (:func:`radius`), or None if the chunk
+            had no contributors.
     """
     lengths: dict[int, float] = {}
     present: dict[int, int] = {}
@@ -311,7 +324,7 @@ def scales(part: Part, found: Sequence[tuple[Sequence[float], Sequence[float]] |
                 present[piece.tensor] = present.get(piece.tensor, 0) + piece.place.stop - piece.place.start
     factors: dict[int, float] = {}
     for tensor, length in lengths.items():
-        # Where a part of the tensor was not averaged, the rest is as long as its share of the elements lets expect.
+        # If only part of the tensor was averaged, scale it to the length expected of that fraction of the elements.
         share = math.sqrt(present[tensor] / part.radial.sizes[tensor])
         factors[tensor] = share / max(math.sqrt(length), share * SHORTEST)
     result: list[tuple[np.float32, ...]] = []

@@ -1,7 +1,7 @@
-"""When a round is due: by the inner steps of a quorum, by the tokens of the swarm, or by time.
+"""Decides when a round is due: by the inner steps of a quorum, by the swarm's tokens or by time.
 
-Decoupled DiLoCo (arXiv 2604.21428) waits for the steps of a quorum, and so does a manifest that says nothing else. Pure
-rules of what a coordinator was told; they are its own, and nobody checks them.
+The default is to wait for the steps of a quorum, as in Decoupled DiLoCo (arXiv 2604.21428). The rules are pure
+functions of the reports that a coordinator has received. Other peers do not verify the decision.
 """
 
 from __future__ import annotations
@@ -14,12 +14,11 @@ from typing import Literal, Protocol
 By = Literal["steps", "tokens", "time"]
 
 MOMENT = 1e-3
-"""Seconds that a round is away at least, while tokens are missing."""
+"""The shortest wait, in seconds, that is predicted while tokens are still missing."""
 
 
 class Done(Protocol):
-    """What a peer has done since its last contribution to a fragment, as in
-    :class:`atoll.protocol.averaging.island.Progress`."""
+    """A peer's progress since it last contributed to a fragment; see :class:`~.averaging.island.Progress`."""
 
     @property
     def steps(self) -> int: ...
@@ -35,7 +34,7 @@ class Done(Protocol):
 
 
 class Told(Done, Protocol):
-    """What a peer says of itself, as in :class:`atoll.protocol.wire.control_messages.Report`: all of it claims."""
+    """A peer's unverified progress report; see :class:`atoll.protocol.wire.control_messages.Report`."""
 
     @property
     def ready(self) -> bool: ...
@@ -46,11 +45,16 @@ class Told(Done, Protocol):
 
 @dataclass(frozen=True)
 class Schedule:
-    """The rule of one run.
+    """A run's rule for starting rounds.
 
-    by: what makes a round due. every: tokens that the live hold together, or seconds since the last commit that took an
-    outer step, for a round of each fragment; 0 with steps. quorum, fragments: as in the manifest. cap: tokens that one
-    peer counts for at most. regular: outer steps after which the run winds up.
+    Args:
+        by: The quantity that makes a round due.
+        every: The interval between two rounds of the same fragment, in tokens of all live peers or in seconds. It is 0
+            when ``by`` is ``steps``.
+        quorum: The manifest's quorum.
+        fragments: The number of fragments.
+        cap: The most tokens that one peer counts for.
+        regular: The number of outer steps after which the run's closing rounds begin.
     """
 
     by: By
@@ -61,23 +65,30 @@ class Schedule:
     regular: int
 
     def tokens(self, outer_step: int) -> float:
-        """Uncommitted tokens of all live peers that make the round after so many outer steps due, if rounds go by
-        them. The first rounds of fragments come early, so that all are spread: they hold fewer tokens."""
+        """Return the uncommitted tokens that the live peers need for the next round, when scheduling by tokens.
+
+        Each fragment's first round needs fewer tokens, which staggers the fragments evenly.
+        """
         return self.every * min(outer_step + 1, self.fragments) / self.fragments
 
     @property
     def seconds(self) -> float:
-        """Seconds from one outer step to the next round, of whatever fragment, if rounds go by time."""
+        """The seconds from an outer step to the next round of any fragment, when scheduling by time."""
         return self.every / self.fragments
 
     def own(self, done: Done, wanting: int, *, outer_step: int, elapsed: float, peers: int) -> tuple[bool, float]:
-        """Whether a peer is ready, as it reports, and else in how many seconds.
+        """Return whether this peer is ready for a round and, if it is not, the estimated seconds until it is.
 
-        With steps: it has done those of its round, or cannot go on. With tokens: its equal share, or it cannot go on.
-        With time: it has something to hand over, and the time has come. Where the run winds up: it has something.
+        By steps, a peer is ready when it has done the round's steps. By tokens, it is ready when it has its equal
+        share. In both cases a peer with progress but no samples left is ready too. By time, it is ready when it has
+        progress and the interval has passed. In the closing rounds any progress is enough.
 
-        wanting: inner steps that its round lacks. elapsed: seconds since the last outer step, as it saw it. peers: that
-        it knows of, itself included.
+        Args:
+            done: The peer's progress.
+            wanting: The inner steps that it still has to do for the round.
+            outer_step: The number of outer steps so far.
+            elapsed: The seconds since it saw the last outer step.
+            peers: The number of peers that it knows, including itself.
         """
         winding_up = self.regular <= outer_step < self.regular + self.fragments - 1
         if self.by == "steps":
@@ -94,19 +105,21 @@ class Schedule:
         return False, (share - done.tokens) * done.step_time * done.steps / done.tokens
 
     def wait(self, trainers: Sequence[Told], *, outer_step: int, elapsed: float) -> float:
-        """Seconds until the next round is due, by the reports of those live peers that have samples or tokens: 0 when
-        it is, infinite when nobody can tell."""
+        """Return the seconds until the next round is due: 0 if it is due now, and infinity if there is no estimate.
+
+        ``trainers`` holds the reports of the live peers that have samples or uncommitted tokens.
+        """
         needed = max(1, min(self.quorum, len(trainers)))
         ready = sorted([0.0 if told.ready else told.eta or math.inf for told in trainers])[needed - 1]
         if self.by == "steps" or outer_step >= self.regular:
             return ready
-        # A quorum has something to hand over.
+        # The time until a quorum has something to contribute.
         bringing = sorted([0.0 if told.tokens else told.eta or math.inf for told in trainers])[needed - 1]
         if self.by == "time":
-            # A coordinator that has just come goes by the others' clocks.
+            # A coordinator that has just joined relies on the other peers' timers.
             return max(bringing, 0.0 if ready == 0 else self.seconds - elapsed, 0.0)
         if all(told.tokens and (not told.leased or told.tokens >= self.cap) for told in trainers):
-            return 0.0  # more of it would not count, or cannot be had
+            return 0.0  # Every peer has reached the cap or has run out of samples.
         missing = self.tokens(outer_step) - sum(min(told.tokens, self.cap) for told in trainers)
         if missing <= 0:
             return bringing
@@ -114,5 +127,5 @@ class Schedule:
             told.tokens / (told.steps * told.step_time)
             for told in trainers if told.leased and told.steps and told.step_time
         )  # fmt: skip
-        # However fast somebody says that it is, what is missing is not there yet.
+        # Missing tokens always mean a wait, however fast a peer claims to be.
         return max(bringing, missing / pace if pace else math.inf, MOMENT)

@@ -1,4 +1,4 @@
-"""The known-answer test that runs when a node starts: does this machine compute the protocol's bits?"""
+"""A known-answer test, run when a node starts, that checks that this machine's arithmetic is bit-exact."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ KNOWN: dict[str, str] = {
     "codec lowrank": "57fc5947e72750fd",
     "codec union": "bb7cc92c3fef0775",
 }
-"""The first 8 bytes of each digest, in hex."""
+"""The first 8 bytes of each expected digest, in hex."""
 
 
 def answers() -> dict[str, bytes]:
-    """What this machine computes: a digest for each thing that :func:`self_test` looks at."""
+    """Compute the test vectors on this machine and return their digests by name."""
     subnormals_on()
     found = {f"kernel {name}": blake3_digest(data) for name, data in results(table()).items()}
 
@@ -78,7 +78,7 @@ def answers() -> dict[str, bytes]:
     for step in range(3):
         for i in range(state.layout.count):
             if i == step:
-                continue  # a chunk that nobody contributed to
+                continue  # Simulate a chunk without contributors.
             span = state.layout.span(i)
             mean = probe(state.layout.size(i), step) * np.float32(2.0**-62)
             outer_step(state.params[span], state.momentum[span], mean, 0.7, 0.6)
@@ -95,16 +95,18 @@ def answers() -> dict[str, bytes]:
 
 
 def self_test() -> None:
-    """Compute the protocol's test vectors with the kernels in use, subnormals included, and compare.
+    """Check the active kernels against the protocol's test vectors, which include subnormals.
 
-    Takes milliseconds; call it after :func:`atoll.protocol.codecs.kernels.warm_up`. Raises :class:`ResourceError` when
-    any bit differs.
+    This takes milliseconds. Call it after :func:`atoll.protocol.codecs.kernels.warm_up`.
+
+    Raises:
+        ResourceError: Any bit of a result differs.
     """
     found = answers()
     wrong = [name for name, digest in KNOWN.items() if found.get(name, b"").hex()[:16] != digest]
     if wrong:
         raise ResourceError(
-            f"this machine computes other bits than the protocol demands ({', '.join(wrong)}; kernels: {table().name}, "
-            f"numpy {np.__version__}); its parameters would differ from everyone else's. Try another version of numpy "
-            "or a machine with another processor"
+            f"this machine's arithmetic differs from the protocol's ({', '.join(wrong)}; kernels: {table().name}, "
+            f"numpy {np.__version__}), so its weights would differ from those of other peers. Try another version of "
+            "numpy or a machine with another processor"
         )

@@ -1,15 +1,14 @@
-"""Contributions that have missed rounds: what they count for, or whether they are dropped.
+"""Rules for stale contributions, which have missed one or more rounds.
 
-A peer that no commit averaged goes on with what it has: its Δ moves along with the global parameters, so it stays a
-difference from the newest of them, but the older of its steps were made from parameters that others have long left.
-Decoupled DiLoCo drops what comes late for a merged round (arXiv 2604.21428); asynchronous federated learning discounts
-it by its age (arXiv 1903.03934, where the share is (1 + age) to a negative power).
+A peer that a commit left out keeps its pseudo-gradient Δ and rebases it onto the new global weights. The older steps in
+Δ were still computed from outdated weights. Decoupled DiLoCo drops late contributions (arXiv 2604.21428), and
+asynchronous federated learning discounts them by a negative power of 1 + age (arXiv 1903.03934).
 
-It also grows: after k rounds Δ is k rounds long and weighs k times as many tokens, so that where each contribution is
-left out with probability p, the mean over those that arrive is E[k²] / E[k] = (1 + p) / (1 - p) rounds long, and the
-outer step too long by that factor. Normalised averaging (FedNova, arXiv 2007.07481) divides each Δ by its steps and
-gives the mean a length of its own. ``shorten`` does so only for who is late, before it contributes, in the local
-parameters: so nothing of it crosses the network, and where all are late alike, after a void round, it changes nothing.
+A stale Δ also grows. After k rounds it is k rounds long and weighs k times as many tokens. If each contribution is left
+out with probability p, the average is E[k²] / E[k] = (1 + p) / (1 - p) rounds long, and the outer step is too long by
+that factor. FedNova (arXiv 2007.07481) corrects this by dividing each Δ by its steps and rescaling the mean. The rule
+``shorten`` applies that only to a late peer's local weights, before the peer contributes. It needs no messages, and it
+changes nothing when all peers are equally late after an aborted round.
 """
 
 from __future__ import annotations
@@ -22,17 +21,22 @@ from numpy.typing import NDArray
 
 Rule = Literal["keep", "shorten", "discount", "drop"]
 HALF = 0.5
-"""A commit that averages less of a contribution than this has missed it."""
+"""A contribution has missed a round if the commit averaged less than this fraction of it."""
 
 
 @dataclass(frozen=True)
 class Stale:
-    """The rule of one run. *Age*: rounds of the fragment that a contribution has missed, 0 of a fresh one.
+    """A run's rule for stale contributions.
 
-    keep: it counts in full. shorten: it weighs what it holds, but when it is frozen for a round its Δ becomes no longer
-    than that of one round. discount: its tokens and steps over 1 + age. drop: it is dropped as soon as it is older than
-    ``max_age``. inner_steps: H, the manifest's; where it follows the rank, who asks for a
-    share puts what is in force.
+    The *age* of a contribution is the number of its fragment's rounds that it has missed.
+
+    Args:
+        rule: ``keep`` counts a stale contribution in full. ``shorten`` keeps its weight, but scales its pseudo-gradient
+            down to the length of one round at the snapshot. ``discount`` divides its tokens and steps by 1 + age.
+            ``drop`` discards it once it is older than ``max_age``.
+        max_age: The greatest age that ``drop`` accepts.
+        inner_steps: The inner steps per round. If they vary with the rank, the caller of :meth:`share` must set the
+            current value.
     """
 
     rule: Rule = "keep"
@@ -40,20 +44,23 @@ class Stale:
     inner_steps: int = 1
 
     def stated(self, tokens: int, steps: int, age: int) -> tuple[int, int]:
-        """Tokens and steps that a peer states of a contribution of that age; some where it has some."""
+        """Return the tokens and steps to report for a contribution of this age. Nonzero counts stay nonzero."""
         if self.rule != "discount" or not age:
             return tokens, steps
         return max(tokens // (1 + age), min(tokens, 1)), max(steps // (1 + age), min(steps, 1))
 
     def drops(self, age: int) -> bool:
-        """Whether what has come to that age is dropped."""
+        """Return whether a contribution of this age is discarded."""
         return self.rule == "drop" and age > self.max_age
 
     def share(self, age: int, length: int, since: int) -> float:
-        """The share of its Δ that a contribution of that age is shortened to, 1 where it is not.
+        """Return the factor by which to scale a contribution's pseudo-gradient, or 1 to leave it unchanged.
 
-        length: of Δ, in inner steps, those by which it has been shortened before not counted. since: the inner steps
-        since the last commit of its fragment, which are more than H after void rounds: then others are longer, too.
+        Args:
+            age: The number of rounds that the contribution has missed.
+            length: Its length in inner steps, excluding steps that were already scaled away.
+            since: The inner steps since the fragment's last commit. After aborted rounds this exceeds ``inner_steps``,
+                and the other peers' contributions are longer too.
         """
         if self.rule != "shorten" or not age:
             return 1.0
@@ -61,7 +68,10 @@ class Stale:
 
 
 def shorten(theta: NDArray[np.float32], params: NDArray[np.float32], share: float) -> None:
-    """θ ← g + share · (θ - g), in place: of Δ = g - θ that share is left. One rounding an operation."""
+    """Scale the pseudo-gradient by ``share``: set ``theta = params + share * (theta - params)`` in place.
+
+    Each operation rounds once.
+    """
     theta -= params
     theta *= np.float32(share)
     theta += params

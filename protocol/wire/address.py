@@ -1,7 +1,7 @@
-"""Where peers are: multiaddresses, and the one-line address of a run that people copy and paste.
+"""Multiaddresses of peers, and the one-line run address that users copy and paste.
 
-A run address is ``atoll:<run id>@<multiaddr>[,<multiaddr>…]``: the run id in 64 hex digits, and well-known peers, each
-with its peer id. It needs no quoting in a shell.
+A run address has the form ``atoll:<run id>@<multiaddr>[,<multiaddr>…]``. The run id has 64 hex digits, and each
+multiaddress names a bootstrap peer and ends with its peer id. The address needs no quoting in a shell.
 """
 
 from __future__ import annotations
@@ -17,17 +17,16 @@ from .identity import is_peer_id, public_key_of
 from .transport import PeerId
 
 MAX_MULTIADDR = 256
-"""Characters of the longest multiaddress."""
+"""The maximum length of a multiaddress in characters."""
 MAX_PEERS = 16
-"""Well-known peers in a run address."""
+"""The maximum number of multiaddresses in a run address."""
 MAX_ADDRESS = 8192
 SCHEME = "atoll:"
 
 _HOSTS = ("ip4", "ip6", "dns4", "dns6", "dns")
 _EXAMPLE = "/ip4/203.0.113.7/tcp/31337/p2p/12D3KooW…"
 _LABEL = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
-"""No underscore: what puts addresses into binary form (:func:`~atoll.protocol.libp2p.p2pd.multiaddr_bytes`) takes
-none."""
+"""One label of a host name. Underscores are excluded because the encoder for binary multiaddresses rejects them."""
 _WITHOUT_VALUE = ("ws", "wss", "tls", "quic", "quic-v1", "p2p-circuit")
 _TRANSPORTS = {
     ("tcp",),
@@ -41,30 +40,35 @@ _TRANSPORTS = {
 
 @dataclass(frozen=True)
 class Multiaddr:
-    """A multiaddress of the few forms that peers of a run use (docs/wire/records.md)."""
+    """A libp2p multiaddress, limited to the forms that atoll uses (docs/wire/records.md)."""
 
     host: str
     """``ip4``, ``ip6``, ``dns4``, ``dns6`` or ``dns``."""
     name: str
-    """IP address or host name."""
+    """The IP address or host name."""
     port: int
     transport: tuple[str, ...]
-    """``("tcp",)``, ``("udp", "quic-v1")``, …"""
+    """The transport protocols, such as ``("tcp",)`` or ``("udp", "quic-v1")``."""
     relay: str | None = None
-    """Peer id of the relay, for an address through one (``/p2p/RELAY/p2p-circuit``)."""
+    """The relay's peer id, if the address goes through one (``/p2p/RELAY/p2p-circuit``)."""
     peer: PeerId | None = None
-    """Peer id at the end, who is reached."""
+    """The id of the destination peer, if the address ends with one."""
 
     @property
     def loopback(self) -> bool:
-        """Whether it is of this machine alone."""
+        """Whether this is a loopback IP address, which only this machine can reach."""
         return self.name.startswith("127.") or self.name == "::1"
 
     @classmethod
     def parse(cls, text: str, *, listen: bool = False) -> Multiaddr:
-        """Read a multiaddress. Raises :class:`AddressError`, saying which part is malformed.
+        """Parse a multiaddress.
 
-        listen: port 0 and unspecified hosts (0.0.0.0, ::) are fine, for they are to be listened on, not dialled.
+        Args:
+            text: The multiaddress.
+            listen: Accept port 0 and the hosts 0.0.0.0 and ::, which can be listened on but not dialled.
+
+        Raises:
+            AddressError: The text is malformed. The message names the bad part.
         """
         where = f"multiaddress {text[:80]!r}"
         if not text.startswith("/"):
@@ -125,7 +129,7 @@ class Multiaddr:
         return text if self.peer is None else f"{text}/p2p/{self.peer}"
 
     def at(self, peer: PeerId | None) -> Multiaddr:
-        """The same place with another peer id at the end, or with none: what transports dial and announce."""
+        """Return this address with another destination peer id. Transports dial and announce it with None."""
         return Multiaddr(self.host, self.name, self.port, self.transport, self.relay, peer)
 
 
@@ -164,12 +168,12 @@ def _peer(where: str, text: str) -> str:
 
 @dataclass(frozen=True)
 class RunAddress:
-    """Which run, and where to find it."""
+    """A run id together with the bootstrap peers through which the run can be joined."""
 
     run_id: bytes
-    """32 bytes."""
+    """The 32-byte run id."""
     peers: tuple[str, ...]
-    """Multiaddresses of well-known peers, each with ``/p2p/ID`` at the end."""
+    """The multiaddresses of the bootstrap peers, each ending in ``/p2p/ID``."""
 
     def __init__(self, run_id: bytes, peers: list[str] | tuple[str, ...]) -> None:
         if len(run_id) != 32:
@@ -182,7 +186,7 @@ class RunAddress:
             if parsed.peer is None:
                 raise AddressError(
                     f"run address: expected the peer's id at the end of {text[:80]!r}, as in {_EXAMPLE}; "
-                    "without it another machine could answer"
+                    "without it another machine could pose as the bootstrap peer"
                 )
             found.append(str(parsed))
         distinct = tuple(dict.fromkeys(found))
@@ -193,7 +197,7 @@ class RunAddress:
 
     @classmethod
     def parse(cls, text: str) -> RunAddress:
-        """Read a run address; blanks around it are ignored. Raises :class:`AddressError`, naming the bad part."""
+        """Parse a run address, ignoring surrounding whitespace. Raises :class:`AddressError`, naming the bad part."""
         text = text.strip()
         form = f"{SCHEME}<run id>@<multiaddress>"
         if not text:
@@ -206,8 +210,8 @@ class RunAddress:
             )
         if not text.startswith(SCHEME):
             raise AddressError(
-                f"run address: expected it to begin with {SCHEME!r}, found {text[:40]!r}; it is what atoll "
-                "bootstrap prints, or @FILE for one that stands in a file"
+                f"run address: expected it to begin with {SCHEME!r}, found {text[:40]!r}; use the address that "
+                "atoll bootstrap prints, or @FILE to read it from a file"
             )
         run, at, rest = text[len(SCHEME) :].partition("@")
         if not at:
@@ -222,14 +226,14 @@ class RunAddress:
 
     @property
     def peer_ids(self) -> tuple[PeerId, ...]:
-        """The well-known peers, each once."""
+        """The ids of the bootstrap peers, without duplicates."""
         ids = (Multiaddr.parse(text).peer for text in self.peers)
         return tuple(dict.fromkeys(peer for peer in ids if peer is not None))
 
 
 @lru_cache(maxsize=512)
 def is_multiaddr(text: str) -> bool:
-    """Whether ``text`` is a multiaddress that peers of a run dial."""
+    """Return whether ``text`` is a multiaddress that a peer can dial."""
     try:
         Multiaddr.parse(text)
     except AddressError:

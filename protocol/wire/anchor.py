@@ -1,12 +1,11 @@
-"""The organiser's anchors: a commit that the run's owner vouches for (docs/protocol.md, "Anchors").
+"""Anchors: commits that the run's owner has signed as part of the true chain (docs/protocol.md).
 
-A run is open to anybody, so weight alone decides forks between honest peers only: whoever holds enough identities can
-make a chain of any weight. The owner of the manifest signs the id of a commit; peers then prefer any chain that holds
-the newest anchor they know over any that does not. What an anchor cannot do is stop a run: a chain without it is used
-as long as nobody shows one with it.
+Chain weight settles forks only among honest peers, because in an open run anyone with enough identities can build a
+chain of any weight. Peers therefore prefer a chain that contains the newest known anchor to any chain that does not. An
+anchor cannot halt a run: a chain without it stays in use until a peer offers one with it.
 
-Here is the record, pure; what a disk knows of it is in :mod:`atoll.protocol.storage.anchor_proofs`, how it travels in
-:mod:`atoll.protocol.sync.anchor_gossip`.
+This module defines the record. :mod:`atoll.protocol.storage.anchor_proofs` stores it and
+:mod:`atoll.protocol.sync.anchor_gossip` distributes it.
 """
 
 from __future__ import annotations
@@ -23,25 +22,25 @@ from .messages import Digest, Head, Natural, Signature, better, decode, encode
 from .transport import PeerId
 
 MAX_ANCHOR = 256
-"""Bytes of the longest sealed anchor."""
+"""The maximum size of a signed anchor in bytes."""
 SealedAnchor = Annotated[bytes, msgspec.Meta(max_length=MAX_ANCHOR)]
-"""As it travels; empty: none."""
+"""A signed anchor in wire format. Empty bytes mean that there is no anchor."""
 
 
 class Verifier(Interface):
-    """What checks signatures: any :class:`~atoll.protocol.wire.identity.Signer`."""
+    """An object that verifies signatures, such as any :class:`~atoll.protocol.wire.identity.Signer`."""
 
     def verify(self, peer: PeerId, message: bytes, signature: bytes) -> bool: ...
 
 
 class Anchor(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """What the owner says: this commit is of the run's rightful chain."""
+    """The owner's statement that a commit belongs to the run's true chain."""
 
     run: Digest
     number: Natural
-    """A later anchor has a greater number and replaces all before it."""
+    """The sequence number. An anchor replaces all anchors with lower numbers."""
     head: Head
-    """The commit. Its id is what counts; the rest lets peers see at once which heads cannot have it behind them."""
+    """The anchored commit. Only its id is binding; the other fields quickly rule out chains that cannot contain it."""
 
 
 class _Sealed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -50,36 +49,37 @@ class _Sealed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
 
 
 def anchor_bytes(body: bytes) -> bytes:
-    """What the owner signs; ``body`` is the anchor's encoding."""
+    """Return the bytes that the owner signs for the encoded anchor ``body``."""
     return b"atoll anchor 1\0" + body
 
 
 def seal_anchor(anchor: Anchor, owner: Signer) -> bytes:
-    """The anchor, signed: at most :data:`MAX_ANCHOR` bytes. Raises ValueError for one before the first commit."""
+    """Sign and encode an anchor in at most :data:`MAX_ANCHOR` bytes. Raises ValueError for the genesis head."""
     if anchor.head.height < 1:
-        raise ValueError("there is no commit to be anchored: the head is that before the first one")
+        raise ValueError("there is no commit to anchor yet")
     body = encode(anchor)
     return encode(_Sealed(body, owner.sign(anchor_bytes(body))))
 
 
 def open_anchor(data: bytes, verifier: Verifier, run_id: bytes, owner: str, sender: str | None = None) -> Anchor:
-    """The anchor in ``data``, verified.
+    """Decode and verify a signed anchor.
 
-    Raises :class:`PeerMisbehaved`, attributed to ``sender``, for anything wrong: too long, malformed, not in canonical
-    form, of another run, of no commit, not signed by the run's owner.
+    Raises:
+        PeerMisbehaved: The anchor is too long, malformed or not canonical, belongs to another run, names no commit, or
+            was not signed by ``owner``. The error blames ``sender``.
     """
     anchor, sealed = _parse(data, sender)
     if anchor.run != run_id:
         raise PeerMisbehaved(f"an anchor of another run ({anchor.run.hex()[:12]}…)", sender)
     if anchor.head.height < 1:
-        raise PeerMisbehaved("an anchor of no commit", sender)
+        raise PeerMisbehaved("an anchor that names no commit", sender)
     if not owner or not verifier.verify(PeerId(owner), anchor_bytes(sealed.body), sealed.signature):
         raise PeerMisbehaved("an anchor that the run's owner did not sign", sender)
     return anchor
 
 
 def peek(data: bytes, sender: str | None = None) -> Anchor:
-    """What an anchor says of itself, its signature unchecked. Raises :class:`PeerMisbehaved` when it is malformed."""
+    """Decode an anchor without checking its signature. Raises :class:`PeerMisbehaved` if it is malformed."""
     return _parse(data, sender)[0]
 
 
@@ -94,8 +94,11 @@ def _parse(data: bytes, sender: str | None) -> tuple[Anchor, _Sealed]:
 
 
 def newer(a: Anchor, b: Anchor | None) -> bool:
-    """Whether ``a`` replaces ``b``: the greater number. An owner should never give one number twice; so that all agree
-    even then, the better head counts, and the greater encoding where none is."""
+    """Return whether anchor ``a`` replaces ``b``, which it does if its number is higher.
+
+    An owner should never reuse a number. If one does, the better head and then the greater encoding wins, so that all
+    peers still agree.
+    """
     if b is None or a.number != b.number:
         return b is None or a.number > b.number
     if better(a.head, b.head) or better(b.head, a.head):
@@ -104,11 +107,14 @@ def newer(a: Anchor, b: Anchor | None) -> bool:
 
 
 def could_hold(anchor: Anchor, head: Head) -> bool:
-    """Whether a chain with this head may have the anchored commit in it, for all that the two say themselves."""
+    """Return whether the chain that ends at ``head`` could contain the anchored commit, judging by id and height."""
     return head.id == anchor.head.id or head.height > anchor.head.height
 
 
 def next_number(known: Anchor | None, now: float) -> int:
-    """The number of the next anchor. It follows the clock (``now``: seconds since 1970), so that an organiser who has
-    lost sight of the last one still signs a greater number; a clock that was wrong once is only passed by one."""
+    """Return the number for the next anchor, given the newest ``known`` one and the Unix time ``now``.
+
+    Numbers follow the clock, so an organiser who has lost the last anchor still signs a higher number. If the known
+    number is ahead of the clock, it is incremented by one.
+    """
     return max(int(now), known.number + 1 if known is not None else 1)

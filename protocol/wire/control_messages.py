@@ -1,4 +1,4 @@
-"""Control messages: small typed frames, one way each, from peer to peer (protocol name ``control/1``)."""
+"""The small one-way messages with which peers coordinate rounds (stream protocol ``control/1``)."""
 
 from __future__ import annotations
 
@@ -12,42 +12,45 @@ Nonce = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 
 
 class Report(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="report"):
-    """How far a peer is: sent to the first candidates every two seconds, and at once when it becomes ready."""
+    """A peer's progress. It is sent to the top coordinator candidates every two seconds and on becoming ready."""
 
     head: Head
     steps: Natural
     tokens: Natural
     leased: Natural
-    """Sample units leased and unused."""
+    """The number of leased sample units that the peer has not used yet."""
     ready: bool
-    """H inner steps done, or no samples left to do more."""
+    """Whether the peer has done the round's inner steps or has run out of samples."""
     eta: Ratio
-    """Seconds until it is ready, by its own estimate; 0 when ready or unknown."""
+    """The peer's estimate of the seconds until it is ready; 0 if it is ready or cannot tell."""
     step_time: Annotated[float, msgspec.Meta(ge=0, le=3600)]
     round: Natural
-    """Highest round number it saw on this head, void ones included."""
+    """The highest round number that the peer has seen on this head, including aborted rounds."""
 
 
 class Heard(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="heard"):
-    """Answer to a report: alive, and at this head."""
+    """The reply to a :class:`Report`. It shows that the sender is alive and gives its head."""
 
     head: Head
     round: Natural
 
 
 class Call(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="call"):
-    """The coordinator calls a peer into a round."""
+    """The coordinator's invitation to join a round."""
 
     call: Nonce
     round: Natural
     fragment: Natural
     base: Head
     leases: bool
-    """Leases alone: nobody freezes, everybody enters with weight 0. So a joiner need not wait for the next round."""
+    """The round only hands out leases, so that a new peer need not wait for the next regular round.
+
+    No member takes a snapshot, and all join with weight 0.
+    """
 
 
 class Ballot(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="ballot"):
-    """A body that is proposed, with the votes for it that the sender holds (none: a bare proposal)."""
+    """A proposed commit body with the votes for it that the sender has. A new proposal may have none."""
 
     roster: Digest
     body: Body
@@ -55,50 +58,52 @@ class Ballot(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 
 class Enter(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="enter"):
-    """Answer to a call: frozen, and in."""
+    """Accepts a :class:`Call`: the sender has taken its snapshot and joins the round."""
 
     call: Nonce
     member: Member
     seen: Annotated[list[Ballot], msgspec.Meta(max_length=8)]
-    """Bodies with this base that the peer has seen votes for in void rosters."""
+    """The bodies on this base for which the sender has seen votes in aborted rounds."""
 
 
 class Busy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="busy"):
-    """Answer to a call: already entered another's."""
+    """Declines a :class:`Call` because the sender has already joined another coordinator's round."""
 
     call: Nonce
     coordinator: Peer
 
 
 class Refuse(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="refuse"):
-    """Answer to a call: not at that base, or the island cannot. From the coordinator to those who entered: its own
-    cannot."""
+    """Declines a :class:`Call` because the sender is at another head or its island cannot take part.
+
+    A coordinator sends it to the peers that have joined when its own island cannot take part.
+    """
 
     call: Nonce
     head: Head
 
 
 class Release(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="release"):
-    """The coordinator gives up a call, or seals without this peer."""
+    """Tells a peer that the coordinator has withdrawn its invitation or finalised the roster without that peer."""
 
     call: Nonce
 
 
 class Sealed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="sealed"):
-    """The roster, signed by its coordinator."""
+    """The final roster, signed by its coordinator."""
 
     seal: Seal
     signature: Signature
 
 
 class Ping(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="ping"):
-    """A sign of life within a round."""
+    """A heartbeat during a round."""
 
     roster: Digest
 
 
 class Reassign(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="reassign"):
-    """Whoever leads the round gives a silent reducer's chunks to others."""
+    """The round's leader moves the chunks of an unresponsive reducer to other members."""
 
     roster: Digest
     generation: Natural
@@ -106,14 +111,14 @@ class Reassign(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
 
 
 class Voided(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="voided"):
-    """The sender takes no further part in that roster; it signed nothing for it that it has not sent."""
+    """The sender has left this roster's round, and has already sent every vote that it signed for it."""
 
     roster: Digest
     reason: Annotated[str, msgspec.Meta(max_length=200)]
 
 
 class Committed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="committed"):
-    """A commit, sent to everyone by whoever completes it."""
+    """A finished commit. The member that completes it sends it to all others."""
 
     commit: Commit
 
@@ -121,4 +126,4 @@ class Committed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
 Control = (
     Report | Heard | Call | Enter | Busy | Refuse | Release | Sealed | Ping | Reassign | Ballot | Voided | Committed
 )
-"""What a control stream carries."""
+"""Any message on a control stream."""

@@ -1,7 +1,7 @@
-"""Who a peer is, and what it signs with.
+"""Peer identities: keys, peer ids, signatures and identity files.
 
-A peer is a libp2p identity with an Ed25519 key. Its peer id is the base58 text of the identity multihash of the
-protobuf-encoded public key, so whatever a peer signs is checked from its id alone (docs/wire/records.md).
+A peer is a libp2p identity with an Ed25519 key. Its peer id is the protobuf-encoded public key in an identity
+multihash, written in base58. A signature can therefore be verified from the peer id alone (docs/wire/records.md).
 """
 
 from __future__ import annotations
@@ -29,41 +29,41 @@ log = logging.getLogger(__name__)
 _ALPHABET = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 _DIGITS = {letter: value for value, letter in enumerate(_ALPHABET)}
 _MAX_BASE58 = 128
-"""Longest base58 text that is read at all: decoding costs the square of the length."""
+"""The maximum length of base58 text. Decoding takes quadratic time, so longer input is rejected."""
 
 _ID_PREFIX = bytes.fromhex("002408011220")
 """Identity multihash (0x00), 36 bytes; protobuf: field 1 (key type) = 1 (Ed25519), field 2 (data), 32 bytes."""
 _RSA_ID_PREFIX = bytes.fromhex("1220")
-"""SHA2-256 multihash, 32 bytes: how libp2p names peers whose keys are too long to inline."""
+"""The prefix of a 32-byte SHA2-256 multihash, which libp2p uses as the id when a key is too long to inline."""
 _FILE_PREFIX = bytes.fromhex("08011240")
 """Protobuf PrivateKey: field 1 (key type) = 1 (Ed25519), field 2 (data), 64 bytes: seed and public key."""
 _OLD_FILE_PREFIX = bytes.fromhex("08011260")
-"""The same with the public key repeated (96 bytes), as libp2p wrote it before 2019."""
+"""The same prefix for libp2p's format from before 2019, which repeats the public key (96 bytes)."""
 
 _FIELD = 2**255 - 19
 _SMALL_ORDER_8 = int.from_bytes(
     bytes.fromhex("26e8958fc2b227b045c3f489f2ef98f0d5dfac05d3c63339b13802886d53fc05"), "little"
 )
 _SMALL_ORDER = frozenset({0, 1, _FIELD - 1, _SMALL_ORDER_8, _FIELD - _SMALL_ORDER_8})
-"""y coordinates of the points of order 1, 2, 4 and 8: under such a "key" one signature fits many messages."""
+"""The y coordinates of the points of order 1, 2, 4 and 8. With such a key one signature fits many messages."""
 
 
 class Signer(ABC):
-    """A peer's key. Signs as that peer, checks what any peer signed."""
+    """Signs messages as one peer and verifies the signatures of any peer."""
 
     peer_id: PeerId
 
     @abstractmethod
     def sign(self, message: bytes) -> bytes:
-        """This peer's signature under ``message``; deterministic."""
+        """Return this peer's signature of ``message``. Signing is deterministic."""
 
     @abstractmethod
     def verify(self, peer: PeerId, message: bytes, signature: bytes) -> bool:
-        """Whether ``signature`` is ``peer``'s under ``message``; False, never an exception, for anything wrong."""
+        """Return whether ``signature`` is ``peer``'s signature of ``message``. Invalid input returns False."""
 
 
 class Ed25519Signer(Signer):
-    """Ed25519 (RFC 8032), as libp2p uses it. A signature is 64 bytes."""
+    """A signer that uses Ed25519 (RFC 8032) as libp2p does. Signatures are 64 bytes long."""
 
     def __init__(self, key: Ed25519PrivateKey) -> None:
         self._key = key
@@ -71,12 +71,12 @@ class Ed25519Signer(Signer):
 
     @classmethod
     def generate(cls) -> Ed25519Signer:
-        """A new key from the operating system's randomness."""
+        """Generate a key from the operating system's random source."""
         return cls(Ed25519PrivateKey.generate())
 
     @classmethod
     def from_seed(cls, seed: bytes) -> Ed25519Signer:
-        """The key of a 32-byte seed."""
+        """Derive a key from a 32-byte seed."""
         return cls(Ed25519PrivateKey.from_private_bytes(seed))
 
     def sign(self, message: bytes) -> bytes:
@@ -86,13 +86,13 @@ class Ed25519Signer(Signer):
         return verify(peer, message, signature)
 
     def marshal(self) -> bytes:
-        """The key as libp2p stores it: a protobuf PrivateKey (what ``identity_path`` of a p2p daemon holds)."""
+        """Serialise the key as a libp2p protobuf PrivateKey, the format of a p2p daemon's ``identity_path``."""
         seed = self._key.private_bytes(Encoding.Raw, PrivateFormat.Raw, NoEncryption())
         return _FILE_PREFIX + seed + self._key.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
 
     @classmethod
     def unmarshal(cls, data: bytes) -> Ed25519Signer:
-        """The opposite of :meth:`marshal`. Raises ValueError, saying what is wrong, for anything else."""
+        """Parse the output of :meth:`marshal`. Raises ValueError with the reason for any other data."""
         if not data:
             raise ValueError("it is empty")
         if data[:2] == b"\x08\x00":
@@ -113,10 +113,10 @@ class Ed25519Signer(Signer):
 
 
 class FastSigner(Signer):
-    """INSECURE, FOR SIMULATION ONLY: anyone who knows a peer's id signs as that peer.
+    """INSECURE, FOR SIMULATION ONLY: anyone who knows a peer's id can sign as that peer.
 
-    Keyed BLAKE3 with a key derived from the peer id. It is some forty times cheaper than Ed25519 and catches
-    what simulations look for: signatures under other bytes, or of other peers. Any text serves as a peer id.
+    A signature is a BLAKE3 hash keyed by the peer id, which may be any string. This is about forty times cheaper than
+    Ed25519 and still detects a signature of the wrong message or from the wrong peer.
     """
 
     def __init__(self, peer_id: PeerId) -> None:
@@ -135,9 +135,9 @@ def _simulation_key(peer: PeerId) -> bytes:
 
 
 def verify(peer: PeerId, message: bytes, signature: bytes) -> bool:
-    """Whether ``signature`` is an Ed25519 signature of ``peer`` under ``message``. Never raises.
+    """Return whether ``signature`` is ``peer``'s Ed25519 signature of ``message``. This never raises.
 
-    Refuses keys of small order and non-canonical encodings of keys; RFC 8032 itself refuses those of signatures.
+    Keys of small order and non-canonical keys are rejected. RFC 8032 already rejects non-canonical signatures.
     """
     key = _public_key(peer)
     if key is None:
@@ -160,14 +160,14 @@ def _public_key(peer: PeerId) -> Ed25519PublicKey | None:
 
 
 def peer_id_of(public_key: bytes) -> PeerId:
-    """The libp2p peer id of a raw 32-byte Ed25519 public key."""
+    """Return the libp2p peer id of a raw 32-byte Ed25519 public key."""
     if len(public_key) != 32:
         raise ValueError(f"an Ed25519 public key has 32 bytes, not {len(public_key)}")
     return PeerId(base58_encode(_ID_PREFIX + public_key))
 
 
 def public_key_of(peer: str) -> bytes:
-    """The raw public key in an Ed25519 peer id. Raises ValueError, saying what is wrong, for any other text."""
+    """Extract the raw public key from an Ed25519 peer id. Raises ValueError with the reason for any other text."""
     raw = base58_decode(peer)
     if raw.startswith(_RSA_ID_PREFIX) and len(raw) == 34:
         raise ValueError("it is the hash of a key (an RSA identity), and atoll needs Ed25519 identities (12D3KooW…)")
@@ -177,7 +177,7 @@ def public_key_of(peer: str) -> bytes:
 
 
 def is_peer_id(text: str, *, any_key: bool = False) -> bool:
-    """Whether ``text`` has the form of an Ed25519 peer id; with ``any_key`` also that of a hashed (RSA) one."""
+    """Return whether ``text`` is an Ed25519 peer id. With ``any_key``, hashed (RSA) ids are accepted too."""
     try:
         raw = base58_decode(text)
     except ValueError:
@@ -187,7 +187,7 @@ def is_peer_id(text: str, *, any_key: bool = False) -> bool:
 
 
 def base58_encode(data: bytes) -> str:
-    """Base58 with Bitcoin's alphabet; each leading zero byte is a leading ``1``."""
+    """Encode in base58 with Bitcoin's alphabet. Each leading zero byte becomes a leading ``1``."""
     number = int.from_bytes(data, "big")
     letters = []
     while number:
@@ -197,7 +197,7 @@ def base58_encode(data: bytes) -> str:
 
 
 def base58_decode(text: str) -> bytes:
-    """The opposite of :func:`base58_encode`; one text for one value. Raises ValueError."""
+    """Decode base58, in which each value has exactly one spelling. Raises ValueError for invalid text."""
     if not 0 < len(text) <= _MAX_BASE58:
         raise ValueError(f"expected 1 to {_MAX_BASE58} base58 characters, found {len(text)}")
     number = 0
@@ -228,19 +228,19 @@ def load_identity(path: str | os.PathLike[str]) -> Ed25519Signer:
             "or move it away to begin with a new identity"
         ) from None
     if mode & 0o077 and os.name == "posix":
-        log.warning("the identity file %s can be read by others; chmod 600 protects it", path)
+        log.warning("the identity file %s can be read by others; protect it with chmod 600", path)
     return signer
 
 
 def load_or_create_identity(path: str | os.PathLike[str]) -> Ed25519Signer:
-    """The identity kept in the file ``path``, made there with mode 0600 when there is none.
+    """Load the identity file at ``path``, first creating it with mode 0600 if it does not exist.
 
-    The file is libp2p's marshalled private key, which a p2p daemon takes as it is. It appears whole or not at
-    all, is never overwritten, and of two processes that make it at once both get the same one.
+    The file holds a private key in libp2p's format, which a p2p daemon reads directly. It is created atomically and
+    never overwritten. Two processes that create it at the same time get the same identity.
 
     Raises:
-        StateError: the file is truncated, holds something else, or may not be read or written.
-        ResourceError: the disk is full or read-only.
+        StateError: The file is truncated, is not an identity, or cannot be read or written.
+        ResourceError: The disk is full or read-only.
     """
     path = Path(path)
     if not os.path.lexists(path):
@@ -253,7 +253,7 @@ def load_or_create_identity(path: str | os.PathLike[str]) -> Ed25519Signer:
 
 
 def _create(path: Path, data: bytes) -> None:
-    """Let ``path`` appear with ``data`` in it, unless it exists already."""
+    """Atomically create ``path`` with the content ``data``, unless it already exists."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
@@ -262,10 +262,10 @@ def _create(path: Path, data: bytes) -> None:
             file.flush()
             os.fsync(file.fileno())
         try:
-            os.link(temporary, path)  # unlike a rename it never replaces
+            os.link(temporary, path)  # Unlike a rename, a link never replaces a file.
         except FileExistsError:
             return
-        except OSError:  # a file system without hard links
+        except OSError:  # The file system has no hard links.
             if os.path.lexists(path):
                 return
             os.replace(temporary, path)

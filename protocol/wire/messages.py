@@ -1,8 +1,8 @@
-"""Every structure that crosses the network or is signed, as msgspec structs.
+"""The msgspec structs for rosters and commits, and the encoding of everything that is sent or signed.
 
-Encoding: MessagePack arrays, one element a field in the order written here, no field names; integers in their
-shortest form; floats as float64. This encoding is canonical: one value has one byte string, and ids and signatures
-cover exactly those bytes (:func:`encode`). Control messages are tagged: the array begins with the tag string.
+A struct is encoded as a MessagePack array with one element per field, in declaration order and without field names.
+Integers take their shortest form and floats are float64. The encoding is canonical: each value has one byte string, and
+ids and signatures cover exactly those bytes (:func:`encode`). The array of a control message starts with its tag.
 """
 
 from __future__ import annotations
@@ -22,59 +22,60 @@ Signature = Annotated[bytes, msgspec.Meta(min_length=16, max_length=64)]
 Peer = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
 Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 Ratio = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
-"""Rates and seconds; the bound refuses infinity."""
+"""A rate or a number of seconds. The upper bound rejects infinity."""
 MAX_ROUND_GAP = 4096
-"""Rounds that may be void on one base: round numbers are told from peer to peer, so they need a bound."""
+"""The most rounds that may be aborted on one base. Peers learn round numbers from each other, so a bound is needed."""
 MAX_MEMBERS = 256
 MAX_CHUNKS = 1 << 20
 
 NO_DIGEST = bytes(32)
-"""The parent of a run's first commit, and the id of the head "nothing committed yet"."""
+"""The id of the genesis head, which is also the parent of a run's first commit."""
 
 
 class Head(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A commit as peers compare it. ``GENESIS`` stands for θ₀, before any commit."""
+    """The summary of a chain's last commit by which peers compare chains. ``GENESIS`` is the head before any commit."""
 
     id: Digest
     height: Natural
-    """Commits in the chain up to and including this one."""
+    """The number of commits in the chain, including this one."""
     weight: Natural
-    """Averaged tokens of commits with rosters of two or more members, summed along the chain."""
+    """The total of averaged tokens over the chain's commits whose rosters have at least two members."""
     round: Natural
     outer_step: Natural
-    """Outer steps taken along the chain (commits of leases alone take none)."""
+    """The number of outer steps in the chain. A lease-only commit takes no outer step."""
 
 
 GENESIS = Head(NO_DIGEST, 0, 0, 0, 0)
 
 
 class Span(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Sample units ``start … start + count - 1``."""
+    """The range of sample units from ``start`` to ``start + count - 1``."""
 
     start: Natural
     count: Natural
 
 
 class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """One member of a roster, as it entered."""
+    """One member of a roster, with the values that it reported when it joined the round."""
 
     peer: Peer
     nonce: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
-    """Drawn once per process start: after a restart a peer never signs for a roster it had entered before."""
+    """A random value chosen at process start, so that a restarted peer never votes for a roster it joined before."""
     weight: Natural
-    """Uncommitted tokens in its x, clipped to the manifest's cap; 0: it only receives."""
+    """The uncommitted tokens in its contribution, clipped to the manifest's cap. With 0 it only receives the average.
+    """
     steps: Natural
-    """Inner steps in its x."""
+    """The number of inner steps in its contribution."""
     want: Natural
-    """Sample units it asks to be leased."""
+    """The number of sample units that it asks to lease."""
     upload: Ratio
-    """Bytes per second it can send, 0 when unknown."""
+    """Its upload rate in bytes per second, or 0 if unknown."""
     download: Ratio
     reachable: bool
 
 
 class Part(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Chunks ``first … first + count - 1`` are averaged by member number ``reducer``."""
+    """A partition: the member with index ``reducer`` averages the chunks ``first`` to ``first + count - 1``."""
 
     reducer: Natural
     first: Natural
@@ -82,16 +83,16 @@ class Part(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
 
 
 class Limit(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """What a round is held to, in a run that re-estimates its rank (``codec.window``)."""
+    """The deadline and rank of a round, in a run that re-estimates its rank (``codec.window``)."""
 
     seconds: Ratio
-    """D, as in any other run."""
+    """The round deadline in seconds."""
     rank: Annotated[int, msgspec.Meta(ge=1, le=1024)]
-    """Of the factors, in force for this round."""
+    """The rank of the low-rank factors in this round."""
 
 
 class Seal(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A roster as its coordinator sealed it. Its hash is the roster id and stands on every later message."""
+    """A roster as its coordinator finalised it. Its hash is the roster id, which the round's later messages carry."""
 
     run: Digest
     round: Natural
@@ -102,17 +103,17 @@ class Seal(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     members: Annotated[list[Member], msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)]
     parts: Annotated[list[Part], msgspec.Meta(max_length=MAX_MEMBERS)]
     leases: bool
-    """Called for leases alone: no member has frozen, so none may have a weight."""
+    """The round only hands out leases. No member took a snapshot, so every weight must be 0."""
     limit: Ratio | Limit
 
     @property
     def deadline(self) -> float:
-        """D: seconds from the arrival of the seal to the end of the round, on each receiver's clock."""
+        """The seconds that the round may take, counted by each member from when it receives the roster."""
         return self.limit.seconds if isinstance(self.limit, Limit) else self.limit
 
     @property
     def rank(self) -> int:
-        """Of the factors that matrices travel as in this round; 0 where the manifest alone says it."""
+        """The rank of the low-rank factors in this round, or 0 if the manifest's rank applies."""
         return self.limit.rank if isinstance(self.limit, Limit) else 0
 
 
@@ -120,9 +121,9 @@ class ChunkEntry(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fi
     """One averaged chunk of a commit."""
 
     hash: Digest
-    """BLAKE3 of the averaged chunk: header and payload."""
+    """The BLAKE3 hash of the averaged chunk's header and payload."""
     contributors: Annotated[bytes, msgspec.Meta(max_length=MAX_MEMBERS // 8)]
-    """Bit i (least significant first) of byte i // 8: member i's contribution is in the average."""
+    """A bitmap, least significant bit first. Bit i is set if member i's contribution is in the average."""
 
 
 class Lease(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -131,9 +132,9 @@ class Lease(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
 
 
 class Body(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """One outer step, as it is signed. The commit's id is the BLAKE3 of its encoding.
+    """The signed content of a commit, which describes one outer step. The commit id is the hash of its encoding.
 
-    It names no proposer, time or signature, so whoever proposes from the same chunks proposes the same body.
+    A body contains no proposer, time or signature, so all members with the same chunks propose the same body.
     """
 
     run: Digest
@@ -143,47 +144,47 @@ class Body(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     outer_step: Natural
     parent: Digest
     state: Digest
-    """State digest at the parent (before this commit)."""
+    """The digest of the global state before this commit is applied."""
     seal: Seal
     chunks: Annotated[list[ChunkEntry], msgspec.Meta(max_length=MAX_CHUNKS)]
-    """One entry a chunk of the fragment, in order; empty for a commit of leases alone."""
+    """One entry per chunk of the fragment, in order. The list is empty in a lease-only commit."""
     leases: Annotated[list[Lease], msgspec.Meta(max_length=MAX_MEMBERS)]
     cursor: Natural
-    """First sample unit that no commit has leased yet."""
+    """The first sample unit that no commit has leased yet."""
     tokens: Natural
-    """Averaged tokens summed along the chain, lone commits included."""
+    """The total of averaged tokens over the chain, including single-peer commits."""
     weight: Natural
-    """As in :class:`Head`."""
+    """The chain weight, as in :class:`Head`."""
 
 
 class Vote(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A member's signature under a body's id (see :func:`vote_bytes`)."""
+    """A member's signature of a commit id (see :func:`vote_bytes`)."""
 
     member: Natural
     signature: Signature
 
 
 class Commit(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A body with the signatures of more than half of its roster."""
+    """A body together with the votes of more than half of its roster."""
 
     body: Body
     votes: Annotated[list[Vote], msgspec.Meta(max_length=MAX_MEMBERS)]
 
 
 def encode(value: Any) -> bytes:
-    """The canonical encoding."""
+    """Return the canonical encoding of ``value``."""
     return _ENCODER.encode(value)
 
 
 _REMEMBERED = 1 << 16
-"""Bytes of the encoding of the largest object whose hash is remembered."""
+""":func:`hash_of` caches only objects whose encoding has at most this many bytes."""
 _HASHED: list[tuple[Any, bytes] | None] = [None] * 61
 _ENCODER = msgspec.msgpack.Encoder()
 _DECODERS: dict[Any, msgspec.msgpack.Decoder[Any]] = {}
 
 
 def decode(data: bytes, kind: type[T], peer: str | None = None) -> T:
-    """Decode and validate. Raises :class:`PeerMisbehaved`, attributed to ``peer``, for anything malformed."""
+    """Decode and validate ``data`` as ``kind``. Malformed data raises :class:`PeerMisbehaved`, blaming ``peer``."""
     decoder = _DECODERS.get(kind)
     if decoder is None:
         decoder = _DECODERS[kind] = msgspec.msgpack.Decoder(kind)
@@ -197,9 +198,10 @@ def decode(data: bytes, kind: type[T], peer: str | None = None) -> T:
 
 
 def hash_of(value: Any) -> bytes:
-    """BLAKE3 (32 bytes) of the canonical encoding: roster id of a :class:`Seal`, commit id of a :class:`Body`.
+    """Return the 32-byte BLAKE3 hash of the canonical encoding.
 
-    Remembered for a few objects, which nobody may change afterwards: one body is asked for its id again and again.
+    This is the roster id of a :class:`Seal` and the commit id of a :class:`Body`. Ids are requested often, so recent
+    results are cached by object identity. Do not mutate a value after hashing it.
     """
     slot = (id(value) >> 4) % len(_HASHED)
     known = _HASHED[slot]
@@ -213,22 +215,22 @@ def hash_of(value: Any) -> bytes:
 
 
 def vote_bytes(commit_id: bytes) -> bytes:
-    """What a member signs to vote for a commit."""
+    """Return the bytes that a member signs to vote for a commit."""
     return b"atoll vote 1\0" + commit_id
 
 
 def seal_bytes(roster_id: bytes) -> bytes:
-    """What a coordinator signs under its seal."""
+    """Return the bytes that a coordinator signs to finalise a roster."""
     return b"atoll seal 1\0" + roster_id
 
 
 def head_of(body: Body, commit_id: bytes) -> Head:
-    """The head that a commit makes."""
+    """Return the head of the chain that ends with this commit."""
     return Head(commit_id, body.height, body.weight, body.round, body.outer_step)
 
 
 def better(a: Head, b: Head) -> bool:
-    """Whether head ``a`` is better than ``b``: weight, then height, then the smaller id."""
+    """Return whether head ``a`` beats ``b``: the greater weight wins, then the greater height, then the smaller id."""
     if a.weight != b.weight:
         return a.weight > b.weight
     if a.height != b.height:

@@ -1,7 +1,7 @@
-"""Signed, expiring records of peers, and what the DHT may store (docs/wire/records.md).
+"""Signed, expiring peer records, and the rules for what the DHT may store (docs/wire/records.md).
 
-A peer keeps one record, under its own peer id, in one of a few fixed keys of the DHT. Whoever stores or reads it
-checks it: only records signed by their peer count.
+Each peer publishes one record, with its peer id as the subkey, under one of a few fixed DHT keys. Every peer that
+stores or reads a record checks that its owner signed it.
 """
 
 from __future__ import annotations
@@ -26,57 +26,59 @@ from .record_bucket import CLOCK_SLACK, Term
 from .transport import PeerId
 
 BUCKETS = 4
-"""Keys of the DHT over which the peers of a run spread; how many each holds says
-:data:`atoll.protocol.libp2p.dht.messages.MAX_SUBKEYS`."""
+"""The number of DHT keys over which a run's records are spread.
+
+Each key holds up to :data:`atoll.protocol.libp2p.dht.messages.MAX_SUBKEYS` records.
+"""
 MAX_RECORD = 1024
-"""Bytes of the longest sealed record."""
+"""The maximum size of a signed record in bytes."""
 MAX_ADDRESSES = 8
 MAX_NAME = 32
 MAX_LIFETIME = 3600.0
-"""Seconds between the issue and the expiry of a record, at most."""
+"""The maximum lifetime of a record in seconds."""
 
 State = Literal[
     "starting", "joining", "training", "averaging", "waiting", "finished", "leaving", "serving", "observing"
 ]
-"""What a peer is doing. ``serving``: a bootstrap peer, which does not train; ``observing``: a peer that only looks."""
+"""What a peer is doing. Bootstrap peers are ``serving`` and observers are ``observing``; neither trains."""
 
 
 class Verifier(Interface):
-    """What checks signatures: any :class:`~atoll.protocol.wire.identity.Signer`."""
+    """An object that verifies signatures, such as any :class:`~atoll.protocol.wire.identity.Signer`."""
 
     def verify(self, peer: PeerId, message: bytes, signature: bytes) -> bool: ...
 
 
 class Record(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """What a peer says of itself."""
+    """The information that a peer publishes about itself."""
 
     run: Digest
     peer: Peer
     issued: Ratio
-    """Wall time, seconds since 1970. Of two records of a peer the one issued later counts."""
+    """The Unix time of issue. A peer's newer record replaces its older one."""
     expires: Ratio
-    """Wall time after which the record says nothing any more."""
+    """The Unix time after which the record is invalid."""
     addresses: Annotated[tuple[Annotated[str, msgspec.Meta(max_length=256)], ...], msgspec.Meta(max_length=8)]
-    """Multiaddresses to dial, without the peer's own ``/p2p/ID`` at the end. Best first."""
+    """The multiaddresses to dial, best first, without the peer's own trailing ``/p2p/ID``."""
     state: State
     head: Head
     step_time: Ratio = 0.0
-    """Seconds an inner step takes; 0 when unknown."""
+    """The seconds per inner step, or 0 if unknown."""
     tokens: Natural = 0
-    """Tokens contributed to commits since the peer started."""
+    """The tokens that the peer has contributed to commits since it started."""
     upload: Ratio = 0.0
-    """Bytes per second it can send; 0 when unknown."""
+    """The upload rate in bytes per second, or 0 if unknown."""
     download: Ratio = 0.0
     version: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    """Version of the software, for people."""
+    """The software version, for display only."""
     reachable: bool = False
-    """Whether others can dial it."""
+    """Whether other peers can dial this peer."""
     name: Annotated[str, msgspec.Meta(max_length=MAX_NAME)] = ""
-    """Public name, for people; nobody's proof of anything."""
+    """A display name that the peer chooses freely. It proves nothing."""
     anchor: SealedAnchor = b""
-    """The organiser's newest anchor that it knows; empty: none. Whoever uses it checks it."""
+    """The newest signed anchor that the peer knows, or empty. A reader must verify it before use."""
     anchored: bool = False
-    """Whether that anchor is behind :attr:`head`; a claim like the head itself."""
+    """Whether the chain of :attr:`head` contains that anchor. Like the head, this is an unverified claim."""
 
 
 class _Sealed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -85,12 +87,12 @@ class _Sealed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
 
 
 def record_bytes(body: bytes) -> bytes:
-    """What a peer signs under its record; ``body`` is the record's encoding."""
+    """Return the bytes that a peer signs for the encoded record ``body``."""
     return b"atoll record 1\0" + body
 
 
 def check_name(name: str) -> str:
-    """``name`` when it may stand in a record. Raises :class:`UsageError`."""
+    """Return ``name`` if it is a valid display name for a record. Raises :class:`UsageError` otherwise."""
     if len(name) > MAX_NAME:
         raise UsageError(f"the name may have {MAX_NAME} characters at most, found {len(name)}; choose a shorter one")
     if not name.isprintable():
@@ -99,10 +101,12 @@ def check_name(name: str) -> str:
 
 
 def seal_record(record: Record, signer: Signer) -> bytes:
-    """The record, signed: at most :data:`MAX_RECORD` bytes.
+    """Sign and encode a record in at most :data:`MAX_RECORD` bytes.
 
-    Addresses that peers could not dial, and, from the end, those for which there is no room, are left out.
-    Raises ValueError for a record that nobody would accept.
+    Addresses that cannot be dialled are omitted, and the last ones are dropped until the record fits.
+
+    Raises:
+        ValueError: Other peers would reject the record.
     """
     if record.peer != signer.peer_id:
         raise ValueError(f"expected a record of {signer.peer_id}, found one of {record.peer}")
@@ -117,15 +121,16 @@ def seal_record(record: Record, signer: Signer) -> bytes:
     try:
         _check(sealed, signer, record.run, signer.peer_id)
     except PeerMisbehaved as error:
-        raise ValueError(f"nobody would accept this record: {error}") from None
+        raise ValueError(f"other peers would reject this record: {error}") from None
     return sealed
 
 
 def open_record(data: bytes, verifier: Verifier, run_id: bytes, now: float, subkey: PeerId) -> Record:
-    """The record in ``data``, which was found under the peer ``subkey`` at wall time ``now``.
+    """Decode and verify the record that was found under the DHT subkey ``subkey`` at Unix time ``now``.
 
-    Raises :class:`PeerMisbehaved`, attributed to ``subkey``, for anything wrong: malformed or oversized, not in
-    canonical form, of another run or peer, not signed by its peer, expired, or from the future.
+    Raises:
+        PeerMisbehaved: The record is malformed, too long or not canonical, belongs to another run or peer, has a bad
+            signature, has expired, or was issued in the future. The error blames ``subkey``.
     """
     record = _check(data, verifier, run_id, subkey)
     if record.expires < now - CLOCK_SLACK:
@@ -138,7 +143,7 @@ def open_record(data: bytes, verifier: Verifier, run_id: bytes, now: float, subk
 
 
 def _check(data: bytes, verifier: Verifier, run_id: bytes, peer: PeerId) -> Record:
-    """All that does not depend on anyone's clock, so that everybody comes to the same decision."""
+    """Run the checks that do not depend on a clock, and on which all peers therefore agree."""
     if len(data) > MAX_RECORD:
         raise PeerMisbehaved(f"a record of {len(data)} bytes, {MAX_RECORD} are allowed", peer)
     try:
@@ -148,9 +153,9 @@ def _check(data: bytes, verifier: Verifier, run_id: bytes, peer: PeerId) -> Reco
     if record.run != run_id:
         raise PeerMisbehaved(f"a record of another run ({record.run.hex()[:12]}…)", peer)
     if record.peer != peer:
-        raise PeerMisbehaved(f"a record of {record.peer} under another peer's name", peer)
+        raise PeerMisbehaved(f"a record of {record.peer} under another peer's subkey", peer)
     if not record.issued <= record.expires <= record.issued + MAX_LIFETIME:
-        raise PeerMisbehaved(f"a record that lives {record.expires - record.issued:.0f} s, not 0 to an hour", peer)
+        raise PeerMisbehaved(f"a record valid for {record.expires - record.issued:.0f} s, not 0 to 1 hour", peer)
     if not verifier.verify(peer, record_bytes(sealed.body), sealed.signature):
         raise PeerMisbehaved("a record that its peer did not sign", peer)
     return record
@@ -158,8 +163,10 @@ def _check(data: bytes, verifier: Verifier, run_id: bytes, peer: PeerId) -> Reco
 
 @lru_cache(maxsize=512)
 def _parse(data: bytes) -> tuple[_Sealed, Record]:
-    """What a record says, once its form is sound. The DHT's gate and the directory see the same bytes again and again,
-    and so do the peers of a simulation."""
+    """Decode a record and check its format.
+
+    The result is cached because the DHT validator, the directory and simulated peers parse the same bytes repeatedly.
+    """
     sealed = decode(data, _Sealed)
     record = decode(sealed.body, Record)
     if encode(sealed) != data or encode(record) != sealed.body:
@@ -167,43 +174,48 @@ def _parse(data: bytes) -> tuple[_Sealed, Record]:
     if not (record.name.isprintable() and record.version.isprintable()):
         raise PeerMisbehaved("a record whose name or version is not printable")
     if not all(map(is_multiaddr, record.addresses)):
-        raise PeerMisbehaved("a record with an address that is no multiaddress")
+        raise PeerMisbehaved("a record with an address that is not a multiaddress")
     return sealed, record
 
 
 def expiry_of(data: bytes) -> float:
-    """When a sealed record expires (wall time): what the DHT's entry should expire at. Unchecked; for own records."""
+    """Return a signed record's expiry as Unix time, for its DHT entry. Nothing is verified: pass only own records."""
     return decode(decode(data, _Sealed).body, Record).expires
 
 
-# -------------------------------------------------------------------------------------------- where records lie
+# --- DHT keys and validation ---
 
 
 def bucket_of(peer: PeerId, buckets: int = BUCKETS) -> int:
-    """In which bucket a peer's record lies: 0 … ``buckets`` - 1."""
+    """Return the bucket, from 0 to ``buckets - 1``, that holds a peer's record."""
     return int.from_bytes(blake3(peer.encode()).digest(8), "big") % buckets
 
 
 def dht_key(run_id: bytes, bucket: int) -> str:
-    """The key of a bucket in the DHT."""
+    """Return the DHT key of a bucket."""
     return f"{run_id.hex()}/peers/{bucket}"
 
 
 def dht_id(key: str) -> bytes:
-    """What hivemind's record validator sees of a key: 20 bytes, the SHA-1 of the MessagePack-encoded text.
+    """Return the 20-byte id by which hivemind's record validator knows a key: the SHA-1 of its MessagePack encoding.
 
-    (``DHTID.generate(source=key).to_bytes()``, without importing hivemind.)
+    This equals ``DHTID.generate(source=key).to_bytes()`` but does not import hivemind.
     """
     return hashlib.sha1(encode(key), usedforsecurity=False).digest()
 
 
 class RecordGate:
-    """Decides what the DHT of a run may hold: the whole policy, for storing and for reading alike.
+    """Decides which values a run's DHT accepts, both when storing and when reading.
 
-    Accepted is a peer's own valid record, under its own subkey, in its own bucket, of a peer that the manifest admits.
-    From when to when it counts, the record says itself, whatever is said beside it.
+    A value must be a valid record of an admitted peer, under that peer's subkey and in that peer's bucket. The validity
+    period comes from the signed record; the expiry time of the DHT entry is ignored.
 
-    admits: whether a peer may take part (the manifest's access rule).
+    Args:
+        run_id: The run that records must belong to.
+        verifier: Verifies signatures.
+        buckets: The number of DHT keys.
+        admits: Returns whether the manifest's access rule admits a peer.
+        cache: The number of verified records to remember.
     """
 
     def __init__(
@@ -218,16 +230,21 @@ class RecordGate:
         self.run_id = run_id
         self.buckets = buckets
         self.protected: dict[bytes, int] = {dht_id(dht_key(run_id, bucket)): bucket for bucket in range(buckets)}
-        """The ids of the keys that the run uses, and their buckets."""
+        """Maps the id of each of the run's DHT keys to its bucket."""
         self.admits = admits
         self._verifier = verifier
         self._verified: OrderedDict[bytes, Term] = OrderedDict()
         self._capacity = cache
 
     def term(self, key: bytes, peer: PeerId, value: bytes) -> Term | None:
-        """From when to when a record counts; None for what may neither be stored nor believed when read. Never raises.
+        """Return a record's validity period, or None if the record must be rejected. This never raises.
 
-        key: its id, 20 bytes. peer: the subkey. An expired record is no wrong one, nor is one of later: clocks differ.
+        Clocks differ between peers, so expired and future records are not rejected here.
+
+        Args:
+            key: The 20-byte id of the DHT key.
+            peer: The subkey.
+            value: The signed record.
         """
         if self.protected.get(key) != bucket_of(peer, self.buckets) or len(value) > MAX_RECORD or not self.admits(peer):
             return None

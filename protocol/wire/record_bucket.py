@@ -1,9 +1,8 @@
-"""The records that a node keeps under one key of the DHT: one a peer, so many at most.
+"""The bounded set of records, one per peer, that a DHT node stores under one key.
 
-When a record expires, and which of two is the newer, the record itself says, which its peer has signed: nobody can make
-another's record last longer, or end sooner. Identities cost nothing, so strangers can fill any shelf; when it is full,
-a newcomer takes the place of one drawn by chance from the half that came last. Those who have been there for long stay,
-and among the others nobody can hold places against those who come after.
+Issue and expiry times come from the signed record, so no peer can extend or shorten the life of another's record.
+Identities are free, so an attacker can fill any bucket. In a full bucket, a new record evicts a random one from the
+half that arrived last. Long-standing peers therefore stay, and an attacker cannot lock out newcomers.
 """
 
 from __future__ import annotations
@@ -14,46 +13,54 @@ from typing import NamedTuple
 from .transport import PeerId
 
 CLOCK_SLACK = 10.0
-"""Seconds by which the wall clocks of two peers may differ before one's records are refused by the other."""
+"""The seconds by which two peers' wall clocks may differ before they reject each other's records."""
 
 
 class Term(NamedTuple):
-    """From when to when a record counts: wall time, seconds since 1970."""
+    """The validity period of a record, in Unix time."""
 
     issued: float
     expires: float
 
     def newer(self, other: Term, now: float) -> bool:
-        """Whether a record takes the place of another of its peer: of two the one issued later counts, but for one of
-        the future, which nobody believes: its peer's clock has been put right since."""
-        # With room for the time from one record to the next: else a clock that is just beyond the slack would keep its
-        # last one in place.
+        """Return whether a record with this term replaces the same peer's record with the term ``other``.
+
+        The later issue time wins, except that a record from the future loses to one that is not. Peers reject future
+        records, and the other record shows that the owner's clock has since been corrected.
+        """
+        # The margin covers the interval between two records. Without it, a clock that is just beyond the slack would
+        # keep its last record in place.
         latest = now + 2 * CLOCK_SLACK
         ahead, other_ahead = self.issued > latest, other.issued > latest
         return self.issued > other.issued if ahead == other_ahead else other_ahead
 
 
 class Shelf:
-    """places: how many records there are at most. own: a peer whose record always has a place. draw: chooses the one
-    that must go."""
+    """The records under one DHT key.
+
+    Args:
+        places: The maximum number of records.
+        own: A peer whose record is never evicted.
+        draw: Picks the peer to evict from a list of candidates.
+    """
 
     def __init__(self, places: int, own: PeerId, draw: Callable[[Sequence[PeerId]], PeerId]) -> None:
         self._places = places
         self._own = own
         self._draw = draw
         self._kept: dict[PeerId, tuple[bytes, Term]] = {}
-        """Whoever has been here longest comes first."""
+        """The records, ordered by when their peers first arrived."""
 
     def __len__(self) -> int:
         return len(self._kept)
 
     def put(self, peer: PeerId, value: bytes, term: Term, now: float) -> bool:
-        """Keep a record, unless it has expired or a newer one is here; whether it is here now."""
+        """Store a record unless it has expired or a newer one is stored. Return whether it is stored afterwards."""
         if not term.expires > now:
             return False
         held = self._kept.get(peer)
         if held is not None and held[1].expires <= now:
-            del self._kept[peer]  # whoever was away begins anew
+            del self._kept[peer]  # A peer whose record expired loses its seniority.
         elif held is not None and not term.newer(held[1], now):
             return held[0] == value
         if peer not in self._kept and len(self._kept) >= self._places:
@@ -62,12 +69,12 @@ class Shelf:
         return True
 
     def has(self, peer: PeerId, value: bytes) -> bool:
-        """Whether this very record is here, so that it need not be checked again."""
+        """Return whether exactly this record is stored, in which case it need not be verified again."""
         held = self._kept.get(peer)
         return held is not None and held[0] == value
 
     def live(self, now: float) -> Iterator[tuple[PeerId, bytes, Term]]:
-        """Peers, their records, and from when to when these count."""
+        """Yield the peer, record and validity period of each unexpired record."""
         return ((peer, value, term) for peer, (value, term) in self._kept.items() if term.expires > now)
 
     def _make_room(self, now: float) -> None:

@@ -1,7 +1,7 @@
-"""How many streams others may have open to this peer, decided before anything of a stream is read.
+"""Limits on incoming streams, which are applied before any data is read from a stream.
 
-Streams cost memory, a task and a descriptor each, and identities cost nothing: without a bound for those of whom
-nothing is known, they could take all places from those with whom this peer is in a round.
+Each stream costs memory, a task and a file descriptor, while identities are free. Without separate limits, unknown
+peers could use up the capacity that the members of the current round need.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from .transport import PeerId, Standing
 
 @dataclass(frozen=True)
 class Places:
-    """Streams of one peer at once, and of all peers of that standing together."""
+    """The limits on concurrent streams for one standing: ``each`` per peer, and ``all`` in total."""
 
     each: int
     all: int
@@ -30,18 +30,22 @@ PLACES = {
 
 
 class StreamQuota:
-    """Counts the streams that others have opened. ``standing`` is asked at each arrival, and again of everybody when
-    places run out: a stream that came from somebody unknown is not counted as such once its peer is known."""
+    """Counts incoming streams and enforces :data:`PLACES`.
+
+    Args:
+        standing: Returns a peer's current standing. It is called for each new stream, and for all peers when a quota is
+            full, so that a peer that has become known stops using the quota of unknown peers.
+    """
 
     def __init__(self, standing: Callable[[PeerId], Standing] = lambda peer: Standing.KNOWN) -> None:
         self.standing = standing
         self._held: Counter[PeerId] = Counter()
         self._counted: dict[PeerId, Standing] = {}
-        """As what the streams of each peer are counted."""
+        """The standing under which each peer's streams are currently counted."""
         self._total: Counter[Standing] = Counter()
 
     def take(self, peer: PeerId) -> bool:
-        """Whether there is a place for one more stream of ``peer``; it is to be given back by :meth:`give`."""
+        """Try to reserve a slot for a stream from ``peer`` and return whether that worked. :meth:`give` releases it."""
         standing = self._count(peer)
         places = PLACES[standing]
         full = self._total[standing] >= places.all
@@ -57,13 +61,13 @@ class StreamQuota:
         return True
 
     def give(self, peer: PeerId) -> None:
-        """A stream has ended."""
+        """Release the slot of a stream that has ended."""
         self._held[peer] -= 1
         self._total[self._counted[peer]] -= 1
         self._forget(peer)
 
     def _count(self, peer: PeerId) -> Standing:
-        """Count a peer's streams as what it is now."""
+        """Move a peer's streams to the quota of its current standing, and return that standing."""
         standing, held = self.standing(peer), self._held.get(peer, 0)
         before = self._counted.get(peer)
         if before is not None and before is not standing:

@@ -1,8 +1,8 @@
-"""The transport interface: what the protocol needs from a network, and nothing more.
+"""The interface through which the protocol uses a network.
 
-Two implementations: :mod:`atoll.protocol.libp2p.transport` (libp2p, hivemind's DHT) and
-:mod:`atoll.protocol.sim.network` (an in-memory network under a virtual clock). The protocol code is the same on
-both: it uses plain asyncio on whatever loop runs it, and takes time and randomness from its transport only.
+:mod:`atoll.protocol.libp2p.transport` implements it with libp2p and a DHT, and :mod:`atoll.protocol.sim.network` in
+memory under a virtual clock. The same protocol code runs on both, because it uses plain asyncio and takes time and
+randomness only from its transport.
 """
 
 from __future__ import annotations
@@ -18,160 +18,171 @@ PeerId = NewType("PeerId", str)
 
 
 class Standing(Enum):
-    """What a peer is to this one. Each standing has places of its own."""
+    """How well this peer knows another. Each standing has its own quota of incoming streams."""
 
     STRANGER = "stranger"
-    """Not admitted by the manifest: it is told so, and may fetch the manifest."""
+    """The manifest does not admit the peer. It is told so, and may fetch the manifest."""
     UNKNOWN = "unknown"
-    """Admitted, and neither its record nor a word of it is known yet."""
+    """The peer is admitted, but no record or message from it has been seen yet."""
     KNOWN = "known"
-    """Its record is known, or it has spoken."""
+    """A record or message from the peer has been seen."""
     MEMBER = "member"
-    """In a round with this peer now: what others do must not keep it out."""
+    """The peer is in a round with this one. Traffic from others must not crowd it out."""
 
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 DEFAULT_FRAME_LIMIT = 4 * 1024 * 1024
-"""Bytes of the largest control frame that a reader takes unless it names another limit."""
+"""The default size limit of a received frame in bytes."""
 
 
 class Stream(ABC):
     """A duplex, ordered, reliable stream of frames to one peer.
 
-    On the wire a frame is a big-endian uint32 length and that many bytes. Sending and receiving may run in
-    different tasks at once. The end of a libp2p stream is silent and says nothing, so the protocols on top
-    send explicit ends.
+    On the wire, a frame is a big-endian uint32 length followed by that many bytes. One task may send while another
+    receives. libp2p does not report why a stream ended, so the protocols on top send explicit end markers.
     """
 
     peer: PeerId
-    """Who is at the other end; authenticated by the transport."""
+    """The remote peer, as authenticated by the transport."""
     bytes_sent: int
-    """Payload bytes sent so far, without the frame lengths."""
+    """The payload bytes sent so far, excluding length prefixes."""
     bytes_received: int
     last_heard: float
-    """``Transport.now()`` when the last byte arrived (partial frames count: any byte is a sign of life)."""
+    """The ``Transport.now()`` at which the last byte arrived, even if its frame is incomplete."""
 
     @abstractmethod
     async def send(self, *parts: bytes | bytearray | memoryview) -> None:
-        """Send one frame, the parts one after another; returns when the transport has taken it (back-pressure).
-        The memory of the parts is the caller's again then.
+        """Send the concatenated parts as one frame, waiting until the transport has accepted it (back-pressure).
 
-        Raises :class:`StreamClosed` when the other side is gone.
+        The caller may reuse the buffers afterwards.
+
+        Raises:
+            StreamClosed: The remote peer is gone.
         """
 
     def offer(self, frame: bytes) -> bool:
-        """Send a small frame here and now, if that takes no waiting; False, with nothing sent, if it would, or the
-        stream has ended, or the transport cannot tell. Not while :meth:`send` is under way."""
+        """Try to send a small frame without waiting. Do not call this while :meth:`send` is in progress.
+
+        Return False, having sent nothing, if sending would block, the stream has ended or the transport cannot tell.
+        """
         return False
 
     @abstractmethod
     async def receive(self, limit: int = DEFAULT_FRAME_LIMIT) -> bytes:
-        """The next frame. Raises :class:`StreamClosed` at the end, :class:`FrameTooLarge` above ``limit``."""
+        """Return the next frame. Raises :class:`StreamClosed` at the end, :class:`FrameTooLarge` above ``limit``."""
 
     async def each(
         self, handle: Callable[[bytes], None], limit: int = DEFAULT_FRAME_LIMIT, *, within: float | None = None
     ) -> None:
-        """Give every frame to ``handle``, one after another; ends when :meth:`receive` would raise, or ``handle``
-        does, with what was raised. within: seconds in which a frame that has begun must be whole, where a transport
-        hands over frames that are not; else :class:`PeerSlow` is raised."""
+        """Pass each incoming frame to ``handle`` until receiving or ``handle`` raises, and propagate that error.
+
+        Args:
+            handle: Called with each frame, in order.
+            limit: The size limit of a frame in bytes.
+            within: The seconds in which a started frame must be complete, or :class:`PeerSlow` is raised. This applies
+                only to transports that receive frames in pieces.
+        """
         while True:
             handle(await self.receive(limit))
 
     async def receive_view(self, limit: int = DEFAULT_FRAME_LIMIT) -> memoryview:
-        """:meth:`receive` without a copy, where the transport can; the memory is the caller's."""
+        """Like :meth:`receive`, but avoid a copy if the transport can. The caller owns the returned memory."""
         return memoryview(await self.receive(limit))
 
     @abstractmethod
     async def close(self) -> None:
-        """Close both directions; what was sent is still delivered. Idempotent, never raises, never hangs."""
+        """Close both directions, still delivering what was sent. This is idempotent, and never raises or hangs."""
 
     @abstractmethod
     def abort(self) -> None:
-        """End both directions at once, delivered or not. Idempotent, never raises."""
+        """Close both directions at once, possibly losing sent data. This is idempotent and never raises."""
 
 
 class Dht(ABC):
-    """The run's key-value store of signed, expiring records: one subkey a peer under each of a few fixed keys.
+    """The run's distributed store of signed, expiring records. Each of a few fixed keys has one subkey per peer.
 
-    The record validator given to the implementation refuses what is not signed by the peer of its subkey.
+    The implementation's record validator rejects any value that the peer named by the subkey did not sign.
     """
 
     @abstractmethod
     async def publish(self, key: str, value: bytes, expires_in: float) -> bool:
-        """Store ``value`` under ``(key, own peer id)`` for ``expires_in`` seconds. False when nobody took it."""
+        """Store ``value`` under ``(key, own peer id)`` for ``expires_in`` seconds. Return whether any node stored it."""
 
     @abstractmethod
     async def read(self, key: str) -> Mapping[PeerId, bytes]:
-        """The unexpired values under ``key``, by peer. Empty when there are none or nobody answers."""
+        """Return the unexpired values under ``key`` by peer. The result is also empty if no node answers."""
 
 
 class Transport(ABC):
-    """One peer's network: identity, streams, the DHT, clocks, randomness and an executor."""
+    """A peer's access to the outside world: identity, streams, the DHT, clocks, randomness and worker threads."""
 
     peer_id: PeerId
     dht: Dht
     random: random.Random
-    """The only source of randomness for protocol code; with a seed it gives the same after a restart."""
+    """The only source of randomness for protocol code. If seeded, it repeats its sequence after a restart."""
 
     @abstractmethod
     def nonce(self) -> bytes:
-        """16 bytes that nobody has had before, an earlier process of this peer with the same seed included."""
+        """Return 16 unique bytes. They differ even from those of a previous process with the same peer and seed."""
 
     @abstractmethod
     def now(self) -> float:
-        """Seconds on a monotonic clock that counts while the machine is suspended. Durations only."""
+        """Return seconds on a monotonic clock that also runs while the machine is suspended. Use it for durations."""
 
     @abstractmethod
     def wall(self) -> float:
-        """Seconds since 1970; for DHT expiry and logs only. May jump, may differ between peers."""
+        """Return the Unix time, for DHT expiry and logs only. It may jump and may differ between peers."""
 
     @abstractmethod
     def correct(self, seconds: float) -> None:
-        """From now on :meth:`wall`, and the DHT with it, is this machine's clock and so many seconds."""
+        """Set the offset in seconds that :meth:`wall` and the DHT add to this machine's clock."""
 
     @abstractmethod
     def contacts(self) -> list[PeerId]:
-        """Some peers of the run that can be asked now, whether anything was read from the DHT or not."""
+        """Return some peers of the run that can be contacted now, even before any DHT read has succeeded."""
 
     @abstractmethod
     async def open(self, peer: PeerId, protocol: str, *, timeout: float) -> Stream:
         """Open a stream to ``peer`` for the named protocol.
 
-        Raises :class:`PeerUnreachable` when there is no answer within ``timeout`` seconds, and :class:`NetworkDown`
-        when this machine has no way to the network now, which says nothing about the peer.
+        Raises:
+            PeerUnreachable: The peer did not answer within ``timeout`` seconds.
+            NetworkDown: The local network is down, which says nothing about the peer.
         """
 
     @abstractmethod
     async def serve(self, protocol: str, handler: Callable[[Stream], Awaitable[None]]) -> None:
-        """From now on call ``handler`` in a task of its own for every stream that a peer opens for ``protocol``.
+        """Register ``handler`` to run in its own task for every incoming stream of ``protocol``.
 
-        The stream is closed when the handler returns. A :class:`TransportError` in a handler is logged and
-        swallowed; any other exception is a defect and reported as one.
+        The stream is closed when the handler returns. A :class:`TransportError` from the handler is logged and ignored.
+        Any other exception is reported as a bug.
         """
 
     @abstractmethod
     def guard(self, standing: Callable[[PeerId], Standing]) -> None:
-        """From now on ask ``standing`` what a peer is to this one, for each stream that it opens: how many it may have
-        depends on it (see :mod:`.stream_quota`). Until then everybody counts as known."""
+        """Set the function that gives a peer's standing, which selects its quota in :mod:`.stream_quota`.
+
+        The function is called for each incoming stream. Until it is set, every peer counts as known.
+        """
 
     @abstractmethod
     async def offload(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run a CPU-heavy function off the event loop (a bounded thread pool; in the simulation: at once)."""
+        """Run a CPU-heavy function in a bounded thread pool. The simulation runs it inline."""
 
     async def offload_writing(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """:meth:`offload` for what may keep a slow disk busy for minutes: a round never waits for its thread."""
+        """Like :meth:`offload`, for disk writes that may take minutes. They never occupy a thread that a round needs."""
         return await self.offload(function, *args, **kwargs)
 
     @abstractmethod
     def addresses(self) -> list[str]:
-        """Multiaddresses under which others may reach this peer, without the ``/p2p/`` part."""
+        """Return the multiaddresses at which others may reach this peer, without the ``/p2p/`` part."""
 
     @abstractmethod
     def learn(self, peer: PeerId, addresses: list[str]) -> None:
-        """Remember addresses of a peer, to be dialled when a stream to it is opened."""
+        """Remember a peer's addresses, to be dialled when a stream to it is opened."""
 
     @abstractmethod
     async def close(self) -> None:
-        """Leave the network and end everything started here. Idempotent; bounded by the implementation."""
+        """Leave the network and stop everything the transport started. This is idempotent and takes bounded time."""

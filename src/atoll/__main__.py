@@ -1,7 +1,7 @@
-"""The command ``atoll``: assembles the parts, and is the one place where errors become messages and exit codes.
+"""The ``atoll`` command. This module assembles the subcommands and turns errors into messages and exit codes.
 
-Exit codes: 0 done, 1 defect, 2 usage, 3 manifest or config, 4 address or network, 5 data, 6 checkpoint or state
-folder, 7 resources (port, disk, device), 8 version, 130 Ctrl-C.
+Exit codes: 0 success, 1 bug, 2 usage, 3 manifest or config, 4 address or network, 5 data, 6 checkpoint or state folder,
+7 resources (port, disk, device), 8 version, 130 Ctrl-C.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from .protocol.base.errors import AtollError
 from .protocol.base.printable import printable
 from .protocol.base.state_folder import state_home
 
-# typer carries its own click, older versions used the one installed; both are found through the class they share.
+# Newer versions of typer vendor click and older ones import it. A base class lookup finds the exception in both.
 _ClickException: Any = next(c for c in typer.BadParameter.__mro__ if c.__name__ == "ClickException")
 
 app = typer.Typer(
@@ -64,10 +64,10 @@ def _root(
         bool, typer.Option("--version", "-V", callback=_show_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """Train one neural network together on machines that owe each other nothing.
+    """Train one neural network on unreliable machines that join and leave.
 
-    New here? `atoll swarm` runs a whole swarm on this machine. To join a run: `atoll node ADDRESS`. To start one:
-    `atoll manifest new`, `atoll manifest sign`, `atoll bootstrap`.
+    New here? `atoll swarm` runs a whole swarm on this machine. To join a run, use `atoll node ADDRESS`. To start one,
+    use `atoll manifest new`, `atoll manifest sign` and `atoll bootstrap`.
     """
     if ctx.invoked_subcommand is None:
         typer.echo(ctx.get_help())
@@ -78,25 +78,26 @@ bootstrap_cli.register(app)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Entry point of the console script. Ends the process with the documented exit code."""
+    """Run the console script and exit the process with the documented exit code."""
     given = sys.argv[1:] if arguments is None else list(arguments)
     try:
         if service := early.service(given):
-            # Until it listens to signals itself. Other commands have clean-up of their own, at KeyboardInterrupt.
+            # A service exits at once until it installs its own handlers. Other commands clean up on KeyboardInterrupt.
             early.begin(given)
         else:
             early.remember()
         streams.be_lenient(unhurried=service)
         code = run(arguments)
-    except KeyboardInterrupt:  # before a command has begun, or one more
+    except KeyboardInterrupt:  # Ctrl-C came before the command started, or came a second time.
         code = early.INTERRUPTED
-    # All is said and done: one more Ctrl-C, while Python takes itself apart, must not change how this ended.
+    # The command has finished. A signal during interpreter shutdown must not change its exit code.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    # A thread that is left is in the middle of something long (compiling, scoring) that nobody needs any more, or has
-    # printed what a service had to say, which is waited for below. And with
-    # torch, hivemind and numba loaded, taking Python apart costs one to two seconds of a core: ten on a busy machine.
-    # Nor may it end by the signal, as it does when that came in the middle of an exec.
+    # Skip the normal interpreter shutdown in three cases:
+    # - A thread is still running. It is doing slow work that is no longer needed (compiling, evaluating), or it writes
+    # a service's output, which streams.flush() waits for.
+    # - torch is loaded. Unloading torch, hivemind and numba takes one to two seconds, or ten on a busy machine.
+    # - The command was interrupted. If Ctrl-C came during an exec(), Python would end by that signal instead.
     threads = threading.active_count() > 1
     if threads or "torch" in sys.modules or code == early.INTERRUPTED:
         if not threads:
@@ -108,7 +109,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code; every error has become one line on standard error."""
+    """Run one command and return its exit code. An error is printed as one line on standard error."""
     known: dict[str, Any] = {"state": None}
     try:
         command = typer.main.get_command(app)
@@ -118,7 +119,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except AtollError as error:
         return _fail(str(error), error.exit_code)
     except _ClickException as error:
-        if not error.format_message().strip():  # `atoll manifest` alone: its help has been shown instead
+        if not error.format_message().strip():  # A bare `atoll manifest` has already printed its help.
             return int(error.exit_code)
         context = getattr(error, "ctx", None)
         hint = f" (see '{context.command_path} --help')" if context is not None else ""
@@ -126,8 +127,8 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except (KeyboardInterrupt, typer.Abort):
         return 130
     except (BrokenPipeError, SystemExit):
-        # The reader of our output has gone (`atoll status | head`), which typer turns into an exit; no command raises
-        # SystemExit itself. Nothing more can be said there.
+        # The reader of our output has exited, as in `atoll status | head`. typer turns that into SystemExit, which no
+        # command raises itself. Discard any further output.
         with contextlib.suppress(OSError):
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
@@ -137,7 +138,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
             return _fail(f"{what}: {error.filename or 'a file'} could not be written", 7)
         return _defect(error, known["state"])
     except MemoryError as error:
-        return _fail(f"there is not enough memory for that: {str(error) or 'none is left'}", 7)
+        return _fail(f"there is not enough memory for this command: {str(error) or 'none is left'}", 7)
     except Exception as error:
         return _defect(error, known["state"])
 
@@ -149,7 +150,7 @@ def _fail(message: str, code: int) -> int:
 
 
 def _defect(error: BaseException, state: Path | None) -> int:
-    """A bug: keep the traceback in a file for the report, and say where it is. After Ctrl-C it is none."""
+    """Save the traceback of a bug to a file and tell the user its path. An error after Ctrl-C is not a bug."""
     if early.interrupted():
         return early.INTERRUPTED
     text = (
@@ -168,11 +169,11 @@ def _defect(error: BaseException, state: Path | None) -> int:
             f"a defect in atoll ({type(error).__name__}: {error}); please report it with the details in {path}", 1
         )
     print(text, file=sys.stderr)
-    return _fail(f"a defect in atoll ({type(error).__name__}: {error}); the details stand above", 1)
+    return _fail(f"a defect in atoll ({type(error).__name__}: {error}); the details are shown above", 1)
 
 
 def _places(state: Path | None) -> Iterator[Path]:
-    """Where the details of a defect may be kept, the best first."""
+    """Yield the folders in which a crash report may be saved, in order of preference."""
     if state is not None:
         yield state
     with contextlib.suppress(AtollError):

@@ -1,7 +1,7 @@
-"""Signals before there is anything to end.
+"""Signal handling while a command is starting up.
 
-Python takes a second to read what a command needs, on a busy machine several. A signal that comes then ends the process
-at once, with the exit code that it has later on, and without Python's traceback.
+Importing a command takes a second, or several on a busy machine. A signal during that time ends the process at once,
+without a traceback, and with the same exit code that it would give later.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from types import FrameType
 from typing import Any
 
 SERVICES = "node", "observe", "bootstrap"
-"""Commands that go on until they are asked to end: for them SIGTERM is an end like any other."""
+"""The commands that run until they are stopped. SIGTERM is a normal exit for them."""
 INTERRUPTED = 130
 
 _before: dict[int, Any] = {}
@@ -22,14 +22,15 @@ _heard = False
 
 
 def service(arguments: Sequence[str]) -> bool:
-    """Whether a command line, without the name of the program, is that of a service."""
+    """Return whether the command line (without the program name) starts one of the :data:`SERVICES`."""
     return next((argument for argument in arguments if not argument.startswith("-")), "") in SERVICES
 
 
 def begin(arguments: Sequence[str]) -> None:
-    """End at once when a signal comes. ``arguments``: of the command line, without its name.
+    """Install handlers that exit immediately. ``arguments`` is the command line without the program name.
 
-    SIGTERM is left alone in commands that are no services: who is ended by it has not done what was asked.
+    Only services get a SIGTERM handler. Any other command that is terminated has not finished its job, and must not
+    exit with code 0.
     """
     if threading.current_thread() is not threading.main_thread():
         return
@@ -39,13 +40,13 @@ def begin(arguments: Sequence[str]) -> None:
 
 
 def remember() -> None:
-    """From now on Ctrl-C raises KeyboardInterrupt, as usual, and :func:`interrupted` knows of it."""
+    """Make Ctrl-C raise KeyboardInterrupt as usual, and record it for :func:`interrupted`."""
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, _interrupt)
 
 
 def interrupted() -> bool:
-    """Whether Ctrl-C has come. What a library was in the middle of may have made another error of it."""
+    """Return whether Ctrl-C was pressed, even if a library turned the KeyboardInterrupt into another error."""
     return _heard
 
 
@@ -56,7 +57,7 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
 
 
 def over() -> None:
-    """Signals are what they were before :func:`begin`, unless others have taken them meanwhile."""
+    """Restore the handlers that :func:`begin` replaced, unless other code has replaced them since."""
     for number, handler in _before.items():
         if signal.getsignal(number) is _end:
             signal.signal(number, handler)

@@ -1,5 +1,7 @@
-"""Standard output and standard error as they may be: closed, of a terminal that goes away or stands still, in an
-encoding that lacks letters. None of it is a reason for a command to end in another way than it would have."""
+"""Keeps problems with standard output and standard error from changing the outcome of a command.
+
+A stream may be closed, its terminal may disappear or be paused, and its encoding may lack some characters.
+"""
 
 from __future__ import annotations
 
@@ -14,25 +16,27 @@ from collections import deque
 from typing import Any
 
 ROOM = 1 << 20
-"""Bytes that wait for who reads; what comes when there are more is left out."""
+"""The most bytes that are buffered for a slow reader. Further output is dropped."""
 PATIENCE = 1.0
-"""Seconds that the last of them may take at the end."""
+"""The seconds to wait at exit for buffered output to be written."""
 
 
 def open_missing() -> None:
-    """Open the null device for each standard descriptor that is closed (``>&-``): else the next file or socket gets its
-    number, and whatever is printed goes there."""
+    """Open the null device on each standard descriptor that is closed (``>&-``).
+
+    Otherwise the next file or socket would get that descriptor and receive everything that is printed.
+    """
     for number in range(3):
         try:
             os.fstat(number)
         except OSError:
-            os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # the lowest free number is this one
-    sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115 - as long as the process lives
+            os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # open() returns the lowest free descriptor.
+    sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115 - stays open until exit
     sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115
 
 
 class _Terminal(io.FileIO):
-    """A terminal that may be closed: then what is written goes nowhere."""
+    """A terminal that discards output once it has been closed."""
 
     def write(self, data: Any) -> int:
         try:
@@ -44,20 +48,20 @@ class _Terminal(io.FileIO):
 
 
 class _Writer:
-    """Writes what others hand over, in its order, from a thread of its own."""
+    """Writes queued output in order from a background thread."""
 
     def __init__(self) -> None:
         self._pieces: deque[tuple[int, bytes]] = deque()
         self._waiting = 0
-        """Bytes, those that are being written included."""
+        """The number of queued bytes, including those being written."""
         self._changed = threading.Condition()
         self._gone: set[int] = set()
-        """Descriptors whose reader has gone."""
+        """The descriptors whose reader has exited."""
         self._given_up = False
         self._thread: threading.Thread | None = None
 
     def take(self, number: int, piece: bytes) -> None:
-        """Write ``piece`` to a descriptor, soon; not at all where too much waits."""
+        """Queue ``piece`` for the descriptor ``number``. Drop it if the queue is full."""
         with self._changed:
             if self._waiting + len(piece) > ROOM or number in self._gone:
                 return
@@ -69,7 +73,7 @@ class _Writer:
             self._changed.notify_all()
 
     def settle(self) -> None:
-        """Wait until all is written, for :data:`PATIENCE` in the whole life of the process."""
+        """Wait up to :data:`PATIENCE` seconds for the queue to drain. After one timeout, never wait again."""
         with self._changed:
             if not self._given_up:
                 self._given_up = not self._changed.wait_for(lambda: not self._waiting, PATIENCE)
@@ -84,10 +88,10 @@ class _Writer:
                 while rest and number not in self._gone:
                     try:
                         rest = rest[os.write(number, rest) :]
-                    except BlockingIOError:  # somebody who shares it has said that nobody is to wait there
+                    except BlockingIOError:  # Another user of the descriptor made it non-blocking.
                         select.select([], [number], [])
             except OSError as error:
-                if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # there may be room for the next
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # A full disk may have room again later.
                     self._gone.add(number)
             with self._changed:
                 self._waiting -= len(piece)
@@ -95,8 +99,7 @@ class _Writer:
 
 
 class _Unhurried(io.RawIOBase):
-    """A descriptor that nobody waits for: a terminal where somebody has pressed Ctrl-S, a pager, a pipe that is not
-    read."""
+    """A stream whose writes never block, even on a terminal paused with Ctrl-S, a pager or an unread pipe."""
 
     def __init__(self, number: int, writer: _Writer) -> None:
         self._number = number
@@ -118,14 +121,15 @@ class _Unhurried(io.RawIOBase):
 
 
 _writers: dict[tuple[int, int], _Writer] = {}
-"""By the file: what goes to one terminal keeps its order, and what is read does not wait for what is not."""
+"""One writer per file, so that output to one terminal stays in order and a blocked file delays no other."""
 
 
 def be_lenient(*, unhurried: bool = False) -> None:
-    """Let a closed terminal, or a letter that the encoding does not have, make no error of what is printed.
+    """Make printing tolerate a closed terminal and characters that the stream cannot encode.
 
-    unhurried: for a service, which others take for dead when it waits for whoever reads what it prints. What nobody
-    reads is lost in the end; its event log has it.
+    Args:
+        unhurried: Never block on output. Services need this because peers would consider a blocked node dead. Unread
+            output is eventually dropped, but remains in the event log.
     """
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
@@ -146,7 +150,7 @@ def be_lenient(*, unhurried: bool = False) -> None:
 
 
 def flush() -> None:
-    """Write what is left. What nobody takes must not fail once more when Python ends."""
+    """Flush pending output. Discard what cannot be written, so that Python does not fail on it again at exit."""
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()

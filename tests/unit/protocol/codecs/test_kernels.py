@@ -202,7 +202,7 @@ def test_a_compiler_that_fuses_is_found_out(monkeypatch: pytest.MonkeyPatch, cap
     assert kernels.differences(wrong, kernels.NUMPY) == ["outer_nesterov"]
     monkeypatch.setattr(kernels, "compile_kernels", lambda **_: wrong)
     assert kernels.warm_up() == "numpy"
-    assert "other bits" in caplog.text
+    assert "do not match" in caplog.text
     with kernels.using(wrong), pytest.raises(ResourceError, match="kernel outer_nesterov"):
         selftest.self_test()
 

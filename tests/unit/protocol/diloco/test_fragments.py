@@ -150,11 +150,11 @@ def test_the_state_of_a_cut_model_has_a_digest_of_its_own_and_rehashes_what_chan
         (lambda: pack([[3], [4]], 3, "balanced"), "fragments = 3 exceeds the 2 tensors"),
         (lambda: pack([[3, 1], [4]], 3, "strided"), "fragments = 3 exceeds the 2 layers"),
         (lambda: pack([[3, 0]], 1, "balanced"), "at least one element"),
-        (lambda: make_layout(9, 4, [[3], [4]], 2, "balanced"), "do not make a model of 9"),
-        (lambda: Chunks(4, 2, ((0, 3), (3, 4))), "do not make"),
+        (lambda: make_layout(9, 4, [[3], [4]], 2, "balanced"), "do not add up to a model of 9"),
+        (lambda: Chunks(4, 2, ((0, 3), (3, 4))), "do not add up to"),
         (lambda: FragmentedLayout(4, 4, ((0, 3), (3, 4)), ((0, 1), ())), "no fragment is empty"),
-        (lambda: FragmentedLayout(4, 4, ((0, 3), (3, 4)), ((0,), (0,))), "in one fragment"),
-        (lambda: FragmentedLayout(2, 4, ((0, 1), (3, 4)), ((0,), (1,))), "follow one another"),
+        (lambda: FragmentedLayout(4, 4, ((0, 3), (3, 4)), ((0,), (0,))), "in exactly one fragment"),
+        (lambda: FragmentedLayout(2, 4, ((0, 1), (3, 4)), ((0,), (1,))), "contiguous"),
     ],
 )
 def test_what_cannot_be_cut(make: object, words: str) -> None:
