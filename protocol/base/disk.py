@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from .errors import AtollError, DiskFull, ResourceError, StateError
-from .filesystem import sync_folder
+from .filesystem import UNSUPPORTED, sync_file, sync_folder
 from .state_folder import StateFolder, folder_error
 
 Buffer = bytes | bytearray | memoryview
@@ -90,7 +90,7 @@ class Disk(ABC):
 
 
 class FolderDisk(Disk):
-    """A :class:`Disk` in a private folder (mode 0700) that is locked for this process.
+    """A :class:`Disk` in a folder that is locked for this process and, if the drive allows it, private (mode 0700).
 
     Raises:
         StateLocked: Another process holds the folder.
@@ -108,7 +108,9 @@ class FolderDisk(Disk):
         self._lock = StateFolder(path)
         try:
             with self._errors():
-                path.chmod(0o700)
+                # Some drives have fixed permissions. load_identity warns if that leaves the key readable.
+                with contextlib.suppress(OSError):
+                    path.chmod(0o700)
                 for folder in FOLDERS:
                     (path / folder).mkdir(exist_ok=True, mode=0o700)
                 for leftover in [*path.glob(f"*{TEMPORARY}"), *path.glob(f"*/*{TEMPORARY}")]:
@@ -194,7 +196,7 @@ class FolderDisk(Disk):
 
     def _flush(self, descriptor: int) -> None:
         if self._left is None:
-            os.fsync(descriptor)
+            sync_file(descriptor)
 
     def allocate(self, name: str, size: int) -> None:
         with self._errors():
@@ -222,7 +224,7 @@ class FolderDisk(Disk):
         with self._errors():
             descriptor = os.open(self.path / name, os.O_RDWR | os.O_CLOEXEC)
             try:
-                os.fsync(descriptor)
+                sync_file(descriptor)
             finally:
                 os.close(descriptor)
 
@@ -372,7 +374,7 @@ def replace_file(target: Path, data: bytes, *, durable: bool = False) -> None:
                     os.fchmod(file.fileno(), stat.S_IMODE(found.st_mode))
             if durable:
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
         temporary.replace(target)
     except BaseException:
         with contextlib.suppress(OSError):
@@ -438,6 +440,6 @@ def _reserve(descriptor: int, size: int) -> None:
             os.posix_fallocate(descriptor, 0, size)
             return
         except OSError as error:
-            if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
+            if error.errno not in UNSUPPORTED:
                 raise
     os.ftruncate(descriptor, size)

@@ -10,6 +10,19 @@ UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EI
 """The error numbers with which file systems reject a call that they do not implement."""
 
 
+def sync_file(descriptor: int) -> None:
+    """Flush an open file to the disk, if its file system supports that.
+
+    Raises:
+        OSError: The disk failed or is full.
+    """
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in UNSUPPORTED:
+            raise
+
+
 def sync_folder(folder: Path) -> None:
     """Make new and renamed entries of ``folder`` survive a power cut, if its file system can sync folders.
 

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import re
 from pathlib import Path
 from types import TracebackType
 
 from .errors import AtollError, ResourceError, StateError, StateLocked
+from .file_lock import FileLock, LockHeld
+from .filesystem import UNSUPPORTED
 
 LOCK_FILE = "lock"
 # Matches the temporary file that disk.replace_file leaves behind if its process is killed.
@@ -58,26 +59,14 @@ class StateFolder:
         self.path = path
         try:
             path.mkdir(parents=True, exist_ok=True)
-            self._lock: int | None = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        except OSError as error:
-            raise folder_error(path, error) from error
-        try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            holder = os.pread(self._lock, 64, 0).decode("ascii", "replace").strip()
-            self.close()
-            if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
-                raise folder_error(path, error) from error
-            who = f" (process {holder})" if holder else ""
+            self._lock = FileLock(path / LOCK_FILE)
+        except LockHeld as held:
+            who = f" ({held.holder})" if held.holder else ""
             raise StateLocked(
                 f"the state folder {path} is in use by another atoll process{who}; "
-                "stop that one, or give this one its own folder with --state"
+                f"stop that one, or give this one its own folder with --state{held.advice}"
             ) from None
-        try:
-            os.ftruncate(self._lock, 0)
-            os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
         except OSError as error:
-            self.close()
             raise folder_error(path, error) from error
         for leftover in [*path.glob(".*.tmp"), *path.glob("*/.*.tmp")]:
             if HALF_WRITTEN.fullmatch(leftover.name):
@@ -87,9 +76,7 @@ class StateFolder:
 
     def close(self) -> None:
         """Release the lock. Calling this again has no effect."""
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+        self._lock.close()
 
     def __enter__(self) -> StateFolder:
         return self
@@ -100,12 +87,18 @@ class StateFolder:
 
 def folder_error(path: Path, error: OSError) -> AtollError:
     """Convert an ``OSError`` about the state folder ``path`` into an atoll error that names the remedy."""
+    remedy = "choose another folder with --state"
+    with contextlib.suppress(StateError):
+        if path.is_relative_to(state_home()):
+            remedy += " or XDG_STATE_HOME"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return ResourceError(f"no space left on the disk of {path}; free some, or choose another folder with --state")
+        return ResourceError(f"no space left on the disk of {path}; free some, or {remedy}")
     if error.errno == errno.EROFS:
-        return ResourceError(f"{path} is on a read-only file system; choose another folder with --state")
+        return ResourceError(f"{path} is on a read-only file system; {remedy}")
     if error.errno in (errno.EACCES, errno.EPERM):
-        return StateError(f"no permission to write to {path}; change its owner, or choose another folder with --state")
+        return StateError(f"no permission to write to {path}; change its owner, or {remedy}")
     if error.errno in (errno.ENOTDIR, errno.EEXIST):
-        return StateError(f"{path} is not a folder (or a parent of it is a file); choose another folder with --state")
-    return StateError(f"cannot use the state folder {path}: {error.strerror or error}; choose another with --state")
+        return StateError(f"{path} is not a folder (or a parent of it is a file); {remedy}")
+    if error.errno in UNSUPPORTED:
+        return StateError(f"the drive of {path} does not support a file operation ({error.strerror}); {remedy}")
+    return StateError(f"cannot use the state folder {path}: {error.strerror or error}; {remedy}")

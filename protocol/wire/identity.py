@@ -6,10 +6,12 @@ multihash, written in base58. A signature can therefore be verified from the pee
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import os
 import secrets
+import time
 from abc import ABC, abstractmethod
 from functools import lru_cache
 from pathlib import Path
@@ -20,7 +22,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from atoll.protocol.base.errors import AtollError, ResourceError, StateError, why_unreadable
-from atoll.protocol.base.filesystem import sync_folder
+from atoll.protocol.base.file_lock import Claim, LockHeld
+from atoll.protocol.base.filesystem import sync_file, sync_folder
 
 from .transport import PeerId
 
@@ -39,6 +42,9 @@ _FILE_PREFIX = bytes.fromhex("08011240")
 """Protobuf PrivateKey: field 1 (key type) = 1 (Ed25519), field 2 (data), 64 bytes: seed and public key."""
 _OLD_FILE_PREFIX = bytes.fromhex("08011260")
 """The same prefix for libp2p's format from before 2019, which repeats the public key (96 bytes)."""
+
+_CREATE_TIMEOUT = 5.0
+"""The seconds to wait for another process that is creating the same identity file."""
 
 _FIELD = 2**255 - 19
 _SMALL_ORDER_8 = int.from_bytes(
@@ -228,7 +234,10 @@ def load_identity(path: str | os.PathLike[str]) -> Ed25519Signer:
             "or move it away to begin with a new identity"
         ) from None
     if mode & 0o077 and os.name == "posix":
-        log.warning("the identity file %s can be read by others; protect it with chmod 600", path)
+        log.warning(
+            "the identity file %s can be read by others; protect it with chmod 600, or keep it on a drive that has permissions",
+            path,
+        )
     return signer
 
 
@@ -260,21 +269,35 @@ def _create(path: Path, data: bytes) -> None:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         try:
             os.link(temporary, path)  # Unlike a rename, a link never replaces a file.
         except FileExistsError:
             return
         except OSError:  # The file system has no hard links.
-            if os.path.lexists(path):
-                return
-            os.replace(temporary, path)
+            _rename_if_absent(temporary, path)
         sync_folder(path.parent)
     finally:
         try:
             os.unlink(temporary)
         except FileNotFoundError:
             pass
+
+
+def _rename_if_absent(source: Path, target: Path) -> None:
+    """Rename ``source`` to ``target`` unless that exists, taking turns with other processes that do the same."""
+    deadline = time.monotonic() + _CREATE_TIMEOUT
+    while not os.path.lexists(target):
+        try:
+            with contextlib.closing(Claim(target)):
+                if not os.path.lexists(target):
+                    os.replace(source, target)
+        except LockHeld as held:
+            if time.monotonic() > deadline:
+                raise StateError(
+                    f"{held.holder} is creating the identity file {target}; try again{held.advice}"
+                ) from None
+            time.sleep(secrets.randbelow(50) / 1000)
 
 
 def _storage_error(what: str, error: OSError) -> AtollError:
