@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from .printable import printable
+from .printable import printable, repair_text
 from .state_folder import folder_error
 
 EVENT_FILE = "events.jsonl"
@@ -85,7 +85,11 @@ class EventLog:
             if key in TEXTS and isinstance(plain, str):
                 plain = printable(plain)
             record["from" if key == "peer" else key] = plain
-        line = msgspec.json.encode(record) + b"\n"
+        try:
+            line = msgspec.json.encode(record) + b"\n"
+        except UnicodeEncodeError:  # A path or an argument contains bytes that the locale could not decode.
+            record = _repaired(record)
+            line = msgspec.json.encode(record) + b"\n"
         with self._lock:
             if not self._closed and self.path is not None:
                 try:
@@ -143,6 +147,15 @@ class EventLog:
             if not self._closed:
                 self._closed = True
                 os.close(self._file)
+
+
+def _repaired(value: Any) -> Any:
+    """Apply :func:`repair_text` to every string in a JSON value."""
+    if isinstance(value, dict):
+        return {_repaired(key): _repaired(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_repaired(item) for item in value]
+    return repair_text(value) if isinstance(value, str) else value
 
 
 def missing(here: int, quorum: int) -> str:

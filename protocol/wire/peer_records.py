@@ -17,6 +17,7 @@ import msgspec
 from blake3 import blake3
 
 from atoll.protocol.base.errors import PeerMisbehaved, UsageError
+from atoll.protocol.base.printable import repair_text
 
 from .address import is_multiaddr
 from .anchor import SealedAnchor
@@ -92,7 +93,8 @@ def record_bytes(body: bytes) -> bytes:
 
 
 def check_name(name: str) -> str:
-    """Return ``name`` if it is a valid display name for a record. Raises :class:`UsageError` otherwise."""
+    """Return a display name from the command line as valid Unicode. Raises :class:`UsageError` if it is invalid."""
+    name = repair_text(name)
     if len(name) > MAX_NAME:
         raise UsageError(f"the name may have {MAX_NAME} characters at most, found {len(name)}; choose a shorter one")
     if not name.isprintable():

@@ -5,6 +5,7 @@ A stream may be closed, its terminal may disappear or be paused, and its encodin
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import errno
 import io
@@ -31,8 +32,8 @@ def open_missing() -> None:
             os.fstat(number)
         except OSError:
             os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # open() returns the lowest free descriptor.
-    sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115 - stays open until exit
-    sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115
+    sys.stdout = sys.stdout or open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - stays open until exit
+    sys.stderr = sys.stderr or open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115
 
 
 class _Terminal(io.FileIO):
@@ -124,6 +125,18 @@ _writers: dict[tuple[int, int], _Writer] = {}
 """One writer per file, so that output to one terminal stays in order and a blocked file delays no other."""
 
 
+def _escape_or_replace(error: UnicodeError) -> tuple[bytes, int]:
+    """Encode like ``surrogateescape``, which restores the bytes of file names, but write "?" where that would fail."""
+    assert isinstance(error, UnicodeEncodeError)
+    points = map(ord, error.object[error.start : error.end])
+    return bytes(point - 0xDC00 if 0xDC80 <= point <= 0xDCFF else ord("?") for point in points), error.end
+
+
+codecs.register_error("atoll.escape_or_replace", _escape_or_replace)
+_LENIENT_ERRORS = {"strict": "replace", "surrogatepass": "replace", "surrogateescape": "atoll.escape_or_replace"}
+"""A replacement for each encoding error handler that can raise. Python uses ``surrogateescape`` in the C locale."""
+
+
 def be_lenient(*, unhurried: bool = False) -> None:
     """Make printing tolerate a closed terminal and characters that the stream cannot encode.
 
@@ -135,7 +148,7 @@ def be_lenient(*, unhurried: bool = False) -> None:
         stream = getattr(sys, name)
         if not isinstance(stream, io.TextIOWrapper):
             continue
-        errors = "replace" if stream.errors == "strict" else stream.errors
+        errors = _LENIENT_ERRORS.get(stream.errors or "strict", stream.errors)
         if unhurried:
             stream.flush()
             file = os.fstat(stream.fileno())

@@ -87,3 +87,24 @@ def test_letters_that_the_encoding_lacks(monkeypatch: pytest.MonkeyPatch) -> Non
     streams.be_lenient()
     print("caf\xe9 … \udce9", flush=True)
     assert raw.getvalue() == b"caf\xe9 ? ?\n"
+
+
+ASCII_LOCALE = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "PYTHONIOENCODING": ""}
+
+
+@pytest.mark.parametrize("unhurried", [False, True])
+def test_an_ascii_locale_replaces_characters_and_keeps_file_names(unhurried):
+    script = (
+        f"import sys; from atoll import streams; streams.be_lenient(unhurried={unhurried});"
+        r"print('Zo\xeb \u65e5\ud800', sys.argv[1]); streams.flush()"
+    )
+    command = [sys.executable, "-c", script, "café".encode()]
+    done = subprocess.run(command, env=os.environ | ASCII_LOCALE, capture_output=True, check=True)
+    assert done.stdout == "Zo? ?? café\n".encode()
+
+
+@pytest.mark.parametrize(("arguments", "code"), [(["node", "--help"], 0), (["status", "Zoë".encode()], 4)])
+def test_commands_work_in_an_ascii_locale(arguments, code):
+    command = [sys.executable, "-m", "atoll", *arguments]
+    done = subprocess.run(command, env=os.environ | ASCII_LOCALE, capture_output=True, check=False)
+    assert done.returncode == code, done.stderr
