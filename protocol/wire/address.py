@@ -6,12 +6,17 @@ multiaddress names a bootstrap peer and ends with its peer id. The address needs
 
 from __future__ import annotations
 
+import codecs
 import ipaddress
+import json
 import re
+import string
 from dataclasses import dataclass
 from functools import lru_cache
+from pathlib import Path
 
 from atoll.protocol.base.errors import AddressError
+from atoll.protocol.base.printable import repair_text
 
 from .identity import is_peer_id, public_key_of
 from .transport import PeerId
@@ -23,6 +28,10 @@ MAX_PEERS = 16
 MAX_ADDRESS = 8192
 SCHEME = "atoll:"
 
+_PADDING = string.whitespace + "\xa0\ufeff\u200b\"'`<>“”„‘’«»"
+"""What editors, shells and chat programs put around an address. None of it can be part of one."""
+_MAX_FILE = 8 * MAX_ADDRESS
+"""The bytes read from an address file, which exceed the longest address in any encoding."""
 _HOSTS = ("ip4", "ip6", "dns4", "dns6", "dns")
 _EXAMPLE = "/ip4/203.0.113.7/tcp/31337/p2p/12D3KooW…"
 _LABEL = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
@@ -197,8 +206,12 @@ class RunAddress:
 
     @classmethod
     def parse(cls, text: str) -> RunAddress:
-        """Parse a run address, ignoring surrounding whitespace. Raises :class:`AddressError`, naming the bad part."""
-        text = text.strip()
+        """Parse a run address, ignoring the punctuation around it that :func:`trim_address` removes.
+
+        Raises:
+            AddressError: The text is malformed. The message names the bad part.
+        """
+        text = trim_address(text)
         form = f"{SCHEME}<run id>@<multiaddress>"
         if not text:
             raise AddressError(f"run address: expected {form}, found nothing")
@@ -239,3 +252,23 @@ def is_multiaddr(text: str) -> bool:
     except AddressError:
         return False
     return True
+
+
+def trim_address(text: str) -> str:
+    """Remove whitespace, a byte-order mark, quotes, backticks, ``<>`` and a trailing period from a pasted address."""
+    return repair_text(text).strip().lstrip(_PADDING).rstrip(_PADDING + ".")
+
+
+def read_address_file(path: Path) -> str:
+    """Return the trimmed text of an address file in UTF-8, UTF-16 or UTF-32, with or without a byte-order mark.
+
+    Only the start of a huge file is read, which is enough for :meth:`RunAddress.parse` to reject it.
+
+    Raises:
+        OSError: The file cannot be read.
+        UnicodeDecodeError: The file is not text.
+    """
+    with path.open("rb") as file:
+        data = file.read(_MAX_FILE)
+    decoder = codecs.getincrementaldecoder(json.detect_encoding(data))()
+    return trim_address(decoder.decode(data, final=len(data) < _MAX_FILE))
