@@ -40,7 +40,7 @@ class TensorSpec:
         if self.init not in get_args(Init):
             raise ValueError(f"{self.name}: unknown init {self.init!r}; choose one of {', '.join(get_args(Init))}")
         if any(side < 1 for side in self.shape):
-            raise ValueError(f"{self.name}: every dimension must be at least 1, found {self.shape}")
+            raise ValueError(f"{self.name}: every side of the shape must be at least 1, found {self.shape}")
         if not 0 <= self.std < 2.0**64:
             raise ValueError(f"{self.name}: the standard deviation must be finite and not negative, found {self.std}")
 

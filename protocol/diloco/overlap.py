@@ -116,7 +116,7 @@ class Overlap:
         return 1.0
 
     def aborted(self, frozen: Floats, start: Floats, out: Floats) -> float:
-        """Write ``shift`` to ``out`` and return ``keep``, for an aborted round. ``shift`` is 0 unless :attr:`departs`."""
+        """Write ``shift`` to ``out`` and return ``keep``, for an aborted round."""
         np.subtract(frozen, start, out=out)
         return 1.0
 

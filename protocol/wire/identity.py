@@ -235,7 +235,8 @@ def load_identity(path: str | os.PathLike[str]) -> Ed25519Signer:
         ) from None
     if mode & 0o077 and os.name == "posix":
         log.warning(
-            "the identity file %s can be read by others; protect it with chmod 600, or keep it on a drive that has permissions",
+            "the identity file %s can be read by others; protect it with chmod 600, "
+            "or keep it on a drive that has permissions",
             path,
         )
     return signer

@@ -108,7 +108,7 @@ class Dht(ABC):
 
     @abstractmethod
     async def publish(self, key: str, value: bytes, expires_in: float) -> bool:
-        """Store ``value`` under ``(key, own peer id)`` for ``expires_in`` seconds. Return whether any node stored it."""
+        """Store ``value`` under ``(key, own peer id)`` for ``expires_in`` seconds. Return whether a node stored it."""
 
     @abstractmethod
     async def read(self, key: str) -> Mapping[PeerId, bytes]:
@@ -116,7 +116,7 @@ class Dht(ABC):
 
 
 class Transport(ABC):
-    """A peer's access to the outside world: identity, streams, the DHT, clocks, randomness and worker threads."""
+    """A peer's environment: identity, streams, the DHT, clocks, randomness and worker threads."""
 
     peer_id: PeerId
     dht: Dht
@@ -172,7 +172,7 @@ class Transport(ABC):
         """Run a CPU-heavy function in a bounded thread pool. The simulation runs it inline."""
 
     async def offload_writing(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Like :meth:`offload`, for disk writes that may take minutes. They never occupy a thread that a round needs."""
+        """Like :meth:`offload`, for disk writes that may take minutes. Rounds never wait for their threads."""
         return await self.offload(function, *args, **kwargs)
 
     @abstractmethod

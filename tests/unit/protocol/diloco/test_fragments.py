@@ -152,7 +152,7 @@ def test_the_state_of_a_cut_model_has_a_digest_of_its_own_and_rehashes_what_chan
         (lambda: pack([[3, 0]], 1, "balanced"), "at least one element"),
         (lambda: make_layout(9, 4, [[3], [4]], 2, "balanced"), "do not add up to a model of 9"),
         (lambda: Chunks(4, 2, ((0, 3), (3, 4))), "do not add up to"),
-        (lambda: FragmentedLayout(4, 4, ((0, 3), (3, 4)), ((0, 1), ())), "no fragment is empty"),
+        (lambda: FragmentedLayout(4, 4, ((0, 3), (3, 4)), ((0, 1), ())), "may be empty"),
         (lambda: FragmentedLayout(4, 4, ((0, 3), (3, 4)), ((0,), (0,))), "in exactly one fragment"),
         (lambda: FragmentedLayout(2, 4, ((0, 1), (3, 4)), ((0,), (1,))), "contiguous"),
     ],

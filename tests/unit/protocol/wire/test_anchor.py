@@ -91,7 +91,7 @@ def test_what_is_refused(data: bytes, words: str) -> None:
 def test_a_run_without_an_owner_has_no_anchors() -> None:
     with pytest.raises(PeerMisbehaved, match="did not sign"):
         opened(seal_anchor(GOOD, OWNER), owner="")
-    with pytest.raises(ValueError, match="before the first"):
+    with pytest.raises(ValueError, match="no commit to anchor"):
         seal_anchor(Anchor(RUN_ID, 1, GENESIS), OWNER)
 
 

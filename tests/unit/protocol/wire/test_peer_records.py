@@ -149,8 +149,8 @@ def test_sealed_as_large_as_allowed() -> None:
     [
         (make(run=bytes(32)), "another run"),
         (make(peer=OTHER.peer_id), "under another peer's subkey"),
-        (make(expires=NOW - 1), "lives -1 s"),
-        (make(expires=NOW + MAX_LIFETIME + 1), "not 0 to an hour"),
+        (make(expires=NOW - 1), "valid for -1 s"),
+        (make(expires=NOW + MAX_LIFETIME + 1), "not 0 to 1 hour"),
         (make(expires=math.inf), "malformed"),
         (make(step_time=math.inf), "malformed"),
         (make(step_time=math.nan), "malformed"),
