@@ -230,7 +230,7 @@ def _admits(manifest: Manifest, signer: Ed25519Signer, peer: str) -> bool:
 def _ports(folder: Path) -> list[int]:
     """The ports of the last start, in the order of its ``--listen``; none where they are not known."""
     try:
-        ports = [int(line) for line in (folder / PORT_FILE).read_text().split()]
+        ports = [int(line) for line in (folder / PORT_FILE).read_text("utf-8").split()]
     except (OSError, ValueError):
         return []
     return ports if all(0 < port < 65536 for port in ports) else []

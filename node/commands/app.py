@@ -17,7 +17,7 @@ import typer
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.options import Encode, Finish, NodeOptions, ObserverOptions
 from atoll.protocol.base.errors import UsageError, why_unreadable
-from atoll.protocol.base.printable import harmless
+from atoll.protocol.base.printable import harmless, repair_text
 from atoll.protocol.base.shutdown import run_to_end
 
 AddressArgument = Annotated[
@@ -129,8 +129,10 @@ def read_address(text: str) -> str:
     wanted = "@FILE reads the run address that `atoll bootstrap --address-file` wrote there; or give it (atoll:…)"
     if not text[1:]:
         raise UsageError(f"there is no file name after the @; {wanted}")
+    from atoll.protocol.wire.address import read_address_file
+
     try:
-        content = path.read_text().split()
+        content = read_address_file(path).split()
     except OSError as error:
         raise UsageError(f"{why_unreadable(path, error)}; {wanted}") from None
     except UnicodeDecodeError:
@@ -233,7 +235,7 @@ def node(
     if name is not None:
         from atoll.protocol.wire.peer_records import check_name
 
-        check_name(name)
+        name = check_name(name)
     folder = run_state(address, state, data=data)
     ctx.obj["state"] = folder
     options = NodeOptions(
@@ -396,6 +398,7 @@ def generate(
     """
     from atoll.node.training.generate import generate as continue_text
 
+    prompt = repair_text(prompt)
     text = continue_text(checkpoint, prompt, length, temperature, seed, device)
     if json:
         print_json({"checkpoint": str(checkpoint), "prompt": prompt, "text": text})

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from atoll.node.monitor.console import several
+from atoll.protocol.base.printable import repair_text
 
 if TYPE_CHECKING:
     from atoll.node.organiser.manifest_draft import Tables
@@ -145,7 +146,7 @@ def new(
     folder = data if data != "stdlib" else None
     check_apart(folder, output, "-o")
     manifest = new_manifest(
-        name if name is not None else output.stem or "run",
+        repair_text(name if name is not None else output.stem or "run"),
         preset=preset,
         data=data if data == "stdlib" else Path(os.path.expanduser(data)).resolve(),
         optimizer=optimizer.value,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import math
 import time
@@ -22,6 +21,7 @@ from atoll.node.swarm.launch import text_of
 from atoll.node.swarm.processes import Family, Interrupts
 from atoll.node.training.host_limits import cores
 from atoll.protocol.base.errors import ConfigError, StateLocked, UsageError
+from atoll.protocol.base.file_lock import FileLock, LockHeld
 
 from . import report as reports
 from .analysis import Terms, survey
@@ -150,15 +150,14 @@ def _finder(results: Results, options: CompareOptions) -> Any:
 @contextlib.contextmanager
 def _alone(folder: Path) -> Iterator[None]:
     """Two commands would run everything twice."""
-    with writing(folder):
-        file = (folder / "lock").open("w")
-    with file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            raise StateLocked(
-                f"another `atoll compare` works in {folder}; wait for it, or choose another --out"
-            ) from None
+    try:
+        with writing(folder):
+            lock = FileLock(folder / "lock")
+    except LockHeld as held:
+        raise StateLocked(
+            f"another `atoll compare` works in {folder}; wait for it, or choose another --out{held.advice}"
+        ) from None
+    with contextlib.closing(lock):
         yield
 
 

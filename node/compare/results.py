@@ -16,6 +16,7 @@ from blake3 import blake3
 
 import atoll
 from atoll.protocol.base.errors import ResourceError, StateError
+from atoll.protocol.base.filesystem import sync_file
 from atoll.protocol.base.state_folder import folder_error
 
 FILE = "results.jsonl"
@@ -32,6 +33,7 @@ SOURCES = (
     "node/training/optim.py",
     "node/training/device.py",
     "node/models/tensor_specs.py",
+    "protocol/base/host_limits.py",
     "protocol/codecs/*.py",
     "protocol/diloco/fragments.py",
     "protocol/codecs/kernels_numpy.py",
@@ -90,7 +92,9 @@ def commit() -> str:
 
     def git(*arguments: str) -> str:
         command = ["git", "-C", str(root), *arguments]
-        return subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.strip()
+        return subprocess.run(
+            command, capture_output=True, encoding="utf-8", errors="replace", timeout=10, check=True
+        ).stdout.strip()
 
     try:
         git("ls-files", "--error-unmatch", Path(__file__).name)  # installed within somebody else's checkout, it is not
@@ -147,7 +151,7 @@ class Results:
                     file.write(b"\n")
                 file.write(json.dumps(record, allow_nan=False).encode() + b"\n")
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
         except OSError as error:
             raise ResourceError(f"cannot write {self.path}: {error.strerror}") from None
         self.found[record["key"]] = record

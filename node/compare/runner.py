@@ -116,7 +116,7 @@ class Runner:
         shutil.rmtree(folder, ignore_errors=True)
         with writing(self.folder):
             folder.mkdir(parents=True)
-            (folder / "job.json").write_text(json.dumps(job.describe()))
+            (folder / "job.json").write_text(json.dumps(job.describe()), "utf-8")
         arguments = ["atoll.node.compare.worker", str(folder / "job.json")]
         return _Running(job, self.family.start(name, folder, arguments, child_environment(1)), time.monotonic())
 

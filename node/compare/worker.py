@@ -37,7 +37,7 @@ def main(path: str) -> int:
             last = time.monotonic()
             say({"done": done, "of": of})
 
-    raw = json.loads(Path(path).read_text())
+    raw = json.loads(Path(path).read_text("utf-8"))
     try:
         manifest = Manifest.from_dict({"name": "compare", "access": {"admit": "open", "peers": []}, **raw["manifest"]})
         scenario = Scenario.of(raw["scenario"], "scenario")

@@ -26,6 +26,7 @@ import msgspec
 
 from atoll.node.training.microbatch import out_of_memory
 from atoll.protocol.base.errors import AtollError, ResourceError
+from atoll.protocol.base.process_limits import PR_SET_PDEATHSIG, prctl
 from atoll.protocol.diloco.overlap import Merge, Overlap
 
 from .channel import (
@@ -572,12 +573,7 @@ def die_first() -> None:
 
 def die_with_parent() -> None:
     """Ask the kernel (Linux) to kill this process when its parent dies; elsewhere the closed channel does it."""
-    if sys.platform != "linux":
-        return
-    import ctypes
-
-    pr_set_pdeathsig = 1
-    ctypes.CDLL(None, use_errno=True).prctl(pr_set_pdeathsig, signal.SIGKILL, 0, 0, 0)
+    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 if __name__ == "__main__":

@@ -165,5 +165,5 @@ def _threads(pid: int) -> list[str]:
 
 def _stat(path: str) -> list[str]:
     """The fields of a stat file from the state on; the name before it may hold blanks and brackets."""
-    with open(path) as file:
+    with open(path, encoding="utf-8", errors="replace") as file:
         return file.read().rpartition(")")[2].split()

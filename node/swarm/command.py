@@ -303,7 +303,7 @@ def _measure(run: _Run, draft: Path) -> Costs:
         run.family.children.pop(helper.name)
         if helper.code != 0:
             raise relayed(helper)
-        found = json.loads(helper.output.read_text().splitlines()[-1])
+        found = json.loads(helper.output.read_text("utf-8", "replace").splitlines()[-1])
         steps.append(found["step"])
         evaluation, imports = max(evaluation, found.get("evaluation", 0.0)), max(imports, found["imports"])
         run.bars.update(found.get("ngram", {}))

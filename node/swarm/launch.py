@@ -49,7 +49,7 @@ def start_bootstrap(family: Family, out: Path, env: Mapping[str, str], interrupt
                 f"the bootstrap peer printed no address within {START_PATIENCE:.0f} s{said}; try again when this "
                 "machine is less busy"
             )
-    return file.read_text().strip()
+    return file.read_text("utf-8").strip()
 
 
 def text_of(manifest: Manifest) -> Path | None:

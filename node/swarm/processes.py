@@ -7,40 +7,24 @@ sends them SIGTERM); what a killed child leaves behind (its p2p daemon, its trai
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import select
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any
 
 from atoll.node.monitor.events import EVENT_FILE, Event, EventTail
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.process_limits import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, prctl
 from atoll.protocol.base.shutdown import signals
 
 PATIENCE = 8.0
 """Seconds between asking a child to end and killing it."""
-
-_PR_SET_PDEATHSIG = 1
-_PR_SET_CHILD_SUBREAPER = 36
-
-
-def _load_prctl() -> Callable[..., int] | None:
-    if not sys.platform.startswith("linux"):
-        return None
-    try:
-        function: Callable[..., int] = ctypes.CDLL(None, use_errno=True).prctl
-    except (OSError, AttributeError):
-        return None
-    return function
-
-
-_prctl = _load_prctl()
 
 
 def child_environment(threads: int) -> dict[str, str]:
@@ -49,6 +33,7 @@ def child_environment(threads: int) -> dict[str, str]:
     for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMBA_NUM_THREADS"):
         env[name] = str(threads)
     env["PYTHONUNBUFFERED"] = "1"
+    env["PYTHONIOENCODING"] = "utf-8:surrogateescape"  # Child reads output.log as UTF-8.
     return env
 
 
@@ -68,10 +53,8 @@ class Child:
 
         def die_with_parent() -> None:
             # Runs between fork and exec: nothing here may take locks or allocate much.
-            if _prctl is not None:
-                _prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM), 0, 0, 0)
-                if os.getppid() != parent:
-                    os._exit(130)
+            if prctl(PR_SET_PDEATHSIG, signal.SIGTERM) and os.getppid() != parent:
+                os._exit(130)
 
         with open(self.output, "ab") as output:
             self.process = subprocess.Popen(
@@ -101,7 +84,7 @@ class Child:
     def last_words(self) -> str:
         """The last line of its output that says something: the reason, when it ended badly."""
         try:
-            lines = self.output.read_text(errors="replace").splitlines()
+            lines = self.output.read_text("utf-8", "replace").splitlines()
         except OSError:
             return ""
         spoken = [line.strip() for line in lines if line.strip()]
@@ -162,17 +145,15 @@ class Family:
 
     def __enter__(self) -> Family:
         self._strangers = descendants(os.getpid())
-        if _prctl is not None:
-            # Orphans of a killed child come to us instead of to init, so they can be found and ended.
-            _prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+        # Orphans of a killed child come to us instead of to init, so they can be found and ended.
+        prctl(PR_SET_CHILD_SUBREAPER, 1)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, value: BaseException | None, tb: TracebackType | None) -> None:
         self.kill()
         for child in self.children.values():
             child.tail.close()
-        if _prctl is not None:
-            _prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+        prctl(PR_SET_CHILD_SUBREAPER, 0)
 
     def start(self, name: str, folder: Path, arguments: Sequence[str], env: Mapping[str, str]) -> Child:
         child = self.children[name] = Child(name, folder, arguments, env)

@@ -32,7 +32,7 @@ def export_checkpoint(out: Path, manifest: Manifest) -> Path | None:
     for meta in sorted(out.rglob("step-*.json")):
         tensors = meta.with_suffix(".safetensors")
         try:
-            found = json.loads(meta.read_text())
+            found = json.loads(meta.read_text("utf-8"))
             step = int(found["outer_step"])
             if found["run"] == manifest.run_id.hex() and tensors.exists() and (newest is None or step > newest[0]):
                 newest = (step, meta)
@@ -60,7 +60,7 @@ def write_sample(family: Family, interrupts: Interrupts, checkpoint: Path, out: 
     try:
         if child.code != 0:
             return None
-        text = json.loads(child.output.read_text().splitlines()[-1])["text"]
+        text = json.loads(child.output.read_text("utf-8", "replace").splitlines()[-1])["text"]
         path = out / "sample.txt"
         path.write_text(text + "\n", "utf-8")
         shutil.rmtree(folder)

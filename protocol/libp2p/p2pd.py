@@ -11,7 +11,7 @@ deadline: a daemon that hangs or dies never hangs its peer.
 from __future__ import annotations
 
 import asyncio
-import ctypes
+import contextlib
 import fcntl
 import logging
 import os
@@ -30,6 +30,7 @@ from typing import Any
 
 from atoll.protocol.base.disk import temporary_home
 from atoll.protocol.base.errors import AddressError, PeerUnreachable, ResourceError, StreamClosed, TransportError
+from atoll.protocol.base.process_limits import HAS_PRCTL
 from atoll.protocol.wire.identity import base58_decode, base58_encode
 from atoll.protocol.wire.transport import PeerId
 
@@ -127,7 +128,8 @@ class PrivateFolder:
         try:
             self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
             self._lock = os.open(self.path / "new", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
-            fcntl.flock(self._lock, fcntl.LOCK_EX)
+            with contextlib.suppress(OSError):  # Without flock, sweep() fails too and leaves the folder alone.
+                fcntl.flock(self._lock, fcntl.LOCK_EX)
             os.rename(self.path / "new", self.path / "lock")
         except OSError as error:
             raise ResourceError(
@@ -258,7 +260,7 @@ class Daemon:
         control = folder.socket("p2pd")
         _unlink(control)
         command = [str(P2PD), *options.arguments(control)]
-        if _can_die_with_parent():
+        if HAS_PRCTL:
             command = [sys.executable, "-I", "-S", "-c", _DIE_WITH_PARENT, str(os.getpid()), *command]
         try:
             process, watch = await asyncio.get_running_loop().subprocess_exec(
@@ -561,15 +563,6 @@ async def _read_message(pipe: Pipe) -> bytes:
     if size > _MAX_MESSAGE:
         raise StreamClosed(f"the p2p daemon sent a message of {size} bytes")
     return bytes(await pipe.read_exactly(size))
-
-
-def _can_die_with_parent() -> bool:
-    if not sys.platform.startswith("linux"):
-        return False
-    try:
-        return hasattr(ctypes.CDLL(None), "prctl")
-    except OSError:
-        return False
 
 
 def _unlink(path: str) -> None:

@@ -15,7 +15,7 @@ from types import ModuleType
 MODULES = {
     "node.anchor": "node.organiser.anchor",
     "node.anchor_cli": "node.commands.anchor",
-    "node.cgroup": "node.training.host_limits",
+    "node.cgroup": "protocol.base.host_limits",
     "node.channel": "node.islands.channel",
     "node.checkpoint": "node.models.export",
     "node.cli": "node.commands.app",
@@ -24,7 +24,7 @@ MODULES = {
     "node.config": "node.models.config",
     "node.console": "node.monitor.console",
     "node.contributions": "node.runtime.contribution_log",
-    "node.cores": "node.training.host_limits",
+    "node.cores": "protocol.base.host_limits",
     "node.daemon": "node.runtime.daemon",
     "node.device_replica": "node.islands.device_replica",
     "node.encoder": "node.islands.device_encoder",

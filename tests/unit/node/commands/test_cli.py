@@ -612,7 +612,7 @@ def test_a_defect_where_nothing_can_be_written(
     monkeypatch.setattr(command_line, "temporary_home", none)
     raising(monkeypatch, ZeroDivisionError("oops"))
     assert command_line.run(["status", "--state", str(tmp_path)]) == 1
-    assert "the details stand above" in capsys.readouterr().err
+    assert "the details are shown above" in capsys.readouterr().err
 
 
 def test_errors_of_atoll_are_one_line(

@@ -898,6 +898,7 @@ def test_what_simulates_peers_is_part_of_the_key() -> None:
     manifests = {"models/presets.py", "organiser/manifest_draft.py", "compare/scenario.py", "diloco/round_schedule.py"}
     manifests |= {"base/canonical_json.py", "base/validation_errors.py", "base/toml_writer.py", "rules/manifest.py"}
     network = {"base/digest.py", "base/errors.py", "base/printable.py", "averaging/island.py"}
+    network |= {"base/file_lock.py", "base/filesystem.py"}
     network |= {"wire/identity.py", "wire/messages.py", "wire/transport.py"}
     found = unhashed("atoll.node.compare.simulate", SOURCES)
     assert found <= manifests | network | {"compare/link.py", "compare/results.py"}
@@ -992,7 +993,7 @@ def test_a_folder_that_cannot_be_written_to_is_no_defect(manifest: Manifest, tmp
     (options.out / name / "taken").mkdir(parents=True)
     wanted = job(read(options).rows[0], 0, None)
     Results(options.out).add({"key": wanted.key(code_version()), **results_of({("m", 0): 2.0})(wanted)})
-    with pytest.raises(StateError, match=f"{options.out}.* choose another with --out"):
+    with pytest.raises(StateError, match=f"{options.out}.* choose another folder with --out"):
         run_compare(options)
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from atoll.node.islands import shared_memory as sharedmem
-from atoll.node.training import host_limits as cgroup
-from atoll.node.training import host_limits as cores
+from atoll.protocol.base import host_limits as cgroup
+from atoll.protocol.base import host_limits as cores
 from atoll.protocol.base.errors import ResourceError
 
 
