@@ -77,7 +77,7 @@ test-slow: $(STAMP) ## run all other tests: long simulations, real processes and
 test-install: wheel ## install from the wheel, a git URL and a zip archive, and check each installation
 	.ci/install_tests $(BIN)/python dist/*.whl
 
-CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.node.training.host_limits import cores; print(cores())')
+CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.protocol.base.host_limits import cores; print(cores())')
 .PHONY: churn
 churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set of seeds
 	$(CHURN) --peers 3..8 --rounds 25 --step-time 0.5 --vary --seeds 1..12

@@ -268,14 +268,13 @@ def _row(swarm: Swarm, began: float, ended: float) -> Row:
 
 def _scores(manifest: Any, swarm: Swarm, began: float, ended: float) -> tuple[int, Row]:
     """Outer steps of the last checkpoint in time; its loss, and the curve: seconds, tokens, loss on a sample."""
-    from atoll.node.models.tensor_specs import tensor_specs
+    from atoll.node.models.catalog import spec_of
     from atoll.node.organiser.manifest_draft import Tables
     from atoll.node.training.evaluate import Evaluator
-    from atoll.protocol.diloco.initial_weights import theta0
 
     tables = Tables.of(manifest.model_dump())
     evaluator = Evaluator(tables.model, tables.data)
-    start = theta0(tables.model.seed, tensor_specs(tables.model))
+    start = spec_of(tables.model).initial()
     curve: list[list[float]] = [[0.0, 0, evaluator.loss(start, CURVE_SHARE)]]
     last = start, 0
     for at, tokens, path in swarm.kept:

@@ -121,8 +121,10 @@ def read_address(text: str) -> str:
     wanted = "@FILE reads the run address that `atoll bootstrap --address-file` wrote there; or give it (atoll:…)"
     if not text[1:]:
         raise UsageError(f"there is no file name after the @; {wanted}")
+    from atoll.protocol.wire.address import read_address_file
+
     try:
-        content = path.read_text().split()
+        content = read_address_file(path).split()
     except OSError as error:
         raise UsageError(f"{why_unreadable(path, error)}; {wanted}") from None
     except UnicodeDecodeError:

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from atoll.protocol.base.printable import harmless
+from atoll.protocol.base.printable import harmless, repair_text
 
 from .arguments import (
     DeviceOption,
@@ -44,6 +44,7 @@ def generate(
     from atoll.node.organiser.saved_weights import read_weights
     from atoll.node.training.generate import sample
 
+    prompt = repair_text(prompt)
     found = read_weights(checkpoint)
     text = sample(found.params, found.model, prompt, length, temperature, seed, device)
     if json:

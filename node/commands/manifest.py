@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from atoll.node.monitor.console import human_bytes, several
-from atoll.protocol.base.printable import printable
+from atoll.protocol.base.printable import printable, repair_text
 
 from .model_options import (
     BaseDtypeOption,
@@ -188,7 +188,7 @@ def new(
         preset, model, from_scratch, init_from, tokenizer, context, lora, base_dtype and base_dtype.value
     )
     manifest = new_manifest(
-        name if name is not None else output.stem or "run",
+        repair_text(name if name is not None else output.stem or "run"),
         model=choice.table(),
         tokens=tokens,
         peers=peers,

@@ -119,7 +119,7 @@ def node(
     if name is not None:
         from atoll.protocol.wire.peer_records import check_name
 
-        check_name(name)
+        name = check_name(name)
     folder = run_state(address, state, data=data)
     ctx.obj["state"] = folder
     options = NodeOptions(

@@ -75,7 +75,7 @@ def status(
             raise UsageError("--max-age needs --state DIR, the state folder of the node to check")
         return status_module.check_health(state, max_age, as_json=json)
     given = {name: ctx.get_parameter_source(name) for name in ("address", "state")}
-    if given["address"] is not given["state"] and "COMMANDLINE" in str(given["state"]):
+    if given["address"] is not given["state"] and getattr(given["state"], "name", "") == "COMMANDLINE":
         address = None  # which a container has in its environment
     if address is None and state is not None:
         return status_module.show_local(state, as_json=json, watch=watch, every=every)

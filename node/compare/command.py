@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import math
 import time
@@ -19,8 +18,9 @@ from atoll.node.monitor.console import several
 from atoll.node.monitor.terminal import LastingConsole
 from atoll.node.swarm.launch import text_of
 from atoll.node.swarm.processes import Family, Interrupts
-from atoll.node.training.host_limits import cores
 from atoll.protocol.base.errors import ConfigError, StateLocked, UsageError
+from atoll.protocol.base.file_lock import FileLock, LockHeld
+from atoll.protocol.base.host_limits import cores
 
 from . import report as reports
 from .analysis import Terms, survey
@@ -163,16 +163,15 @@ def _finder(results: Results, options: CompareOptions) -> Any:
 
 @contextlib.contextmanager
 def _alone(folder: Path) -> Iterator[None]:
-    """Lock the output folder, so that two commands do not make the same runs."""
-    with writing(folder):
-        file = (folder / "lock").open("w")
-    with file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            raise StateLocked(
-                f"another `atoll compare` is using {folder}; wait for it, or choose another --out"
-            ) from None
+    """Lock the output folder, because two commands in it would run everything twice."""
+    try:
+        with writing(folder):
+            lock = FileLock(folder / "lock")
+    except LockHeld as held:
+        raise StateLocked(
+            f"another `atoll compare` works in {folder}; wait for it, or choose another --out{held.advice}"
+        ) from None
+    with contextlib.closing(lock):
         yield
 
 

@@ -20,8 +20,8 @@ from atoll.node.swarm.launch import Interrupted, relayed, start_bootstrap, start
 from atoll.node.swarm.ledger import Event, Ledger
 from atoll.node.swarm.processes import Child, Family, Interrupts, child_environment
 from atoll.node.swarm.table import exit_text
-from atoll.node.training.host_limits import cores
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.host_limits import cores
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import load_or_create_identity
 

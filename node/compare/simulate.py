@@ -18,7 +18,7 @@ import torch
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from atoll.node.models.tensor_specs import tensor_specs
+from atoll.node.models.catalog import spec_of
 from atoll.node.training.evaluate import Evaluator
 from atoll.node.training.learner import Learner
 from atoll.node.training.optim import InnerOptimizer
@@ -102,7 +102,7 @@ class Simulation(Scheduler[_Peer]):
     ) -> None:
         super().__init__(manifest, scenario, seed, manifest.budget.rounds)
         self.on_progress, self.schedule = on_progress, schedule
-        self.specs = tensor_specs(self.model)
+        self.specs = spec_of(self.model).tensors
         self.params = theta0(self.model.seed, self.specs)
         self.momentum = np.zeros_like(self.params)
         self.cursor = 0

@@ -24,8 +24,8 @@ from dataclasses import astuple, dataclass, fields
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.node.training.host_limits import free_memory
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.host_limits import free_memory
 from atoll.protocol.diloco.overlap import left
 
 PAGE = 4096

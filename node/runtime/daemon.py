@@ -16,9 +16,9 @@ import atoll
 from atoll.node.models import export as checkpoint
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho
-from atoll.node.training.host_limits import cores
 from atoll.protocol.averaging.island import Island
 from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.shutdown import aside, ending, on_signals
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.peer_cache import PeerBook

@@ -27,8 +27,8 @@ from rich.live import Live
 from atoll.node.monitor.console import several
 from atoll.node.monitor.terminal import LastingConsole
 from atoll.node.organiser.model_choice import ModelChoice
-from atoll.node.training.host_limits import cores
 from atoll.protocol.base.errors import AtollError, ResourceError, StateError
+from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.rules.manifest import Manifest
 
@@ -289,7 +289,7 @@ def _measure(run: _Run, draft: Path) -> Costs:
         run.family.children.pop(helper.name)
         if helper.code != 0:
             raise relayed(helper)
-        found = json.loads(helper.output.read_text().splitlines()[-1])
+        found = json.loads(helper.output.read_text("utf-8", "replace").splitlines()[-1])
         steps.append(found["step"])
         evaluation, imports = max(evaluation, found.get("evaluation", 0.0)), max(imports, found["imports"])
         run.bars.update(found.get("ngram", {}))

@@ -22,9 +22,9 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW, longest
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.host_limits import cores
 
 from .device import precision
-from .host_limits import cores
 from .microbatch import FIRST_TRY, MicroBatch, out_of_memory
 from .optim import InnerOptimizer, progress_of_run
 

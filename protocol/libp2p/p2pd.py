@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import fcntl
 import json
 import logging
@@ -32,6 +31,7 @@ from typing import Any, cast
 
 from atoll.protocol.base.disk import temporary_home
 from atoll.protocol.base.errors import AddressError, PeerUnreachable, ResourceError, StreamClosed, TransportError
+from atoll.protocol.base.process_limits import HAS_PRCTL
 from atoll.protocol.wire.identity import base58_decode, base58_encode
 from atoll.protocol.wire.transport import PeerId
 
@@ -168,7 +168,8 @@ class PrivateFolder:
             if len(os.fsencode(longest)) > _MAX_SOCKET_PATH:
                 raise OSError("the path is too long for Unix sockets")
             self._lock = os.open(self.path / "new", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
-            fcntl.flock(self._lock, fcntl.LOCK_EX)
+            with contextlib.suppress(OSError):  # Without flock, sweep() fails too and leaves the folder alone.
+                fcntl.flock(self._lock, fcntl.LOCK_EX)
             os.rename(self.path / "new", self.path / "lock")
             with socket.socket(socket.AF_UNIX) as probe:  # some network and shared drives cannot hold sockets
                 probe.bind(longest)
@@ -307,7 +308,7 @@ class Daemon:
         control = folder.socket("p2pd")
         _unlink(control)
         command = [str(P2PD), *options.arguments(control)]
-        if _can_die_with_parent():
+        if HAS_PRCTL:
             command = [sys.executable, "-I", "-S", "-c", _DIE_WITH_PARENT, str(os.getpid()), *command]
         try:
             process, watch = await asyncio.get_running_loop().subprocess_exec(
@@ -635,15 +636,6 @@ async def _read_message(pipe: Pipe) -> bytes:
     if size > _MAX_MESSAGE:
         raise StreamClosed(f"the p2p daemon sent a message of {size} bytes")
     return bytes(await pipe.read_exactly(size))
-
-
-def _can_die_with_parent() -> bool:
-    if not sys.platform.startswith("linux"):
-        return False
-    try:
-        return hasattr(ctypes.CDLL(None), "prctl")
-    except OSError:
-        return False
 
 
 def _unlink(path: str) -> None:

@@ -997,7 +997,7 @@ def test_a_folder_that_cannot_be_written_to_is_no_defect(manifest: Manifest, tmp
     (options.out / name / "taken").mkdir(parents=True)
     wanted = job(read(options).rows[0], 0, None)
     Results(options.out).add({"key": wanted.key(code_version()), **results_of({("m", 0): 2.0})(wanted)})
-    with pytest.raises(StateError, match=f"{options.out}.* choose another with --out"):
+    with pytest.raises(StateError, match=f"{options.out}.* choose another folder with --out"):
         run_compare(options)
 
 
