@@ -10,8 +10,8 @@ from atoll.node.organiser.manifest_draft import naming, read_template
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.manifest import Manifest, read_manifest_file, read_toml
 
-UNSUPPORTED_MODEL_KEYS = ("source", "tokenizer", "lora_rank", "files")
-"""Keys of ``[model]`` that select a pretrained model, a tokenizer or LoRA."""
+UNSUPPORTED_MODEL_KEYS = ("source", "tokenizer", "lora_rank", "init_from", "initial_hash", "tokenizer_hash")
+"""Keys of ``[model]`` that select a pretrained model, a tokenizer, LoRA or initial weights from a file."""
 DATA_SOURCES = ("stdlib", "text")
 
 

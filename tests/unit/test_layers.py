@@ -87,7 +87,7 @@ MACHINE_ACCESS = {
     "time": ("libp2p/", "base/disk", "base/event_log"),
     "datetime": ("base/validation_errors",),
     "random": ("libp2p/", "sim/", "wire/transport"),
-    "secrets": ("libp2p/", "wire/identity"),
+    "secrets": ("libp2p/", "base/file_lock", "wire/identity"),
     "uuid": (),
     "threading": (
         "storage/checkpoints", "storage/commit_log", "storage/anchor_proofs", "base/disk", "base/event_log",

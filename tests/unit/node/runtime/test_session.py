@@ -68,7 +68,7 @@ class Exports:
         self.events: list[str] = []
         model = SimpleNamespace(to_table=dict)
         state = SimpleNamespace(checkpoint_every=1)
-        manifest = SimpleNamespace(name="x", outer_steps=99, state=state)
+        manifest = SimpleNamespace(name="x", outer_steps=99, state=state, run_id=bytes(32), model={}, data={})
         session = SimpleNamespace(
             run_id=bytes(32), model=model, manifest=manifest, event=lambda name, **_: self.events.append(name)
         )
@@ -77,7 +77,7 @@ class Exports:
         self.told = asyncio.Event()
         self.exporter = daemon._Exporter(cast(Any, session), Path("unused"))
 
-    def _save(self, folder: Path, params: Any, metadata: Any) -> Path:
+    def _save(self, folder: Path, params: Any, metadata: Any, provenance: Any) -> Path:
         assert self.go.wait(20)
         self.written.append(metadata.outer_step)
         return folder
