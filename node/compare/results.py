@@ -1,4 +1,4 @@
-"""Finished runs, one a line of ``results.jsonl``: what makes a comparison resumable."""
+"""Stores finished runs in ``results.jsonl``, one per line, so that an interrupted comparison can resume."""
 
 from __future__ import annotations
 
@@ -16,60 +16,52 @@ from blake3 import blake3
 
 import atoll
 from atoll.protocol.base.errors import ResourceError, StateError
+from atoll.protocol.base.filesystem import sync_file
 from atoll.protocol.base.state_folder import folder_error
 
 FILE = "results.jsonl"
 SOURCES = (
-    "node/compare/simulate.py",
+    "node/compare/local_round.py",
     "node/compare/lowrank.py",
-    "node/models/config.py",
-    "node/training/host_limits.py",
-    "node/data/*.py",
-    "node/training/evaluate.py",
-    "node/training/learner.py",
-    "node/training/microbatch.py",
-    "node/models/transformer.py",
-    "node/training/optim.py",
-    "node/training/device.py",
-    "node/models/tensor_specs.py",
-    "protocol/codecs/*.py",
-    "protocol/diloco/fragments.py",
-    "protocol/codecs/kernels_numpy.py",
-    "protocol/diloco/layout.py",
-    "protocol/diloco/lowrank.py",
-    "protocol/diloco/merging.py",
-    "protocol/diloco/outer_step.py",
-    "protocol/diloco/overlap.py",
-    "protocol/diloco/radial.py",
-    "protocol/diloco/staleness.py",
-    "protocol/diloco/global_state.py",
-    "protocol/diloco/initial_weights.py",
+    "node/compare/scheduler.py",
+    "node/compare/simulate.py",
+    "node/compare/ticks.py",
+    "node/compare/timetable.py",
+    "node/data/**/*.py",
+    "node/models/**/*.py",
+    "node/training/**/*.py",
+    "protocol/averaging/**/*.py",
+    "protocol/codecs/**/*.py",
+    "protocol/diloco/**/*.py",
+    "protocol/rules/**/*.py",
 )
-"""What a result depends on besides its manifest and scenario. (numba's kernels give numpy's bits, or are not used.)"""
+"""Glob patterns of the source files that a simulated run's result depends on."""
 
 
 REAL_SOURCES = (
-    "node/commands/*.py",
-    "node/islands/*.py",
-    "node/models/*.py",
-    "node/monitor/*.py",
-    "node/organiser/*.py",
-    "node/runtime/*.py",
-    "node/training/*.py",
+    "node/commands/**/*.py",
     "node/compare/real.py",
-    "node/data/*.py",
-    "node/swarm/launch.py",
-    "node/swarm/ledger.py",
-    "node/swarm/processes.py",
-    "bootstrap/*.py",
+    "node/data/**/*.py",
+    "node/islands/**/*.py",
+    "node/models/**/*.py",
+    "node/monitor/**/*.py",
+    "node/organiser/**/*.py",
+    "node/runtime/**/*.py",
+    "node/swarm/**/*.py",
+    "node/training/**/*.py",
+    "bootstrap/**/*.py",
     "protocol/**/*.py",
 )
-"""The same of a run with real nodes."""
+"""Glob patterns of the source files that the result of a run with real nodes depends on."""
 
 
 @cache
 def code_version(real: bool = False) -> str:
-    """A hash of the sources that results depend on, and of the libraries' versions."""
+    """Return a hash of the source files and library versions that a result depends on.
+
+    Args:
+        real: Whether the result comes from real nodes instead of simulated peers.
+    """
     import importlib.metadata
 
     root = Path(atoll.__file__).parent
@@ -85,15 +77,17 @@ def code_version(real: bool = False) -> str:
 
 @cache
 def commit() -> str:
-    """The git commit of these sources, with ``+`` when files were changed since; empty outside a checkout."""
+    """Return the git commit of this source tree, with ``+`` if files were modified. Empty outside a checkout."""
     root = Path(__file__).resolve().parent
 
     def git(*arguments: str) -> str:
         command = ["git", "-C", str(root), *arguments]
-        return subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.strip()
+        return subprocess.run(
+            command, capture_output=True, encoding="utf-8", errors="replace", timeout=10, check=True
+        ).stdout.strip()
 
     try:
-        git("ls-files", "--error-unmatch", Path(__file__).name)  # installed within somebody else's checkout, it is not
+        git("ls-files", "--error-unmatch", Path(__file__).name)  # Fails if installed in another repository.
         return git("rev-parse", "--short=12", "HEAD") + ("+" if git("status", "--porcelain", "-uno", ".") else "")
     except (OSError, subprocess.SubprocessError):
         return ""
@@ -101,7 +95,7 @@ def commit() -> str:
 
 @contextlib.contextmanager
 def writing(folder: Path) -> Iterator[None]:
-    """Who cannot write to the folder that ``--out`` names is told so."""
+    """Turn an :class:`OSError` from writing to ``folder`` into an error that mentions ``--out``."""
     try:
         yield
     except OSError as error:
@@ -110,14 +104,18 @@ def writing(folder: Path) -> Iterator[None]:
 
 
 class Results:
-    """The runs that ``folder`` knows; appended to one by one, so that an interruption costs the run in hand alone."""
+    """The finished runs in ``folder``. Each is appended on its own, so an interruption loses only unfinished runs.
+
+    Raises:
+        StateError: The file cannot be read, or a line other than the last is not a result.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / FILE
         self.found: dict[str, dict[str, Any]] = {}
-        """By key; the newest counts."""
+        """The records by key. If a key occurs twice, the later record wins."""
         self.cut: int | None = None
-        """Where in the file the last line begins, if it was cut off while it was written."""
+        """The file offset of the last line if that line is incomplete, otherwise None."""
         try:
             lines = self.path.read_bytes().splitlines(keepends=True) if self.path.exists() else []
         except OSError as error:
@@ -129,15 +127,19 @@ class Results:
             except (ValueError, KeyError, TypeError):
                 if number < len(lines):
                     raise StateError(
-                        f"line {number} of {self.path} is no result; remove it, or choose another folder with --out"
+                        f"line {number} of {self.path} is not a result; remove it, or choose another folder with --out"
                     ) from None
-                self.cut = sum(map(len, lines[:-1]))  # that run is done again
+                self.cut = sum(map(len, lines[:-1]))  # That run will be repeated.
 
     def get(self, key: str) -> dict[str, Any] | None:
         return self.found.get(key)
 
     def add(self, record: dict[str, Any]) -> None:
-        """Keep a finished run. Raises :class:`ResourceError` when it cannot be written."""
+        """Append a finished run and sync the file.
+
+        Raises:
+            ResourceError: The file cannot be written.
+        """
         try:
             with self.path.open("ab") as file:
                 if self.cut is not None:
@@ -147,7 +149,7 @@ class Results:
                     file.write(b"\n")
                 file.write(json.dumps(record, allow_nan=False).encode() + b"\n")
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
         except OSError as error:
             raise ResourceError(f"cannot write {self.path}: {error.strerror}") from None
         self.found[record["key"]] = record

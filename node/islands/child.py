@@ -26,6 +26,7 @@ import msgspec
 
 from atoll.node.training.microbatch import out_of_memory
 from atoll.protocol.base.errors import AtollError, ResourceError
+from atoll.protocol.base.process_limits import PR_SET_PDEATHSIG, prctl
 from atoll.protocol.diloco.overlap import Merge, Overlap
 
 from .channel import (
@@ -113,7 +114,9 @@ class Worker:
         import torch
 
         from atoll.node import data
-        from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+        from atoll.node.data.loader import open_samples
+        from atoll.node.models.catalog import spec_of
+        from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
         from atoll.node.training.learner import Learner, choose_device, default_threads, unusable_gpu
         from atoll.node.training.optim import rate
         from atoll.protocol.diloco.fragments import make_layout
@@ -124,9 +127,10 @@ class Worker:
         from .shared_memory import SharedMemory
 
         self.rate = rate
-        threads = setup.threads or default_threads(setup.parameters)
+        model = read_model_table(setup.model)
+        spec = spec_of(model)
+        threads = setup.threads or default_threads(spec.total_parameters)
         torch.set_num_threads(threads)
-        model = ModelConfig.from_table(setup.model)
         place = choose_device(setup.device)
         use(place)
         if place.type == "cpu":
@@ -138,7 +142,7 @@ class Worker:
             if self.memory.read().stepping:
                 raise MemoryError  # there was room for an earlier child: it is waited for
             raise ResourceError(lacking)
-        corpus = data.load(source, model.context)
+        samples = open_samples(source, spec)
         self.frozen = torch.from_numpy(self.memory.frozen) if self.memory.frozen is not None else None
         self.replica: DeviceReplica | None = None
         """Where contributions are encoded here: what that takes."""
@@ -152,7 +156,7 @@ class Worker:
                 InnerConfig.from_table(setup.inner),
                 setup.inner_steps,
                 setup.rounds,
-                corpus.train,
+                samples,
                 self.memory.array,
                 device=str(place),
                 micro_batch=setup.micro_batch,
@@ -572,12 +576,7 @@ def die_first() -> None:
 
 def die_with_parent() -> None:
     """Ask the kernel (Linux) to kill this process when its parent dies; elsewhere the closed channel does it."""
-    if sys.platform != "linux":
-        return
-    import ctypes
-
-    pr_set_pdeathsig = 1
-    ctypes.CDLL(None, use_errno=True).prctl(pr_set_pdeathsig, signal.SIGKILL, 0, 0, 0)
+    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 if __name__ == "__main__":

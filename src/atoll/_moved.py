@@ -15,7 +15,7 @@ from types import ModuleType
 MODULES = {
     "node.anchor": "node.organiser.anchor",
     "node.anchor_cli": "node.commands.anchor",
-    "node.cgroup": "node.training.host_limits",
+    "node.cgroup": "protocol.base.host_limits",
     "node.channel": "node.islands.channel",
     "node.checkpoint": "node.models.export",
     "node.cli": "node.commands.app",
@@ -24,7 +24,7 @@ MODULES = {
     "node.config": "node.models.config",
     "node.console": "node.monitor.console",
     "node.contributions": "node.runtime.contribution_log",
-    "node.cores": "node.training.host_limits",
+    "node.cores": "protocol.base.host_limits",
     "node.daemon": "node.runtime.daemon",
     "node.device_replica": "node.islands.device_replica",
     "node.encoder": "node.islands.device_encoder",
@@ -177,8 +177,31 @@ MODULES = {
 """Old module name to new module name."""
 
 NAMES: dict[str, dict[str, str]] = {
+    "node.cli": dict.fromkeys(
+        (
+            "AddressArgument",
+            "StateOption",
+            "DeviceOption",
+            "ThreadsOption",
+            "DataOption",
+            "ListenOption",
+            "SeedOption",
+            "TimeoutOption",
+            "LogOption",
+            "JsonOption",
+            "DEFAULT_LISTEN",
+            "LOCAL_LISTEN",
+            "where_to_listen",
+            "read_address",
+            "print_json",
+            "run_state",
+        ),
+        "node.commands.arguments",
+    ),
     "node.session": {"manifest_of": "protocol.sync.server"},
     "protocol.fragments": {"Accounts": "protocol.averaging.accounts", "early": "protocol.averaging.accounts"},
+    "protocol.simlink": dict.fromkeys(("Nic", "Pipe", "SimStream", "Wire", "WireObserver"), "protocol.sim.stream"),
+    "protocol.simulation": dict.fromkeys(("P", "R", "SimDht"), "protocol.sim.host"),
 }
 """For an old module name, the names that have left it: ``"module"``, or ``"module:NewName"`` after a rename."""
 

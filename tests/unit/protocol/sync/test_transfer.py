@@ -227,7 +227,7 @@ def test_a_download_goes_on_where_it_broke_off() -> None:
                 raise StreamClosed("gone")
             return await super()._respond(client, request)
 
-    with pytest.raises(TransportError, match="pieces could not be had"):
+    with pytest.raises(TransportError, match="pieces could not be fetched"):
         World(a=lambda transport: Stops(transport, donor)).fetch(store)
     asked: list[int] = []
 
@@ -543,9 +543,9 @@ def test_a_log_in_many_pages_keeps_nobody_out_for_long(full: bool, monkeypatch: 
     have."""
     if full:
         monkeypatch.setattr("atoll.protocol.sync.server.PAGE_COMMITS", 1)
-        monkeypatch.setattr("atoll.protocol.sync.fetcher.PAGE_COMMITS", 1)
-        monkeypatch.setattr("atoll.protocol.sync.fetcher.SLOWEST", 1e9)
-        monkeypatch.setattr("atoll.protocol.sync.fetcher.WAY", 15)
+        monkeypatch.setattr("atoll.protocol.sync.planner.PAGE_COMMITS", 1)
+        monkeypatch.setattr("atoll.protocol.sync.planner.SLOWEST", 1e9)
+        monkeypatch.setattr("atoll.protocol.sync.planner.WAY", 15)
 
     class Paging(Dawdling):
         async def _respond(self, client: Any, request: Request) -> Response:
@@ -561,7 +561,7 @@ def test_a_log_in_many_pages_keeps_nobody_out_for_long(full: bool, monkeypatch: 
 
 def test_who_has_let_go_of_a_part_of_its_log_meanwhile_is_no_liar(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("atoll.protocol.sync.server.PAGE_COMMITS", 2)
-    monkeypatch.setattr("atoll.protocol.sync.fetcher.PAGE_COMMITS", 2)
+    monkeypatch.setattr("atoll.protocol.sync.planner.PAGE_COMMITS", 2)
 
     class Tidying(Donor):
         async def _respond(self, client: Any, request: Request) -> Response:
@@ -690,7 +690,7 @@ def test_a_liar_that_is_first_to_answer_does_not_keep_the_late_from_being_heard(
     arrived(store)
     assert "late" not in world.reports
     alone = World(liar=lambda transport: Liar(transport, filled(), inventing), late=lambda t: Late(t, empty(), SILENCE))
-    with pytest.raises(TransportError, match="no way to it could be verified"):
+    with pytest.raises(TransportError, match="its chain could not be verified"):
         alone.fetch(empty())
 
 

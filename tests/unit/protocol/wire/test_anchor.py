@@ -91,7 +91,7 @@ def test_what_is_refused(data: bytes, words: str) -> None:
 def test_a_run_without_an_owner_has_no_anchors() -> None:
     with pytest.raises(PeerMisbehaved, match="did not sign"):
         opened(seal_anchor(GOOD, OWNER), owner="")
-    with pytest.raises(ValueError, match="before the first"):
+    with pytest.raises(ValueError, match="no commit to anchor"):
         seal_anchor(Anchor(RUN_ID, 1, GENESIS), OWNER)
 
 
@@ -256,7 +256,7 @@ def test_a_proof_that_grows_too_long_is_cut_from_below_and_what_is_known_stays(m
             store.tidy(position.head)
     assert len(disk.names("lineage")) == 3
     assert len(warned) == 1
-    assert "a new one is due" in warned[0]
+    assert "should publish a new one" in warned[0]
     for opened_again in (store, store_on(disk)):
         assert opened_again.lineage.holds(chain[-1][2].head.id)
         last = msgspec.msgpack.decode(list(opened_again.bodies(chain[-1][2].head.id, 1))[-1])

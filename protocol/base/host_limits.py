@@ -1,10 +1,8 @@
-"""What the control groups of this process allow it: those of a container, or of a service.
+"""The CPU and memory limits that control groups (cgroups) put on this process, in a container or a service.
 
-``docker run --cpus 2 --memory 2g`` changes neither the processors nor the free memory that the rest of the system tells
-of. Whoever computes with a thread for each processor there is stopped for most of the time; whoever takes memory that
-the system has free is killed.
-
-How many processor cores there are for us.
+``docker run --cpus 2 --memory 2g`` does not change the processor count or the free memory that the system reports. A
+process that starts one thread per reported processor is throttled most of the time, and a process that allocates the
+reported free memory is killed.
 """
 
 from __future__ import annotations
@@ -17,14 +15,14 @@ from pathlib import Path
 ROOT = Path("/sys/fs/cgroup")
 OWN = Path("/proc/self/cgroup")
 UNLIMITED = 1 << 60
-"""Bytes from which on the older kind means that there is no limit."""
+"""In cgroup v1, a memory limit of at least this many bytes means that there is no limit."""
 
 
 def allowed_processors() -> float:
-    """How many processors' time it may use; infinite where nothing limits it."""
+    """Return the CPU quota as a number of processors, or infinity if there is no quota."""
     least = math.inf
     for folder in _folders("cpu"):
-        quota, period = [*_words(folder / "cpu.max"), "", ""][:2]  # "max 100000" where there is no limit
+        quota, period = [*_words(folder / "cpu.max"), "", ""][:2]  # "max 100000" means no limit
         if not quota:
             quota, period = (" ".join(_words(folder / f"cpu.cfs_{name}_us")) for name in ("quota", "period"))
         if quota.isdecimal() and period.isdecimal() and int(quota) and int(period):
@@ -33,8 +31,10 @@ def allowed_processors() -> float:
 
 
 def free_memory() -> float:
-    """Bytes that it may still take, what the kernel would give back at once included; infinite where nothing limits
-    it."""
+    """Return the bytes that this process may still allocate, or infinity if there is no limit.
+
+    File cache that the kernel can reclaim at once counts as free.
+    """
     least = math.inf
     for folder in _folders("memory"):
         for most, used, prefix in (
@@ -51,9 +51,11 @@ def free_memory() -> float:
 
 
 def _folders(controller: str) -> Iterator[Path]:
-    """Of the groups whose limits count for it, with the newer or the older kind of them. What a container sees as the
-    root is its own group, and its name there may be one that only the host has."""
-    for line in OWN.read_text().splitlines() if OWN.exists() else []:
+    """Yield the folders of this process's cgroup (v1 or v2) and of its ancestors, whose limits all apply.
+
+    A container sees its own group as the root, and the group's listed path may exist only on the host.
+    """
+    for line in os.fsdecode(OWN.read_bytes()).splitlines() if OWN.exists() else []:
         _, controllers, name = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
@@ -64,14 +66,16 @@ def _folders(controller: str) -> Iterator[Path]:
 
 def _words(path: Path) -> list[str]:
     try:
-        return path.read_text().split()
+        return path.read_text("ascii", "replace").split()
     except OSError:
         return []
 
 
 def cores() -> int:
-    """Those that this process may use, where the system tells (macOS does not), and in a container as many as it takes
-    to use up its share; at least 1."""
+    """Return the number of cores that this process can use, at least 1.
+
+    This is the size of its CPU affinity mask (all cores on macOS, which has none), capped at the CPU quota rounded up.
+    """
     there = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     allowed = allowed_processors()
     return there if allowed >= there else max(math.ceil(allowed), 1)

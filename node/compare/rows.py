@@ -1,0 +1,111 @@
+"""The rows of a comparison: a manifest, a scenario, and the reference row to compare with."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from atoll.node.models.presets import PRESETS
+from atoll.node.organiser.manifest_draft import DERIVED, PINNED, complete
+from atoll.protocol.rules.manifest import Manifest, RoundSection
+
+from .link import Link
+from .scenario import Scenario
+from .supported import check_supported
+
+
+@dataclass(frozen=True)
+class Row:
+    """One row of the comparison table."""
+
+    name: str
+    manifest: Manifest
+    scenario: Scenario
+    against: str | None = None
+    """The name of the reference row."""
+    margin: float | None = None
+    """How much higher than the reference's the loss may be, in percent. With 0 the row must be better. With None it
+    gets no verdict."""
+    seeds: int | None = None
+    tokens: int | None = None
+    sweep: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
+    chosen: Mapping[str, float] = field(default_factory=dict)
+    """The values that the sweep has selected."""
+    measure: Measure | None = None
+    """The row whose budget this row matches. With None, the row uses its own ``tokens``, else the study's, else its
+    manifest's rounds."""
+    repeats: bool = False
+    """Whether this is an A/A row, which repeats its reference with the values that the reference's sweep selects."""
+
+    @property
+    def title(self) -> str:
+        """The row's name, followed by the values that its sweep selected."""
+        chosen = ", ".join(f"{key.partition('.')[2]} {value:g}" for key, value in self.chosen.items())
+        return f"{self.name} ({chosen})" if chosen else self.name
+
+    def variants(self) -> list[Row]:
+        """Return one row per point of the sweep. The list is empty if there is no sweep or it is already decided."""
+        if not self.sweep or self.chosen:
+            return []
+        names = list(self.sweep)
+        return [self.at(dict(zip(names, values, strict=True))) for values in itertools.product(*self.sweep.values())]
+
+    def at(self, point: Mapping[str, float]) -> Row:
+        """Return this row with the swept settings fixed at ``point``."""
+        changes: dict[str, dict[str, Any]] = {}
+        for key, value in point.items():
+            table, _, name = key.partition(".")
+            changes.setdefault(table, {})[name] = value
+        scenario = changes.pop("scenario", {})
+        return replace(
+            self,
+            manifest=changed(self.manifest, changes) if changes else self.manifest,
+            scenario=Scenario.of({**self.scenario.model_dump(), **scenario}, f"row {self.name!r}"),
+            chosen=dict(point),
+        )
+
+
+@dataclass(frozen=True)
+class Measure:
+    """The row whose tokens, ticks or wall time on ``link`` another row matches, as set by ``scenario.budget``."""
+
+    row: Row
+    link: Link
+
+
+@dataclass(frozen=True)
+class Study:
+    rows: tuple[Row, ...]
+    tokens: int | None = None
+    seeds: int | None = None
+    max_seeds: int | None = None
+
+
+def changed(manifest: Manifest, changes: Mapping[str, Any]) -> Manifest:
+    """Return an unsigned copy of ``manifest`` with ``changes`` applied.
+
+    Derived fields are computed again, unless they had been set to a value other than the derived one.
+
+    Raises:
+        ManifestError: The changed manifest is invalid, or ``atoll compare`` does not support it.
+    """
+    check_supported(changes)
+    raw = manifest.model_dump(exclude={"owner", "signature"})
+    bare = {key: dict(value) if isinstance(value, Mapping) else value for key, value in raw.items()}
+    for section, key in DERIVED:
+        del bare[section][key]
+    usual = complete(bare)
+    usual["round"].setdefault("stale", RoundSection.model_fields["stale"].default)  # Unset with concurrent rounds.
+    for section, key in DERIVED:
+        if raw[section][key] != usual[section][key]:
+            bare[section][key] = raw[section][key]
+    if "preset" in changes.get("model", {}):
+        sizes = PRESETS[raw["model"]["preset"]].items()
+        bare["model"] = {key: value for key, value in bare["model"].items() if (key, value) not in sizes}
+    if changes.get("data"):
+        bare["data"] = {key: value for key, value in bare["data"].items() if ("data", key) not in PINNED}
+    for key, value in changes.items():
+        bare[key] = {**bare[key], **value} if isinstance(value, Mapping) and key in bare else value
+    return Manifest.from_dict(complete(bare))

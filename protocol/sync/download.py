@@ -1,0 +1,298 @@
+"""Downloads checkpoint blobs and averaged chunks from several peers at once, verifying each by its hash.
+
+A peer that sends wrong data, stops, truncates or trickles is dropped, and its share goes to the others. It may be tried
+again later, unless it sent wrong data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from blake3 import blake3
+
+from atoll.protocol.base.errors import (
+    Fault,
+    PeerMisbehaved,
+    TransportError,
+    fault_of,
+)
+from atoll.protocol.wire.transport import PeerId, Stream, Transport
+
+from .client import Declined, expect, receive_response, send_request
+from .messages import (
+    PROTOCOL,
+    Data,
+    GetBlob,
+    Request,
+)
+from .planner import Differs
+
+STEAL_AFTER = 0.5
+"""Minimum seconds before a piece that one peer has not delivered is also requested from another."""
+RETRIES = 3
+"""Number of retries for a peer that was busy or disconnected. The count resets when the peer delivers a piece."""
+RETRIES_OF_A_JOINER = 6
+"""The number of retries if we have no state and nothing else to do. After them, we look for other serving peers."""
+
+
+@dataclass(eq=False)
+class Piece:
+    """One blob or averaged chunk to download and verify against its hash."""
+
+    index: int
+    hash: bytes
+    request: Request
+    limit: int
+    holders: int = 0
+    asked_at: float = 0.0
+    done: bool = False
+
+
+class Downloader:
+    """Downloads pieces from several serving peers in parallel and verifies each one against its hash.
+
+    Args:
+        transport: The network.
+        silence: The failure timeout in seconds.
+        patience: Seconds without a byte after which a serving peer is dropped.
+        parallel: Number of serving peers to use at once.
+        window: Number of outstanding requests per serving peer.
+        progress: Called with the bytes done and the total bytes of the current transfer.
+        joins: Returns whether the caller has no state yet, in which case it retries more often.
+        trusted: Filters a list of peers down to those that may be asked.
+        drop: Called with a peer that failed and the error.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        *,
+        silence: float,
+        patience: float,
+        parallel: int,
+        window: int,
+        progress: Callable[[int, int], None],
+        joins: Callable[[], bool],
+        trusted: Callable[[Sequence[PeerId]], list[PeerId]],
+        drop: Callable[[PeerId, TransportError], None],
+    ) -> None:
+        self._transport = transport
+        self._silence = silence
+        self._patience = patience
+        self._parallel = parallel
+        self._window = window
+        self._progress = progress
+        self._joins = joins
+        self._trusted = trusted
+        self._drop = drop
+
+    async def collect(
+        self, pieces: Sequence[Piece], donors: Sequence[PeerId], deliver: Callable[[int, bytes], None]
+    ) -> None:
+        """Fetch all pieces, and call ``deliver(index, data)`` for each one in a worker thread.
+
+        Raises:
+            TransportError: Pieces are still missing and no serving peer is left.
+        """
+        if not pieces:
+            return
+        collection = _Collection(self._transport, pieces, self._trusted(donors), deliver, self._progress)
+        loop = asyncio.get_running_loop()
+        count = min(self._parallel, len(collection.spare))
+        slots = [loop.create_task(self._slot(collection), name=f"fetch {i}") for i in range(count)]
+        try:
+            for slot in slots:
+                slot.add_done_callback(lambda _: collection.wake())
+            while collection.left and not all(slot.done() for slot in slots):
+                await collection.news()
+                for slot in slots:
+                    if slot.done():
+                        slot.result()
+        finally:
+            for slot in slots:
+                slot.cancel()
+            await asyncio.gather(*slots, return_exceptions=True)
+        if collection.left:
+            if collection.busy:
+                raise Declined("the peers that have the state have no free download slot; retrying", retry=True)
+            raise TransportError(
+                f"{collection.left} of {len(pieces)} pieces could not be fetched from {len(donors)} peers"
+            )
+
+    async def _slot(self, collection: _Collection) -> None:
+        """Download from one peer after another, until all pieces have arrived or no peer is left.
+
+        A transfer can take hours, so a peer whose stream breaks is retried. If no peer has been heard for a failure
+        timeout, there is no retry, because the caller needs to find other peers.
+        """
+        while (peer := await collection.donor()) is not None:
+            try:
+                await self._work(collection, peer)
+            except Declined as error:
+                collection.busy |= error.retry and not self._back_off(collection, peer)
+            except TransportError as error:
+                self._drop(peer, error)
+                fault = fault_of(error)
+                # Detecting a slow peer takes long, so retry one only if it has delivered since its last retry.
+                again = fault is Fault.GONE or (fault is Fault.SLOW and collection.tries.get(peer) == 0)
+                if again and self._transport.now() - collection.heard() < self._silence:
+                    self._back_off(collection, peer)
+
+    def _back_off(self, collection: _Collection, peer: PeerId) -> bool:
+        """Schedule a retry of a peer after a growing delay. Returns False if it has no retries left."""
+        tries = collection.tries[peer] = collection.tries.get(peer, 0) + 1
+        if tries > (RETRIES_OF_A_JOINER if self._joins() else RETRIES):
+            return False
+        collection.spare[peer] = self._transport.now() + self._patience / 8 * min(tries, 4)
+        return True
+
+    async def _work(self, collection: _Collection, peer: PeerId) -> None:
+        now = self._transport.now
+        owed: deque[Piece] = deque()
+        average = 0.0
+        stream: Stream | None = None
+        try:
+            stream = await self._transport.open(peer, PROTOCOL, timeout=self._patience)
+            collection.streams[peer] = stream
+            while collection.left:
+                while len(owed) < self._window and (piece := collection.take()) is not None:
+                    owed.append(piece)
+                    await send_request(stream, piece.request, self._patience)
+                if not owed:
+                    # All pieces are requested, so duplicate a request that another peer is slow to answer.
+                    patience = max(STEAL_AFTER, 2 * average)
+                    piece = collection.steal(patience)
+                    if piece is None:
+                        await collection.news(patience)
+                        continue
+                    owed.append(piece)
+                    await send_request(stream, piece.request, self._patience)
+                began = now()
+                response = await receive_response(self._transport, stream, owed[0].limit, self._patience)
+                data = expect(response, Data, peer).data
+                if not await self._transport.offload(_matches, data, owed[0].hash):
+                    # A chunk is requested by hash, so a mismatch is a lie. A blob is requested by index, so the peer
+                    # may just hold a different checkpoint.
+                    kind = Differs if isinstance(owed[0].request, GetBlob) else PeerMisbehaved
+                    raise kind(f"a piece of {len(data)} bytes that does not match its hash", peer)
+                piece = owed.popleft()
+                piece.holders -= 1
+                collection.tries[peer] = 0
+                average = now() - began if not average else 0.8 * average + 0.2 * (now() - began)
+                await collection.arrived(piece, data)
+        finally:
+            collection.give_back(owed)
+            if stream is not None:
+                await stream.close()
+
+
+@dataclass(eq=False)
+class _Collection:
+    """The state of one transfer, shared by the tasks that download its pieces."""
+
+    transport: Transport
+    pieces: Sequence[Piece]
+    donors: Sequence[PeerId]
+    deliver: Callable[[int, bytes], None]
+    progress: Callable[[int, int], None]
+    left: int = 0
+    spare: dict[PeerId, float] = field(default_factory=dict)
+    """The peers that are not in use, each with the earliest time at which it may be asked."""
+    tries: dict[PeerId, int] = field(default_factory=dict)
+    """How often each peer was busy or disconnected since it last delivered a piece."""
+    streams: dict[PeerId, Stream] = field(default_factory=dict)
+    """The latest stream to each peer, which may be closed."""
+    waiting: deque[Piece] = field(default_factory=deque)
+    busy: bool = False
+    """Whether some peer still had no free download slot after all retries."""
+
+    def __post_init__(self) -> None:
+        self.left = len(self.pieces)
+        self.waiting.extend(self.pieces)
+        # Shuffle the peers, so that joining peers do not all overload the same one.
+        shuffled = list(self.donors)
+        self.transport.random.shuffle(shuffled)
+        self.spare.update(dict.fromkeys(shuffled, float("-inf")))
+        self._total = sum(piece.limit for piece in self.pieces)
+        self._bytes = 0
+        self._news = asyncio.Event()
+
+    def wake(self) -> None:
+        """Wake the waiting tasks, because pieces were returned, the transfer is complete or a task has ended."""
+        self._news.set()
+
+    async def news(self, patience: float | None = None) -> None:
+        """Wait for :meth:`wake`, at most ``patience`` seconds. Do not await between checking state and this call."""
+        self._news.clear()
+        try:
+            async with asyncio.timeout(patience):
+                await self._news.wait()
+        except TimeoutError:
+            pass
+
+    async def donor(self) -> PeerId | None:
+        """Wait until a spare peer may be asked and return it. Returns None if we are done or no peer is left."""
+        while self.left and self.spare:
+            peer = min(self.spare, key=self.spare.__getitem__)
+            wait = self.spare[peer] - self.transport.now()
+            if wait <= 0:
+                del self.spare[peer]
+                return peer
+            await self.news(wait)
+        return None
+
+    def heard(self) -> float:
+        """Return when any of the serving peers was last heard."""
+        return max((stream.last_heard for stream in self.streams.values()), default=float("-inf"))
+
+    def take(self) -> Piece | None:
+        """Take a piece that is not currently requested from any peer, or return None."""
+        while self.waiting:
+            piece = self.waiting.popleft()
+            if not piece.done:
+                return self._asked(piece)
+        return None
+
+    def steal(self, patience: float) -> Piece | None:
+        """Take the oldest piece that is requested from only one peer, if it is ``patience`` seconds overdue."""
+        owed = [piece for piece in self.pieces if not piece.done and piece.holders == 1]
+        if not owed:
+            return None
+        oldest = min(owed, key=lambda piece: piece.asked_at)
+        return self._asked(oldest) if self.transport.now() - oldest.asked_at >= patience else None
+
+    def _asked(self, piece: Piece) -> Piece:
+        piece.holders += 1
+        piece.asked_at = self.transport.now()
+        return piece
+
+    def give_back(self, owed: Sequence[Piece]) -> None:
+        """Requeue the pieces that a dropped peer did not deliver, unless another peer was also asked for them."""
+        for piece in owed:
+            piece.holders -= 1
+            if not piece.done and not piece.holders:
+                self.waiting.append(piece)
+        self.wake()
+
+    async def arrived(self, piece: Piece, data: bytes) -> None:
+        if piece.done:
+            return
+        piece.done = True
+        try:
+            await self.transport.offload(self.deliver, piece.index, data)
+        except BaseException:
+            piece.done = False
+            raise
+        self.left -= 1
+        self._bytes += len(data)
+        self.progress(self._bytes if self.left else self._total, self._total)
+        if not self.left:
+            self.wake()
+
+
+def _matches(data: bytes, wanted: bytes) -> bool:
+    digest: bytes = blake3(data).digest()
+    return digest == wanted
