@@ -10,6 +10,7 @@ import typer
 
 from .anchor import anchor
 from .compare import compare
+from .data import data_app
 from .export import export
 from .generate import generate
 from .manifest import manifest_app
@@ -29,4 +30,5 @@ def register(app: typer.Typer) -> None:
     app.command(rich_help_panel="Organise a run")(observe)
     app.command(rich_help_panel="Organise a run")(anchor)
     app.command(rich_help_panel="Organise a run")(export)
+    app.add_typer(data_app, name="data", rich_help_panel="Organise a run")
     app.add_typer(manifest_app, name="manifest", rich_help_panel="Organise a run")

@@ -52,13 +52,24 @@ ThreadsOption = Annotated[
     ),
 ]
 DataOption = Annotated[
-    Path | None,
+    list[Path] | None,
     typer.Option(
         "--data",
         envvar="ATOLL_DATA",
         metavar="PATH",
-        help="Where the run's text lies here, for runs that train on a folder or file.",
+        help="Your own copy of the run's data, or your private data; repeatable. \\[default: download it]",
         show_default=False,
+    ),
+]
+DataCacheOption = Annotated[
+    float,
+    typer.Option(
+        "--data-cache",
+        envvar="ATOLL_DATA_CACHE",
+        metavar="GB",
+        min=0,
+        max=1e6,
+        help="Disk space for shards of the data.",
     ),
 ]
 ListenOption = Annotated[
@@ -142,7 +153,7 @@ def print_json(value: dict[str, Any]) -> None:
     typer.echo(codec.dumps(value))
 
 
-def run_state(address: str, state: Path | None, prefix: str = "", data: Path | None = None) -> Path:
+def run_state(address: str, state: Path | None, prefix: str = "", data: Path | list[Path] | None = None) -> Path:
     """The state folder to use, which is none in the training text. Reads the address, so a malformed one is refused
     before anything is created."""
     from atoll.protocol.base.state_folder import default_state
@@ -150,8 +161,8 @@ def run_state(address: str, state: Path | None, prefix: str = "", data: Path | N
 
     parsed = RunAddress.parse(address)
     folder = state if state is not None else default_state(parsed.run_id, prefix)
-    if data is not None:
+    for path in [data] if isinstance(data, Path) else data or ():
         from atoll.node.data.apart import check_apart
 
-        check_apart(data, folder, "--state", folder=True)
+        check_apart(path, folder, "--state", folder=True)
     return folder

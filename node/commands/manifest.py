@@ -16,6 +16,7 @@ import typer
 from atoll.node.monitor.console import human_bytes, several
 from atoll.protocol.base.printable import printable, repair_text
 
+from .data import TextFieldOption, ValDataOption, reporting, summary
 from .model_options import (
     BaseDtypeOption,
     ContextOption,
@@ -85,8 +86,14 @@ def new(
     ] = None,
     preset: PresetOption = None,
     data: Annotated[
-        str, typer.Option(metavar="stdlib|PATH", help="Python's own sources, or a folder or file of text.")
-    ] = "stdlib",
+        list[str] | None,
+        typer.Option(
+            metavar="PATH",
+            help="Folder, file or hf://OWNER/NAME; repeatable. `private`: each node brings its own files. `stdlib`: "
+            "Python's own sources.",
+            show_default="stdlib",
+        ),
+    ] = None,
     optimizer: Annotated[
         Optimizer | None,
         typer.Option(
@@ -158,6 +165,8 @@ def new(
             show_default="the quorum",
         ),
     ] = None,
+    val_data: ValDataOption = None,
+    text_field: TextFieldOption = None,
 ) -> int:
     """Write a new manifest, with comments.
 
@@ -172,6 +181,8 @@ def new(
       atoll manifest new --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --tokens 50M
     """
     from atoll.node.data.apart import check_apart, outside
+    from atoll.node.data.pinning import absolute, as_list, sharded_table, survey_of
+    from atoll.node.models.data_config import DataConfig
     from atoll.node.organiser.manifest_draft import Tables, draft, new_manifest
     from atoll.node.organiser.model_choice import ModelChoice
     from atoll.protocol.base.errors import UsageError
@@ -182,39 +193,51 @@ def new(
         raise UsageError("--peers only divides a token budget into rounds; give --tokens too, or leave it out")
     if os.path.lexists(output) and not force:
         raise UsageError(f"{output} exists; name another file with -o, or overwrite it with --force")
-    folder = data if data != "stdlib" else None
-    check_apart(folder, output, "-o")
+    paths = as_list(data) or ["stdlib"]
+    is_named = paths in (["stdlib"], ["private"])
+    folders = [] if is_named else paths + as_list(val_data)
+    for folder in folders:
+        check_apart(folder, output, "-o")
     choice = ModelChoice(
         preset, model, from_scratch, init_from, tokenizer, context, lora, base_dtype and base_dtype.value
     )
-    manifest = new_manifest(
-        repair_text(name if name is not None else output.stem or "run"),
-        model=choice.table(),
-        tokens=tokens,
-        peers=peers,
-        data=data if data == "stdlib" else Path(os.path.expanduser(data)).resolve(),
-        optimizer=optimizer.value if optimizer is not None else None,
-        lr=lr,
-        batch=batch,
-        seed=seed,
-        inner_steps=inner_steps,
-        overlap=overlap,
-        fragments=fragments,
-        by=by.value if by is not None else None,
-        every=every,
-        quorum=quorum,
-        max_group=max_group,
-        average=average.value if average is not None else None,
-        weights=weights.value if weights is not None else None,
-        codec=codec.value,
-        rank=rank,
-        rounds=rounds,
-    )
+    with reporting() as surveys:
+        manifest = new_manifest(
+            repair_text(name if name is not None else output.stem or "run"),
+            model=choice.table(),
+            tokens=tokens,
+            peers=peers,
+            data=paths if is_named else absolute(paths),
+            val_data=absolute(val_data),
+            text_field=text_field,
+            optimizer=optimizer.value if optimizer is not None else None,
+            lr=lr,
+            batch=batch,
+            seed=seed,
+            inner_steps=inner_steps,
+            overlap=overlap,
+            fragments=fragments,
+            by=by.value if by is not None else None,
+            every=every,
+            quorum=quorum,
+            max_group=max_group,
+            average=average.value if average is not None else None,
+            weights=weights.value if weights is not None else None,
+            codec=codec.value,
+            rank=rank,
+            rounds=rounds,
+        )
+    if manifest.data["source"] == "text" and "|" not in absolute(paths)[0]:
+        surveys = [survey_of(DataConfig.from_table(sharded_table(absolute(paths))), None)]
     _write(output, draft(manifest))
     typer.echo(f"wrote {output}: {manifest.state.parameters:,} parameters, {several(manifest.budget.rounds, 'round')}")
+    for survey in surveys[-1:]:
+        typer.echo(summary(survey))
     if manifest.protocol > 1:
         _describe_model(manifest, Tables.of(manifest.model_dump()))
-    typer.echo(f"next: atoll manifest sign {_word(output)} --key {_word(outside(folder, Path('owner.key')))}")
+    typer.echo(
+        f"next: atoll manifest sign {_word(output)} --key {_word(outside(next(iter(folders), None), Path('owner.key')))}"
+    )
     return 0
 
 
@@ -255,6 +278,7 @@ def sign(
 
       atoll manifest sign reef.toml --key ~/.config/atoll/owner.key
     """
+    from atoll.node.data import pinning
     from atoll.node.data.apart import check_apart
     from atoll.node.models.files import looking_in, publish
     from atoll.node.organiser.manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
@@ -266,14 +290,16 @@ def sign(
     with naming(file), looking_in(files_beside(file)):
         text = read_manifest_file(file)
         raw = read_toml(text)
-        folder = _text_of(raw)
-        check_apart(folder, file)
-        check_apart(folder, key, "--key")
-        full = complete(raw)
+        folders = _data_paths(raw)
+        for folder in folders:
+            check_apart(folder, file)
+            check_apart(folder, key, "--key")
+        with reporting():
+            full = complete(raw)
         unsigned = Manifest.from_dict(full | {"owner": "", "signature": ""})
         tables = verify(unsigned)
-        difference = data_here(tables.data, tables.model.context)
-        if difference is not None and tables.data.path is not None and os.path.exists(tables.data.path):
+        difference = data_here(tables.data, tables.model.context, files_beside(file))
+        if difference is not None and any(map(os.path.exists, folders)):
             raise ManifestError(
                 f"{difference}; if its files are to be those that are there now, {anew(unsigned, 'data')}"
             )
@@ -291,6 +317,7 @@ def sign(
         )
     signed = unsigned.sign(owner)
     served = publish(list(tables.model.pins().values()), files_beside(file))
+    pinning.publish(tables.data, files_beside(file))
     _write(file, _edited(text.decode(), signed))
     if fresh:
         typer.echo(f"made a new key in {key}: keep it, only with it can you sign as {owner.peer_id}")
@@ -311,6 +338,8 @@ def sign(
             f"next to {file.name}"
         )
     typer.echo(f"signed {file}: run id {signed.run_id.hex()}")
+    if tables.data.source in ("text", "files"):
+        typer.echo("add --share-data to the next command to let nodes download the data instead of copying it")
     typer.echo(f"next: atoll bootstrap --manifest {_word(file)}")
     return 0
 
@@ -343,10 +372,11 @@ def check(file: FileArgument) -> int:
         problems.append(str(error))
     if problems or tables is None:
         raise ManifestError(f"{file}: {'; '.join(problems)}")
-    missing = data_here(tables.data, tables.model.context)
+    missing = data_here(tables.data, tables.model.context, files_beside(file))
     typer.echo(f"ok: run id {manifest.run_id.hex()}, signed by {manifest.owner}")
     _describe(manifest, tables)
-    typer.echo(f"data here: {'the same' if missing is None else missing}")
+    if tables.data.source not in ("hub", "private"):
+        typer.echo(f"data here: {'the same' if missing is None else missing}")
     return 0
 
 
@@ -369,14 +399,21 @@ def _describe_model(manifest: Manifest, tables: Tables) -> None:
 def _describe(manifest: Manifest, tables: Tables) -> None:
     data = tables.data
     _describe_model(manifest, tables)
+    if data.source == "private":
+        typer.echo("data: private, each node brings its own files")
+        return
     typer.echo(f"data: {data.source}, {several(data.count or 0, 'file')}, hash {(data.files or '')[:16]}…")
 
 
-def _text_of(raw: Mapping[str, Any]) -> str | None:
-    """Where a manifest says that its text lies, if that is said; what is wrong there is refused elsewhere."""
+def _data_paths(raw: Mapping[str, Any]) -> list[str]:
+    """Return the data paths of a manifest that has not been validated yet."""
+    from atoll.protocol.sync.file_list import split_paths
+
     table = raw.get("data")
-    path = table.get("path") if isinstance(table, Mapping) else None
-    return path if isinstance(path, str) else None
+    if not isinstance(table, Mapping):
+        return []
+    fields = [table[key] for key in ("path", "val_path") if isinstance(table.get(key), str)]
+    return fields if table.get("source") == "text" else [path for field in fields for path in split_paths(field)]
 
 
 def _load(file: Path) -> Manifest:

@@ -13,6 +13,7 @@ from atoll.protocol.base.shutdown import run_to_end
 
 from .arguments import (
     AddressArgument,
+    DataCacheOption,
     DataOption,
     DeviceOption,
     ListenOption,
@@ -25,6 +26,7 @@ from .arguments import (
     run_state,
     where_to_listen,
 )
+from .data import ValDataOption
 
 
 def node(
@@ -94,6 +96,8 @@ def node(
         typer.Option("--keep-contributions", envvar="ATOLL_KEEP_CONTRIBUTIONS", metavar="ROSTERS", min=0, hidden=True),
     ] = 0,
     log: LogOption = LogStyle.auto,
+    val_data: ValDataOption = None,
+    data_cache: DataCacheOption = 4.0,
 ) -> int:
     """Join a run and train: this is what a volunteer starts.
 
@@ -129,7 +133,9 @@ def node(
         device=device,
         threads=threads,
         encode=encode,
-        data=data,
+        data=data[0] if data and len(data) == 1 else data or None,
+        val_data=tuple(val_data or ()),
+        data_cache=int(data_cache * 1e9),
         listen=where_to_listen(address, listen, client),
         announce=tuple(announce or ()),
         client_mode=client,

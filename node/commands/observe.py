@@ -12,6 +12,7 @@ from atoll.protocol.base.shutdown import run_to_end
 
 from .arguments import (
     AddressArgument,
+    DataCacheOption,
     DataOption,
     DeviceOption,
     ListenOption,
@@ -25,6 +26,7 @@ from .arguments import (
     where_to_listen,
 )
 from .counts import parse_count
+from .data import ValDataOption
 
 
 def observe(
@@ -52,6 +54,8 @@ def observe(
             show_default=False,
         ),
     ] = None,
+    val_data: ValDataOption = None,
+    data_cache: DataCacheOption = 4.0,
 ) -> int:
     """Follow a run without training: score the global parameters of its commits on the held-out text.
 
@@ -67,7 +71,9 @@ def observe(
         state=folder,
         device=device,
         threads=threads,
-        data=data,
+        data=data[0] if data and len(data) == 1 else data or None,
+        val_data=tuple(val_data or ()),
+        data_cache=int(data_cache * 1e9),
         listen=where_to_listen(address, listen),
         seed=seed,
         timeout=timeout,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Annotated
 
@@ -10,10 +11,10 @@ import typer
 from atoll.protocol.base.errors import UsageError
 
 from .arguments import (
-    DataOption,
     DeviceOption,
     JsonOption,
 )
+from .data import TextFieldOption, ValDataOption, reporting
 from .model_options import (
     BaseDtypeOption,
     ContextOption,
@@ -82,7 +83,16 @@ def swarm(
         int | None, typer.Option("--seed", min=0, help="Seed of the nodes' random choices.", show_default=False)
     ] = None,
     device: DeviceOption = "cpu",
-    data: DataOption = None,
+    data: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--data",
+            envvar="ATOLL_DATA",
+            metavar="PATH",
+            help="Folder, file or hf://OWNER/NAME to train on; repeatable.",
+            show_default=False,
+        ),
+    ] = None,
     json: JsonOption = False,
     preset: PresetOption = None,
     model: ModelOption = None,
@@ -109,6 +119,8 @@ def swarm(
             help="Inner steps in a round. \\[default: 50, or fewer if a model is too slow for that on this machine]",
         ),
     ] = None,
+    val_data: ValDataOption = None,
+    text_field: TextFieldOption = None,
 ) -> int:
     """Run a whole swarm on this machine and show it: a bootstrap peer, N nodes and an observer, all real processes.
 
@@ -151,7 +163,9 @@ def swarm(
         out=out,
         seed=seed,
         device=device,
-        data=data,
+        data=_paths(ctx, data),
+        val_data=tuple(val_data or ()),
+        text_field=text_field,
         as_json=json,
         model=choice,
         tokens=tokens,
@@ -159,4 +173,13 @@ def swarm(
         lr=lr,
         inner_steps=inner_steps,
     )
-    return run_swarm(options, lambda folder: ctx.obj.__setitem__("state", folder))
+    with reporting():
+        return run_swarm(options, lambda folder: ctx.obj.__setitem__("state", folder))
+
+
+def _paths(ctx: typer.Context, data: list[str] | None) -> Path | tuple[str, ...] | None:
+    if data and "ENVIRONMENT" in str(ctx.get_parameter_source("data")):
+        data = [os.environ["ATOLL_DATA"]]  # The variable holds one path, which may contain spaces.
+    if not data or data == ["stdlib"]:
+        return None
+    return Path(data[0]) if len(data) == 1 and "://" not in data[0] else tuple(data)

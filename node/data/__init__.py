@@ -28,11 +28,14 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.sync.file_list import locate_text, parse_text_list
 
 from . import stdlib, text
+from .cache import ShardCache
 from .documents import Reader
 from .holdout import File, split
+from .pinning import pin_sharded, read_pinned
 from .selection import is_clutter
 from .streams import Source
 from .survey import select_local
+from .tokenizer import ByteTokenizer
 
 __all__ = ["Corpus", "File", "load", "pin", "size"]
 
@@ -56,9 +59,6 @@ def pin(config: DataConfig) -> DataConfig:
         DataError: There is no usable text, or there is a private key among the files.
     """
     if config.is_sharded:
-        from .pinning import pin_sharded
-        from .tokenizer import ByteTokenizer
-
         return pin_sharded(config, ByteTokenizer())
     files = _read(config)
     if config.source == "text" and config.path is not None:
@@ -81,13 +81,13 @@ def size(config: DataConfig, *, exact: bool = False) -> int:
     return text.size(Path(config.path), exact) if config.source == "text" and config.path is not None else 0
 
 
-def load(config: DataConfig, context: int, listing: Path | None = None) -> Corpus:
+def load(config: DataConfig, context: int, cache: Path | None = None) -> Corpus:
     """Read all local data of ``config`` into memory as bytes.
 
     Args:
         config: The data. With ``source = "files"``, the documents are read without being compared with the index.
         context: The number of predicted bytes in a sequence.
-        listing: A file that may hold the pinned file list. With it, a mismatch is reported by the file's name.
+        cache: A node's data cache. It may hold the pinned file list, and the files if ``config`` has no path.
 
     Raises:
         DataError: The data is missing or differs from the pinned data, or either split is shorter than a sequence.
@@ -95,7 +95,7 @@ def load(config: DataConfig, context: int, listing: Path | None = None) -> Corpu
     if config.is_sharded:
         corpus = _load_documents(config)
     else:
-        files = _pinned_files(config, listing)
+        files = _pinned_files(config, ShardCache(cache) if cache is not None else None)
         train, validation, held_out = _split(files, config)
         corpus = Corpus(train, validation, config.files or list_hash(files), held_out)
     for name, part in (("training", corpus.train), ("validation", corpus.validation)):
@@ -120,11 +120,10 @@ def _read(config: DataConfig) -> list[File]:
     return text.read(Path(config.path))
 
 
-def _pinned_files(config: DataConfig, listing: Path | None) -> list[File]:
+def _pinned_files(config: DataConfig, cache: ShardCache | None) -> list[File]:
     """Return the files under the names that they had when they were pinned."""
-    listed = listing.read_bytes() if listing is not None and listing.is_file() else b""
-    if config.path is not None and blake3(listed).hexdigest() == config.files:
-        paths = locate_text(parse_text_list(listed), [Path(config.path)])
+    if cache is not None and config.source == "text" and (listed := read_pinned(config, cache.index)) is not None:
+        paths = locate_text(parse_text_list(listed), [Path(config.path or cache.shards)])
         return [File(name, path.read_bytes()) for name, path in paths.items()]
     files = _read(config)
     if config.files is None or (found := list_hash(files)) == config.files:

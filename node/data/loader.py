@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import shutil
+import tempfile
+import weakref
+from pathlib import Path
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -10,14 +15,30 @@ from atoll.node.models.spec import ModelSpec
 from atoll.protocol.base.errors import DataError
 
 from . import load
+from .cache import ShardCache, disk_errors
+from .index import Index
+from .pinning import open_index
 from .samples import ArraySamples, Samples
+from .shards import ShardSamples, ShardTokenizer, schedule_of
 from .tokenizer import Tokenizer, load_tokenizer
 
 
-def open_samples(data: DataConfig, model: ModelSpec) -> Samples:
-    """Return the samples of ``data`` in the tokens of ``model``. Raises :class:`DataError`."""
+def open_samples(data: DataConfig, model: ModelSpec, cache: Path | None = None, *, is_fed: bool = False) -> Samples:
+    """Return the samples of ``data`` in the tokens of ``model``.
+
+    Args:
+        data: The run's data, with this machine's paths.
+        model: The run's model.
+        cache: The folder for downloads and token files. By default, sharded data uses a temporary folder.
+        is_fed: Whether a daemon fills ``cache``. Otherwise shards are downloaded and tokenised when they are read.
+
+    Raises:
+        DataError: The data is missing, unusable or not the pinned data.
+    """
+    if data.is_sharded:
+        return _open_shards(data, model, cache, is_fed)
     context, seed = model.config.context, model.config.seed
-    corpus, folder = load(data, context), model.tokenizer_folder()
+    corpus, folder = load(data, context, cache), model.tokenizer_folder()
     if folder is None:
         return ArraySamples(corpus.train, corpus.validation, context, seed)
     tokenizer = load_tokenizer(folder)
@@ -25,6 +46,20 @@ def open_samples(data: DataConfig, model: ModelSpec) -> Samples:
     if len(train) <= context:
         raise DataError(f"the training text has {len(train)} tokens, fewer than one sequence of {context + 1}")
     return ArraySamples(train, held_out, context, seed)
+
+
+def _open_shards(data: DataConfig, model: ModelSpec, folder: Path | None, is_fed: bool) -> ShardSamples:
+    cache = ShardCache(folder or Path(tempfile.mkdtemp(prefix="atoll-data-")))
+    if folder is None:
+        weakref.finalize(cache, shutil.rmtree, cache.folder, ignore_errors=True)
+    if is_fed:
+        with disk_errors(cache.index):
+            return ShardSamples(schedule_of(data, Index.decode(cache.index.read_bytes()), model.config), cache)
+    tokenizer = load_tokenizer(model.tokenizer_folder())
+    index, paths = open_index(data, tokenizer, cache.index)
+    cache.set_index(index.encode())
+    shards = ShardTokenizer(data, index, paths, cache, tokenizer)
+    return ShardSamples(schedule_of(data, index, model.config), cache, shards.prepare)
 
 
 def _tokenized(text: NDArray[np.uint8], tokenizer: Tokenizer) -> NDArray[np.int32]:

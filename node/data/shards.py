@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.node.models.data_config import DataConfig
+from atoll.node.models.config import AnyModelConfig, DataConfig
 from atoll.protocol.base.errors import DataError
 
 from . import hub
@@ -27,9 +27,10 @@ VAL_TOKENS, VAL_BYTES = 8192, 65536
 """The default size of the validation set with a pretrained tokenizer and with the byte tokenizer."""
 
 
-def schedule_of(config: DataConfig, index: Index, context: int, seed: int, *, is_bytes: bool) -> Schedule:
-    """Return the schedule of a run. ``is_bytes`` tells whether the run uses the byte tokenizer."""
-    return Schedule(index, context, seed, config.val_tokens or (VAL_BYTES if is_bytes else VAL_TOKENS))
+def schedule_of(config: DataConfig, index: Index, model: AnyModelConfig) -> Schedule:
+    """Return the schedule of a run."""
+    default = VAL_BYTES if model.tokenizer_hash is None else VAL_TOKENS
+    return Schedule(index, model.context, model.seed, config.val_tokens or default)
 
 
 class ShardTokenizer:

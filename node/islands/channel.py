@@ -46,6 +46,10 @@ class Setup(msgspec.Struct, tag="setup", frozen=True):
     """None: contributions are encoded on the host."""
     encoded: int = 0
     """Bytes of the shared memory for encoded contributions."""
+    cache: str | None = None
+    """The data cache in the state folder."""
+    is_fed: bool = False
+    """Whether the daemon puts token files into the cache before it grants their sample units."""
 
 
 class Grant(msgspec.Struct, tag="lease", frozen=True):

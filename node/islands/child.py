@@ -20,6 +20,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -142,7 +143,7 @@ class Worker:
             if self.memory.read().stepping:
                 raise MemoryError  # there was room for an earlier child: it is waited for
             raise ResourceError(lacking)
-        samples = open_samples(source, spec)
+        samples = open_samples(source, spec, Path(setup.cache) if setup.cache else None, is_fed=setup.is_fed)
         self.frozen = torch.from_numpy(self.memory.frozen) if self.memory.frozen is not None else None
         self.replica: DeviceReplica | None = None
         """Where contributions are encoded here: what that takes."""

@@ -21,6 +21,7 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
+from atoll.node.data.cache import FOLDER
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW
@@ -54,6 +55,7 @@ from .channel import (
     to_parent,
 )
 from .device_encoder import TrainerEncoder, encoded_bytes
+from .lease_gate import Feed, LeaseGate
 from .shared_memory import Counters, SharedMemory
 from .watchdog import LOOK, Seen, Watchdog, answer_within, first_limit, share_of
 
@@ -113,6 +115,7 @@ class TrainerProcess(Island):
         several: bool = False,
         folder: Path | None = None,
         log: Log | None = None,
+        feed: Feed | None = None,
     ) -> None:
         """Allocates the shared memory; :meth:`start` makes the child as well."""
         self.device = device
@@ -148,8 +151,13 @@ class TrainerProcess(Island):
             patience=FIRST_TRY,
             coding=coding,
             encoded=encoded,
+            cache=str(folder / FOLDER) if folder is not None else None,
+            is_fed=feed is not None,
         )
         self._batch = inner.batch
+        self._gate = LeaseGate(feed, inner.batch) if feed is not None else None
+        if feed is not None:
+            feed.on_ready = self._release
         self._several = several
         self._spans: list[tuple[int, int]] = []
         """Sample units granted in this generation of leases and perhaps not yet drawn."""
@@ -233,6 +241,7 @@ class TrainerProcess(Island):
         several: bool = False,
         folder: Path | None = None,
         log: Log | None = None,
+        feed: Feed | None = None,
     ) -> TrainerProcess:
         """Start a child and wait until it is ready (2 to 10 s: it imports torch).
 
@@ -241,6 +250,7 @@ class TrainerProcess(Island):
         to encode on the device; None: on the host. several: whether rounds of several fragments may be in flight at
         once. folder: for a nameless file in which lies what is fetched from the device to be saved; None: the system's
         for temporary files. log: called with an event's name and fields (``warning``, ``trainer``, ``ended``).
+        feed: prepares sharded data in the background; without it, the child reads the data itself.
 
         Raises :class:`DataError` when the data are missing or differ from the pin, :class:`ResourceError` when the
         device is absent or there is no memory.
@@ -260,6 +270,7 @@ class TrainerProcess(Island):
             several=several,
             folder=folder,
             log=log,
+            feed=feed,
         )
         self._supervision = asyncio.create_task(self._supervise(), name="trainer")
         try:
@@ -281,6 +292,8 @@ class TrainerProcess(Island):
 
     @property
     def lacks(self) -> str:
+        if self._gate is not None and self._gate.is_starved:
+            return "data"
         if self._short_since is None:
             return ""
         counters = self._counters()
@@ -327,12 +340,26 @@ class TrainerProcess(Island):
         new = [(span.start, span.count) for span in spans if span.count]
         if not new:
             return
+        if self._gate is not None:
+            new = self._gate.feed.assign(new)
         drawn = self._drawn() - self._batch  # the last ones may be of a step that does not end: see keep()
         while self._spans and self._passed + self._spans[0][1] <= drawn:
             self._passed += self._spans.pop(0)[1]
         self._spans += new
         self._granted += sum(count for _, count in new)
-        self._tell(Grant(new))
+        self._grant(new)
+
+    def _grant(self, spans: list[tuple[int, int]]) -> None:
+        if self._gate is None:
+            self._tell(Grant(spans))
+        self._release()
+
+    def _release(self) -> None:
+        """Grant the child the leased units whose data has become readable."""
+        if self._gate is not None and self._writer is not None and self._failure is None:
+            drawn, spans = self._drawn(), self._undrawn(self._batch)
+            if ready := self._gate.release(spans, self._granted - sum(count for _, count in spans), drawn):
+                self._tell(Grant(ready))
 
     def revoke(self) -> None:
         self._begin_generation([])
@@ -552,11 +579,12 @@ class TrainerProcess(Island):
 
     def _seen(self, counters: Counters) -> Seen:
         """What the watchdog is to know of the child. ``counters``: with everything off that it was told to take off."""
+        usable = self._leased() if self._gate is None else self._gate.released - self._drawn()
         ought = (
             self._training
             and self._answer is None
             and self._failure is None
-            and (self._leased() >= self._batch or counters.begun + counters.ran > 0)
+            and (usable >= self._batch or counters.begun + counters.ran > 0)
             and (self._until is None or counters.steps < self._until)
         )
         return Seen(self._memory.writes, ought, counters.stepping, counters.took)
@@ -578,6 +606,7 @@ class TrainerProcess(Island):
         process = self._process
         if process is None or self._failure is not None:
             return
+        self._release()
         loop, dog, counters = asyncio.get_running_loop(), self._watchdog, self._counters()
         limit = dog.limit
         self._look_for_updates(counters.in_vain)
@@ -660,7 +689,7 @@ class TrainerProcess(Island):
 
     def _undrawn(self, back: int = 0) -> list[tuple[int, int]]:
         """The sample units that are leased and were never taken, in order, after the last ``back`` of the others."""
-        drawn = max(self._drawn() - back, 0) - self._passed
+        drawn = max(self._drawn() - back - self._passed, 0)
         left: list[tuple[int, int]] = []
         for start, count in self._spans:
             skip = min(drawn, count)
@@ -671,6 +700,8 @@ class TrainerProcess(Island):
 
     def _begin_generation(self, spans: list[tuple[int, int]]) -> None:
         self._epoch += 1
+        if self._gate is not None:
+            self._gate.reset()
         self._spans, self._passed, self._granted = spans, 0, sum(count for _, count in spans)
 
     def _tell(self, message: ToChild) -> None:
@@ -899,7 +930,7 @@ class TrainerProcess(Island):
             },
         )
         if self._spans:
-            self._tell(Grant(self._spans))
+            self._grant(self._spans)
         if self._training:
             self._tell(Resume(counters.spent, True, self._outer_step, self._until))
         loop, tokens = asyncio.get_running_loop(), self._batch * self._setup.model["context"]

@@ -86,6 +86,8 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
     if kind == "download":
         total = f" of {human_bytes(event['total'])}" if event.get("total") else ""
         return f"downloading {event.get('file')}: {human_bytes(event.get('done') or 0)}{total}"
+    if kind == "verifying":
+        return f"checking the data: {human_bytes(event.get('done') or 0)} of {human_bytes(event.get('total') or 0)}"
     if kind == "reading":
         return f"the trainer reads {_number(event, 'bytes', '.3g')} bytes of text first"
     if kind == "ended":

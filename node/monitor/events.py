@@ -14,6 +14,7 @@ The events:
 ``start``       run, name, version, pid, addresses, device, rounds (outer steps of the run)
 ``trainer``     pid, device, name, threads, precision, micro_batch, encode: a trainer child is ready
 ``download``    file, done, total (bytes; 0 if unknown): progress of a model file that comes from the Hub or from a peer
+``verifying``   done, total: bytes of the node's own data files that have been read and hashed
 ``reading``     bytes: a trainer child reads that much text first, which may take minutes
 ``ended``       reason, hung (whether it was ended for its silence; then silent, limit: seconds), lost_steps,
                 lost_tokens, lost_units: a trainer child has ended, and another is being started; what was trained and

@@ -13,6 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from atoll.node.data import load, pin
+from atoll.node.data.hub import survey_hub
+from atoll.node.data.pinning import Paths, data_table, join_paths, pin_sharded, read_pinned
+from atoll.node.data.tokenizer import load_tokenizer
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import (
     AnyModelConfig,
@@ -44,6 +48,7 @@ from atoll.protocol.rules.manifest import (
     suggested_chunk,
     with_version,
 )
+from atoll.protocol.sync.file_list import locate, locate_text, parse_index, parse_text_list, split_paths
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.wire.messages import NO_DIGEST
 
@@ -65,7 +70,7 @@ DERIVED = (
 """Fields of a manifest that follow from others, but for the training data's and the preset's."""
 ROUNDS = (("round", "weight_cap"), ("round", "first_lease"), ("round", "max_lease"))
 """Those of them that go by the length of a round, and may be others."""
-PINNED = (("data", "files"), ("data", "python"), ("data", "count"))
+PINNED = (("data", "files"), ("data", "python"), ("data", "count"), ("data", "revision"))
 """What the training data that is here gives."""
 CHOSEN = (
     ("round", "grace"),
@@ -130,7 +135,9 @@ def new_manifest(
     name: str = "demo",
     *,
     preset: str = DEFAULT_PRESET,
-    data: str | Path = "stdlib",
+    data: Paths = "stdlib",
+    val_data: Paths | None = None,
+    text_field: str | None = None,
     optimizer: str | None = None,
     lr: float | None = None,
     batch: int | None = None,
@@ -155,7 +162,8 @@ def new_manifest(
 ) -> Manifest:
     """A complete, unsigned manifest. What is left out is as usual.
 
-    data: ``"stdlib"``, or a folder or file of text.
+    data: ``"stdlib"``, ``"private"``, or one or more folders, files or ``hf://`` names.
+    val_data: the validation data; text_field: the column that holds the text.
     lr: peak rate of the chosen optimizer (Muon's rate of the matrices, or AdamW's).
     tokens: the token budget of the run, instead of ``rounds``; peers: how many nodes are expected to share it.
     model, inner, sections (round, outer, codec, state, budget, access): further fields of these tables.
@@ -164,14 +172,15 @@ def new_manifest(
         ManifestError: a field is wrong.
         DataError: there is no usable text.
     """
-    source = {"source": "stdlib"} if str(data) == "stdlib" else {"source": "text", "path": str(data)}
     rates = dict(inner or {})
     table = _given(seed=seed) | dict(model or {})
     optimizer = optimizer or rates.get("optimizer") or inner_defaults(table).get("optimizer")
     raw: dict[str, Any] = {
         "name": name,
         "model": table if "source" in table else {"preset": preset} | table,
-        "data": source,
+        "data": data_table(
+            data, val_data, text_field, is_bytes=not table.keys() & {"source", "tokenizer", "tokenizer_hash"}
+        ),
         "inner": rates | _given(optimizer=optimizer, batch=batch, **{_rate(optimizer): lr}),
         "round": _given(
             inner_steps=inner_steps,
@@ -237,7 +246,7 @@ def unusual(manifest: Manifest, fields: Collection[tuple[str, str]]) -> dict[tup
     return {(t, key): usual[t].get(key) for t, key in fields if usual[t].get(key, raw[t][key]) != raw[t][key]}
 
 
-def read_draft(path: str | os.PathLike[str], data: Path | None = None) -> Manifest:
+def read_draft(path: str | os.PathLike[str], data: Paths | None = None) -> Manifest:
     """A manifest file, which may be a draft: what is "auto" there is computed. data: where the text is, instead of
     where a draft says.
 
@@ -246,13 +255,13 @@ def read_draft(path: str | os.PathLike[str], data: Path | None = None) -> Manife
         raw = read_toml(read_manifest_file(path))
     if not automatic(raw):
         return Manifest.load(path)
-    if data is not None and isinstance(table := raw.get("data"), dict) and table.get("source") == "text":
-        table["path"] = str(data)
+    if data is not None and isinstance(table := raw.get("data"), dict) and "path" in table:
+        table["path"] = str(data) if table.get("source") == "text" and isinstance(data, Path) else join_paths(data)
     with naming(path):
         return Manifest.from_dict(complete(raw))
 
 
-def read_template(path: str | os.PathLike[str], data: Path | None = None) -> Manifest:
+def read_template(path: str | os.PathLike[str], data: Paths | None = None) -> Manifest:
     """A manifest file, or a draft, that trials start from: their number of rounds is their own, so all is checked but
     what depends on that. An edited file whose other fields are still of the earlier model would give wrong results.
 
@@ -289,12 +298,16 @@ def complete(raw: Mapping[str, Any]) -> dict[str, Any]:
         full["inner"] = {**inner_defaults(full["model"]), **inner}
     tables = Tables.of(full)
     # The data comes first: its errors are found quickly, and the model may be a long download.
-    if tables.data.files is None:
-        from atoll.node.data import pin
-
-        tables = Tables(tables.model, pin(tables.data), tables.inner)
+    data = tables.data
+    if data.files is None and data.source in ("stdlib", "text", "private"):
+        data = pin(data)
+    elif data.files is None and data.source == "hub":
+        survey_hub(data, None)
     full["model"] = pin_model(full.get("model", {}))
-    tables = Tables(read_model_table(full["model"]), tables.data, tables.inner)
+    model = read_model_table(full["model"])
+    if data.files is None:  # The index of sharded data counts tokens, so it needs the model's tokenizer.
+        data = pin_sharded(data, load_tokenizer(spec_of(model).tokenizer_folder()))
+    tables = Tables(model, data, tables.inner)
     if full["protocol"] == PROTOCOL:
         full["protocol"] = protocol_needed(tables)
     full["model"] = {**tables.model.to_table(), **full["model"]}
@@ -330,7 +343,7 @@ def complete(raw: Mapping[str, Any]) -> dict[str, Any]:
 
 def protocol_needed(tables: Tables) -> int:
     """Return the lowest protocol version that has every feature that the tables use."""
-    return NEWEST_PROTOCOL if tables.model.pins() else PROTOCOL
+    return NEWEST_PROTOCOL if tables.model.pins() or tables.data.is_sharded else PROTOCOL
 
 
 def _without(raw: Mapping[str, Any], fields: Collection[tuple[str, str]]) -> dict[str, Any]:
@@ -516,12 +529,21 @@ def anew(manifest: Manifest, *sections: str) -> str:
     return f"write {' and '.join(parts)}, and sign again"
 
 
-def data_here(config: DataConfig, context: int) -> str | None:
-    """Why this machine could not train on the pinned data; None when it could."""
-    from atoll.node.data import load
+def data_here(config: DataConfig, context: int, folder: Path | None = None) -> str | None:
+    """Why this machine could not train on the pinned data; None when it could.
 
+    folder: the manifest's folder of pinned files, which may hold the list of data files."""
+    listed = read_pinned(config, *([folder / str(config.files)] if folder is not None else []))
+    roots = [Path(path) for path in split_paths(config.path) + split_paths(config.val_path)]
     try:
-        load(config, context)
+        if config.source == "files" and listed is None:
+            return "the list of data files is missing from the manifest's .files folder; copy that folder here"
+        if config.source == "files" and listed is not None:
+            locate(parse_index(listed), roots)
+        elif not config.is_sharded:
+            if listed is not None and config.path is not None:
+                locate_text(parse_text_list(listed), [Path(config.path)])  # This names a file that differs.
+            load(config, context)
     except DataError as error:
         return str(error)
     return None

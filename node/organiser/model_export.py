@@ -111,6 +111,8 @@ def _code(value: object) -> str:
 def _describe_data(data: dict[str, Any]) -> str:
     if not data:
         return "not recorded in this checkpoint"
+    if data.get("source") == "private":
+        return "private files of each contributor"
     return ", ".join(_code(f"{key} = {value}") for key, value in data.items() if key != "unit")
 
 

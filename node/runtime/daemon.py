@@ -13,6 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 import atoll
+from atoll.node.data.cache import FOLDER as DATA_FOLDER
+from atoll.node.data.loader import open_samples
 from atoll.node.models import export as checkpoint
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho
@@ -24,10 +26,12 @@ from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.peer_cache import PeerBook
 from atoll.protocol.libp2p.reachability import Finding, ReachabilityWatch
 from atoll.protocol.rules.commits import Position
+from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.transport import PeerId
 
 from .contribution_log import FOLDER, Contributions
 from .contributors import contributors_of, names_of
+from .data_feed import DataFeed, open_feed
 from .names import public_name
 from .options import Finish, NodeOptions, ObserverOptions
 from .preflight import has_to_compile, prepare
@@ -58,7 +62,7 @@ async def run_node(options: NodeOptions) -> int:
         async with open_session(
             address=options.address, state=options.state, prefix="", listen=options.listen,
             announce=options.announce, client_mode=options.client_mode, seed=options.seed, timeout=options.timeout,
-            data=options.data, echo=echo,
+            data=options.data, val_data=options.val_data, echo=echo,
         ) as session:  # fmt: skip
             name = options.name if options.name is not None else public_name(session.signer.peer_id)
             return await _logged(session, _train(session, options, name))
@@ -73,6 +77,7 @@ async def run_observer(options: ObserverOptions) -> int:
         async with open_session(
             address=options.address, state=options.state, prefix="observer-", listen=options.listen, announce=(),
             client_mode=False, seed=options.seed, timeout=options.timeout, data=options.data, echo=echo,
+            val_data=options.val_data,
         ) as session:  # fmt: skip
             return await _logged(session, _observe(session, options))
     finally:
@@ -88,6 +93,11 @@ async def _logged(session: Session, work: Coroutine[Any, Any, None]) -> int:
 
 
 async def _train(session: Session, options: NodeOptions, name: str) -> None:
+    async with open_feed(session, RunAddress.parse(options.address).peer_ids, options.data_cache) as feed:
+        await _train_on(feed, session, options, name)
+
+
+async def _train_on(feed: DataFeed | None, session: Session, options: NodeOptions, name: str) -> None:
     from atoll.node.islands.device_encoder import coding_of
     from atoll.node.islands.process_island import TrainerProcess
 
@@ -103,7 +113,7 @@ async def _train(session: Session, options: NodeOptions, name: str) -> None:
             session.model, session.data, session.inner, manifest.round.inner_steps, manifest.budget.rounds,
             device=options.device, threads=options.threads or None, overlap=manifest.round.overlap > 0,
             fragments=manifest.round.fragments, coding=coding, several=manifest.round.in_flight > 1,
-            folder=session.folder, log=lambda event, fields: session.event(event, **fields),
+            folder=session.folder, log=lambda event, fields: session.event(event, **fields), feed=feed,
         )  # fmt: skip
     except BaseException:
         prepared.cancel()
@@ -118,6 +128,7 @@ async def _train(session: Session, options: NodeOptions, name: str) -> None:
             session,
             island,
             island.watch(),
+            *([feed.run()] if feed is not None else []),
             name=name,
             export=session.folder / "checkpoints",
             finish=options.finish,
@@ -380,6 +391,9 @@ class _Exporter:
 
 
 async def _observe(session: Session, options: ObserverOptions) -> None:
+    async with open_feed(session, RunAddress.parse(options.address).peer_ids, options.data_cache) as feed:
+        if feed is not None:
+            await feed.prepare_validation()
     await aside(prepare)
     evaluator = await aside(partial(_evaluator, session, options))
     started(session, "observer", options.device)
@@ -432,4 +446,5 @@ def _evaluator(session: Session, options: ObserverOptions) -> Any:
     from atoll.node.training.evaluate import Evaluator
 
     torch.set_num_threads(max(options.threads, 1))
-    return Evaluator(session.model, session.data, options.device, max_tokens=options.max_tokens)
+    samples = open_samples(session.data, spec_of(session.model), session.folder / DATA_FOLDER, is_fed=True)
+    return Evaluator(session.model, session.data, options.device, samples=samples, max_tokens=options.max_tokens)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -45,7 +46,7 @@ class NodeOptions:
     threads: int = 0
     """CPU threads of the trainer; 0: chosen by the node."""
     encode: Encode = Encode.auto
-    data: Path | None = None
+    data: Path | Sequence[Path] | None = None
     """Where the run's text lies on this machine, for runs that train on a folder or file of text."""
     listen: tuple[str, ...] = ALL_INTERFACES
     announce: tuple[str, ...] = ()
@@ -62,6 +63,10 @@ class NodeOptions:
     keep_contributions: int = 0
     """Rosters of which what was sent is kept in the state folder, for a judge; 0: none."""
     log: LogStyle = LogStyle.auto
+    val_data: tuple[str, ...] = ()
+    """Where the validation data is on this machine."""
+    data_cache: int | None = None
+    """The size of the cache of shards in bytes, or None for the default."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +77,7 @@ class ObserverOptions:
     state: Path | None = None
     device: str = "auto"
     threads: int = 1
-    data: Path | None = None
+    data: Path | Sequence[Path] | None = None
     listen: tuple[str, ...] = ALL_INTERFACES
     seed: int | None = None
     timeout: float = 60.0
@@ -81,3 +86,7 @@ class ObserverOptions:
     log: LogStyle = LogStyle.auto
     max_tokens: int | None = None
     """Score only about this many held-out tokens. None scores all of them."""
+    val_data: tuple[str, ...] = ()
+    """Where the validation data is on this machine."""
+    data_cache: int | None = None
+    """The size of the cache of shards in bytes, or None for the default."""

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import atoll
+from atoll.node.data.pinning import Paths, absolute, as_list, join_paths
 from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig, read_model_table, to_toml
 from atoll.node.models.files import served_digests, stored
 from atoll.node.monitor.join_diagnostics import tell_reasons
@@ -67,8 +68,8 @@ class Session:
 @asynccontextmanager
 async def open_session(
     *, address: str, state: Path | None, prefix: str, listen: tuple[str, ...], announce: tuple[str, ...],
-    client_mode: bool, seed: int | None, timeout: float, data: Path | None,
-    echo: Callable[[dict[str, Any]], None] | None, needs_data: bool = True,
+    client_mode: bool, seed: int | None, timeout: float, data: Paths | None,
+    echo: Callable[[dict[str, Any]], None] | None, needs_data: bool = True, val_data: Paths | None = None,
 ) -> AsyncIterator[Session]:  # fmt: skip
     """Lock the folder, join the network, fetch the manifest and the model, and open the store.
 
@@ -115,7 +116,9 @@ async def open_session(
                     f"--state {shlex.quote(str(folder))}, where this identity lies"
                 )
             model = read_model_table(manifest.model)
-            source = data_of(manifest, data) if needs_data else DataConfig.from_table(manifest.data)
+            source = DataConfig.from_table(manifest.data)
+            if needs_data:
+                source = data_of(manifest, data, val_data, may_download=True)
             from atoll.protocol.sync.server import serve_manifest
 
             await serve_manifest(transport, to_toml(manifest).encode())
@@ -137,30 +140,50 @@ async def open_session(
         )  # fmt: skip
 
 
-def data_of(manifest: Manifest, data: Path | None) -> DataConfig:
-    """What the run trains on, and where it lies here: nothing of this machine is read because a manifest names it.
+def data_of(
+    manifest: Manifest, data: Paths | None, val_data: Paths | None = None, *, may_download: bool = False
+) -> DataConfig:
+    """Return the run's data with this machine's paths. No local path that the manifest names is kept.
 
-    data: where the user says that the run's text lies. Raises :class:`ManifestError` when the manifest does not pin its
-    data, :class:`DataError` when the place is not given, and :class:`UsageError` when it can be no such place.
+    Args:
+        manifest: The run's manifest.
+        data: Where the user says that the data is.
+        val_data: Where the user says that the validation data is.
+        may_download: Whether the organiser's files can be fetched from a peer if the user has named none.
+
+    Raises:
+        ManifestError: The manifest does not pin its data.
+        DataError: The run needs a path, and none was given.
+        UsageError: A path was given that the run cannot use.
     """
     manifest.check_data()
-    source = DataConfig.from_table(manifest.data)
-    if data is None:
-        if source.source == "text":
-            raise DataError(
-                f"the run {manifest.name} trains on a folder or file of text, and a node reads none that its user has "
-                "not named; get the organiser's copy, and say where it lies here with --data PATH"
+    source, paths = DataConfig.from_table(manifest.data), as_list(data)
+    if source.source in ("stdlib", "hub"):
+        if paths or val_data:
+            raise UsageError(
+                f"--data is for runs on a folder or file of text; this one trains on {source.source}, leave it out"
             )
         return source
-    if source.source != "text":
-        raise UsageError(
-            f"--data is for runs on a folder or file of text; this one trains on {source.source}, leave it out"
+    if not paths and source.source == "private":
+        raise DataError(
+            f"in the run {manifest.name} every node and observer uses its own files; name yours with --data"
         )
+    if not paths and not may_download:
+        raise DataError(
+            f"the run {manifest.name} trains on a folder or file of text, and a node reads none that its user has "
+            "not named; get the organiser's copy, and say where it lies here with --data PATH"
+        )
+    if source.is_sharded:
+        return source.model_copy(
+            update={"path": join_paths(absolute(paths)), "val_path": join_paths(absolute(val_data))}
+        )
+    if len(paths) > 1 or val_data:
+        raise UsageError(f"the run {manifest.name} trains on one folder or file; give --data once, and no --val-data")
     try:
-        str(data).encode()
+        "".join(paths).encode()
     except UnicodeEncodeError:
-        raise UsageError(f"the name {str(data)!r} is not UTF-8; rename it, or give --data a link to it") from None
-    return source.model_copy(update={"path": str(data)})
+        raise UsageError(f"the name {paths[0]!r} is not UTF-8; rename it, or give --data a link to it") from None
+    return source.model_copy(update={"path": paths[0] if paths else None})
 
 
 def _kept_manifest(folder: Path, run_id: bytes) -> Manifest | None:

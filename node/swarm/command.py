@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import errno
+import itertools
 import json
 import os
 import shlex
@@ -24,6 +25,9 @@ from typing import Any
 from rich.console import Console
 from rich.live import Live
 
+from atoll.node.data import pinning
+from atoll.node.data.apart import check_apart
+from atoll.node.models.config import DataConfig
 from atoll.node.monitor.console import several
 from atoll.node.monitor.terminal import LastingConsole
 from atoll.node.organiser.model_choice import ModelChoice
@@ -31,6 +35,7 @@ from atoll.protocol.base.errors import AtollError, ResourceError, StateError
 from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.file_list import split_paths
 
 from . import table
 from .budget import Costs, Plan, plan_rounds
@@ -95,6 +100,9 @@ def run_swarm(options: SwarmOptions, on_folder: Callable[[Path], None] = lambda 
         started = time.monotonic()  # A download does not count against --minutes.
     if options.data is None:
         options = replace(options, data=text_of(manifest))
+        if manifest.data.get("source") == "files":
+            data, val_data = (tuple(split_paths(str(manifest.data.get(key, "")))) for key in ("path", "val_path"))
+            options = replace(options, data=data, val_data=options.val_data or val_data)
         _check_apart(options)
     if options.report is not None:
         _check_report(options.report)
@@ -175,10 +183,8 @@ def _clear(folder: Path, *, whole: bool) -> None:
 
 def _check_apart(options: SwarmOptions) -> None:
     """Raises :class:`UsageError` for a folder in the text that the nodes train on."""
-    if options.data is not None:
-        from ..data.apart import check_apart
-
-        check_apart(options.data, options.out if options.out is not None else RUNS, "--out", folder=True)
+    for _, path in options.local_data():
+        check_apart(path, options.out if options.out is not None else RUNS, "--out", folder=True)
 
 
 def _check_report(path: Path) -> None:
@@ -264,6 +270,7 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
     )
     manifest = manifest.sign(load_or_create_identity(run.out / "owner.key"))
     publish(list(read_model_table(manifest.model).pins().values()), files_beside(run.out / "manifest.toml"))
+    pinning.publish(DataConfig.from_table(manifest.data), run.out / "manifest.files")
     (run.out / "manifest.toml").write_text(to_toml(manifest), "utf-8")
     draft.unlink()
     return manifest, plan
@@ -277,8 +284,7 @@ def _measure(run: _Run, draft: Path) -> Costs:
     for index in range(min(options.nodes, run.cores) if on_cpu else 1):
         arguments = ["atoll.node.swarm.measure", str(draft), "--seconds", str(MEASURE_SECONDS)]
         arguments += ["--device", options.device, *(["--evaluate"] if index == 0 else [])]
-        if options.data is not None:
-            arguments += ["--data", str(options.data.absolute())]
+        arguments += itertools.chain(*options.local_data())
         helpers.append(run.family.start(f"measure-{index}", run.out / "measure" / str(index), arguments, env))
     while any(helper.code is None for helper in helpers):
         if run.interrupts.wait(0.05):
@@ -301,7 +307,7 @@ def _measure(run: _Run, draft: Path) -> Costs:
 
 def _start_nodes(run: _Run, env: dict[str, str], address: str, threads: int) -> None:
     options = run.options
-    common = ["--data", str(options.data.absolute())] if options.data is not None else []
+    common = list(itertools.chain(*options.local_data()))
     common += ["--device", options.device]
 
     def seed(index: int) -> list[str]:
@@ -384,8 +390,8 @@ def _join(run: _Run, manifest: Manifest, path: Callable[[Path], Path | str]) -> 
     program = Path(sys.argv[0])
     words = [path(program)] if program.name == "atoll" else [sys.executable, "-m", "atoll"]
     words += ["node", f"@{path(run.out / 'address')}", "--state", str(_by_hand(manifest))]
-    if run.options.data is not None:
-        words += ["--data", path(run.options.data)]
+    for option, data in run.options.local_data():
+        words += [option, path(Path(data))]
     return shlex.join(map(str, words))
 
 

@@ -57,7 +57,7 @@ def text_of(manifest: Manifest) -> Path | None:
 
     Nodes have to be told with ``--data``: they do not go by what a manifest names.
     """
-    path = manifest.data.get("path")
+    path = manifest.data.get("path") if manifest.data.get("source") != "hub" else None
     return Path(os.path.expanduser(str(path))).absolute() if path is not None else None
 
 

@@ -15,7 +15,14 @@ EVALUATION_SECONDS = 5.0
 """The time to which an evaluation is limited for a model with a tokenizer or pretrained weights."""
 
 
-def measure(path: str, seconds: float, device: str, data: str | None, evaluate: bool) -> dict[str, object]:
+def measure(
+    path: str,
+    seconds: float,
+    device: str,
+    data: str | list[str] | None,
+    evaluate: bool,
+    val_data: list[str] | None = None,
+) -> dict[str, object]:
     """What was measured, in seconds: ``step`` is an inner step, ``imports`` getting ready.
 
     evaluate: also ``evaluation``, scoring the held-out text once, and ``ngram``, what n-gram tables score there
@@ -28,14 +35,13 @@ def measure(path: str, seconds: float, device: str, data: str | None, evaluate: 
     from atoll.node.models.catalog import spec_of
     from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
     from atoll.node.runtime.preflight import prepare
+    from atoll.node.runtime.session import data_of
     from atoll.node.training.learner import Learner
     from atoll.protocol.rules.manifest import Manifest
 
     manifest = Manifest.load(path)
     model = read_model_table(manifest.model)
-    config = DataConfig.from_table(manifest.data)
-    if data is not None:
-        config = config.model_copy(update={"path": data})
+    config = data_of(manifest, data, val_data) if data else DataConfig.from_table(manifest.data)
     inner = InnerConfig.from_table(manifest.inner)
     spec = spec_of(model)
     samples, host = open_samples(config, spec), spec.initial()
@@ -79,11 +85,19 @@ def main() -> int:
     parser.add_argument("manifest")
     parser.add_argument("--seconds", type=float, default=4.0)
     parser.add_argument("--device", default="cpu")
-    parser.add_argument("--data")
+    parser.add_argument("--data", action="append")
+    parser.add_argument("--val-data", action="append")
     parser.add_argument("--evaluate", action="store_true")
     arguments = parser.parse_args()
     try:
-        found = measure(arguments.manifest, arguments.seconds, arguments.device, arguments.data, arguments.evaluate)
+        found = measure(
+            arguments.manifest,
+            arguments.seconds,
+            arguments.device,
+            arguments.data,
+            arguments.evaluate,
+            arguments.val_data,
+        )
     except AtollError as error:
         print(f"atoll: error: {error}", file=sys.stderr)
         return error.exit_code

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from atoll.node.data.hub import SCHEME
+from atoll.node.data.pinning import absolute
 from atoll.node.organiser.model_choice import ModelChoice
 
 
@@ -21,7 +23,7 @@ class SwarmOptions:
     out: Path | None = None
     seed: int | None = None
     device: str = "cpu"
-    data: Path | None = None
+    data: Path | tuple[str, ...] | None = None
     as_json: bool = False
     model: ModelChoice = field(default_factory=ModelChoice)
     tokens: int | None = None
@@ -29,3 +31,10 @@ class SwarmOptions:
     lr: float | None = None
     inner_steps: int | None = None
     """None: the usual number, or fewer if the model is too slow for that on this machine."""
+    val_data: tuple[str, ...] = ()
+    text_field: str | None = None
+
+    def local_data(self) -> list[tuple[str, str]]:
+        """Return the options, with their values, that tell a node where the data is on this machine."""
+        given = (("--data", self.data), ("--val-data", self.val_data))
+        return [(option, path) for option, paths in given for path in absolute(paths) if not path.startswith(SCHEME)]

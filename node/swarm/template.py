@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from atoll.node.data.pinning import absolute
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.organiser.manifest_draft import new_manifest, read_template, with_inner_steps, with_token_budget
 from atoll.node.organiser.model_choice import ModelChoice
-from atoll.protocol.base.errors import ManifestError
+from atoll.protocol.base.errors import ManifestError, UsageError
 from atoll.protocol.rules.manifest import Manifest
 
 from .budget import Costs
@@ -23,6 +24,8 @@ MIN_INNER_STEPS = 2
 def template(options: SwarmOptions) -> Manifest:
     """Return the unsigned manifest to start from, with a quorum that this many nodes can reach."""
     if options.manifest is not None:
+        if options.text_field is not None:
+            raise UsageError("--manifest already sets the text column; leave out --text-field")
         manifest = read_template(options.manifest, options.data)
         if manifest.round.quorum > options.nodes:
             raise ManifestError(
@@ -43,8 +46,15 @@ def template(options: SwarmOptions) -> Manifest:
 
 
 def _new(options: SwarmOptions, model: dict[str, object], batch: int | None) -> Manifest:
-    data = options.data.absolute() if options.data is not None else "stdlib"
-    return new_manifest(data=data, model=model, batch=batch, lr=options.lr, inner_steps=options.inner_steps)
+    return new_manifest(
+        data=absolute(options.data) or "stdlib",
+        val_data=absolute(options.val_data),
+        text_field=options.text_field,
+        model=model,
+        batch=batch,
+        lr=options.lr,
+        inner_steps=options.inner_steps,
+    )
 
 
 def fitted(manifest: Manifest, options: SwarmOptions, costs: Costs, cores: int) -> Manifest:

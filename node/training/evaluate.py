@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from atoll.node.data import Corpus, load
 from atoll.node.data.loader import open_samples
-from atoll.node.data.samples import Batch, Samples
+from atoll.node.data.samples import ArraySamples, Batch, Samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig
 
@@ -47,7 +47,8 @@ class Evaluator:
         self._device = choose_device(device)
         self._config, self._data = model, data
         spec = spec_of(model)
-        held_out = (samples or open_samples(data, spec)).validation()
+        self._samples = samples or open_samples(data, spec)
+        held_out = self._samples.validation()
         with within_memory(self._device):
             self._flat = torch.empty(spec.parameters, device=self._device)
             self._model = spec.build(self._flat, precision(self._device))
@@ -79,12 +80,12 @@ class Evaluator:
         return total / max(sum(map(_predictions, chosen)), 1)
 
     def ngrams(self) -> dict[str, float]:
-        """Return the losses of the unigram, bigram and trigram baselines. Only a run on bytes has them."""
+        """Return the losses of the unigram, bigram and trigram baselines. Only bytes in memory have them."""
         from .ngram import ngram_losses
 
-        if self._config.tokenizer_hash is not None:
+        if self._config.tokenizer_hash is not None or not isinstance(self._samples, ArraySamples):
             return {}
-        return ngram_losses(self.corpus.train, self.corpus.validation)
+        return ngram_losses(np.asarray(self._samples.train, np.uint8), np.asarray(self._samples.held_out, np.uint8))
 
 
 def _predictions(batch: Batch) -> int:

@@ -44,7 +44,7 @@ def finish(manifest, folder):
 def test_only_a_manifest_with_a_newer_feature_needs_protocol_2(sign, llama, tmp_path):
     plain = sign("--context", "32", name="plain")
     assert (plain.protocol, plain.inner["optimizer"], plain.model["context"]) == (1, "muon", 32)
-    assert not (tmp_path / "plain.files").exists()
+    assert [path.name for path in (tmp_path / "plain.files").iterdir()] == [plain.data["files"]]
     with_tokenizer = sign("--tokenizer", llama)
     assert (with_tokenizer.protocol, with_tokenizer.inner["optimizer"]) == (2, "muon")
     assert with_tokenizer.model["vocab"] > 256

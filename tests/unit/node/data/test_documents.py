@@ -166,6 +166,7 @@ def test_a_copy_of_text_may_differ_in_clutter_and_in_the_spelling_of_names(tmp_p
 def test_a_mismatch_of_text_names_the_file(tmp_path):
     pinned = pin(DataConfig(source="text", path=str(put(tmp_path / "a", {"a.txt": TEXT, "b.txt": "b"}))))
     publish(pinned, tmp_path)
+    (tmp_path / pinned.files).rename(tmp_path / "index")
     put(tmp_path / "a", {"b.txt": "changed"})
     with pytest.raises(DataError, match=r"b\.txt has other content"):
-        load(pinned, 8, tmp_path / pinned.files)
+        load(pinned, 8, tmp_path)

@@ -1,0 +1,79 @@
+"""Real nodes that train on data which they were not given by hand."""
+
+import gzip
+import os
+
+import pytest
+
+from atoll.__main__ import run
+from tests.mock_hub import NAME, MockHub
+from tests.unit.node.data.inputs import DOCS, TEXT, jsonl, parquet, put
+
+from .harness import START, Process, place
+
+LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def here(tmp_path, monkeypatch):
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "organiser-cache"))
+    with place(tmp_path) as found:
+        yield found
+
+
+def serve(here, data, *options, in_process=True):
+    """Make and sign a run of two rounds, start its bootstrap peer, and return the address."""
+    manifest, file = str(here.folder / "run.toml"), here.folder / "address"
+    new = ["manifest", "new", "-o", manifest, "--data", str(data), "--quorum", "1", "-r", "2", "-H", "5"]
+    for command in (new, ["manifest", "sign", manifest, "--key", str(here.folder / "key")]):
+        process = None if in_process else Process(here, command[1], command)
+        assert (run(command) if process is None else process.ended(START)) == 0
+    arguments = ["bootstrap", "-m", manifest, "--state", str(here.folder / "bootstrap"), "--address-file", str(file)]
+    Process(here, "bootstrap", [*arguments, *LISTEN, *options]).wait("its address", file.exists)
+    return file.read_text().strip()
+
+
+def start(here, command, address, *options):
+    state = here.folder / command
+    return Process(here, command, [command, address, "--state", str(state), "--device", "cpu", *options], state)
+
+
+def trains(node):
+    assert node.ended(2 * START) == 0, node.story()
+    assert node.last("progress")["outer_step"] == 2
+    assert 0 < node.last("progress")["loss"] < 5.5
+
+
+@pytest.mark.parametrize(
+    "files", [{"a.txt": TEXT * 9}, {"train.jsonl.gz": gzip.compress(jsonl()), "val.txt": TEXT}], ids=["text", "files"]
+)
+def test_a_node_without_data_trains_on_what_the_bootstrap_peer_shares(here, files):
+    address = serve(here, put(here.folder / "corpus", files), "--share-data")
+    observer = start(here, "observe", address) if "val.txt" in files else None
+    if observer is not None:
+        observer.wait_for("start")
+    node = start(here, "node", address)
+    trains(node)
+    assert node.all("download")
+    if observer is not None:
+        assert observer.wait_for("evaluation", outer_step=2)["val_loss"] < 5.5
+
+
+def test_a_node_trains_on_a_hub_data_set(here, monkeypatch):
+    files = {f"data/train-{n}.parquet": parquet([{"text": f"{n} {text}"} for text in DOCS]) for n in range(3)}
+    with MockHub(files) as hub:
+        monkeypatch.setenv("HF_ENDPOINT", hub.endpoint)
+        monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+        address = serve(here, f"hf://{NAME}", in_process=False)
+        assert not hub.downloads
+        hub.faults = ["corrupt", "cut"]
+        node = start(here, "node", address)
+        trains(node)
+    assert any("pinned hash" in event["message"] for event in node.all("warning"))
+
+
+def test_a_node_trains_on_its_private_files(here):
+    node = start(here, "node", serve(here, "private"), "--data", os.fspath(put(here.folder / "mine", {"a.txt": TEXT})))
+    trains(node)
+    assert int((here.folder / "node/data/cursor").read_text()) >= 40
