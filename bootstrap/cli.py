@@ -98,7 +98,7 @@ def bootstrap(
 
     Publish the address: it is all that a volunteer needs. It is the only thing on standard output, and the command to
     join is printed on standard error. The peer's identity is kept in the state folder, so the address stays the same
-    after a restart on the same port. The run continues while the peer is down, as long as nodes have the data they need.
+    after a restart on the same port. The run continues while the peer is down, as long as nodes have their data.
 
     Examples:
 

@@ -235,9 +235,8 @@ def new(
         typer.echo(summary(survey))
     if manifest.protocol > 1:
         _describe_model(manifest, Tables.of(manifest.model_dump()))
-    typer.echo(
-        f"next: atoll manifest sign {_word(output)} --key {_word(outside(next(iter(folders), None), Path('owner.key')))}"
-    )
+    key = outside(next(iter(folders), None), Path("owner.key"))
+    typer.echo(f"next: atoll manifest sign {_word(output)} --key {_word(key)}")
     return 0
 
 

@@ -72,13 +72,13 @@ def test_a_lease_reads_only_the_parts_that_it_announces(tmp_path):
 
 
 def test_the_parts_of_a_compressed_file_hold_each_document_once(tmp_path):
-    put(tmp_path / "data", {"train.jsonl.gz": gzip.compress(jsonl()), "val.txt": "held out"})
+    put(tmp_path / "data", {"train.jsonl.gz": gzip.compress(jsonl() * 2), "val.txt": "held out"})
     samples = samples_of(DataConfig(**sharded_table(tmp_path / "data")), tmp_path / "state")
     samples.batch(np.arange(samples.schedule.units))
     parts = sorted((tmp_path / "state/shards").glob("*.tokens"))
     assert len(parts) > 1
     text = b"".join(np.fromfile(part, np.uint32).astype(np.uint8).tobytes() for part in parts)
-    assert text.decode() == "\0".join(DOCS) + "\0"
+    assert text.decode() == "\0".join(DOCS * 2) + "\0"
     assert bytes(predicted(*samples.validation())) == b"eld out\0"
 
 

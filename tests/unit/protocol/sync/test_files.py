@@ -15,7 +15,7 @@ DATA = random.Random(0).randbytes(3 * PIECE + 5)
 DIGEST = hashlib.sha256(DATA).hexdigest()
 
 
-def fetch(folder, copies, *, clients=1, admits=lambda peer: True, limit=len(DATA)):
+def fetch(folder, copies, *, clients=1, admits=lambda peer: True, limit=4 * PIECE):
     """Let clients fetch DATA from servers that hold these copies. Returns each client's content and progress."""
     network, results = SimNetwork(seed=1), []
     servers = [network.host(f"server-{number}") for number in range(len(copies))]

@@ -1,0 +1,53 @@
+"""``atoll data show``, and the data options of ``manifest`` and ``bootstrap``."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from atoll.__main__ import run
+from atoll.bootstrap.entry import load_run
+from atoll.bootstrap.sharing import missing_files, shared_data
+from atoll.protocol.base.errors import DataError
+from tests.unit.node.data.inputs import DOCS, README, TEXT, jsonl, put
+
+
+@pytest.fixture(autouse=True)
+def corpus(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return put(tmp_path / "corpus", {"train.jsonl": jsonl() + b"{\n", "val.txt": TEXT, "README.md": README})
+
+
+def test_show_reports_files_documents_and_broken_rows(capsys):
+    assert run(["data", "show", "corpus", "--json"]) == 0
+    shown = json.loads(capsys.readouterr().out)
+    assert (shown["documents"], shown["first"], shown["broken_rows"]) == (50, DOCS[0], 1)
+    assert [(file["name"], file["split"]) for file in shown["files"]] == [
+        ("train.jsonl", "train"),
+        ("val.txt", "validation"),
+    ]
+    assert [file["name"] for file in shown["skipped"]] == ["README.md"]
+    assert run(["data", "show", "corpus"]) == 0
+    assert DOCS[0] in capsys.readouterr().out
+    assert run(["data", "show", "corpus", "--text-field", "body"]) == 5
+
+
+def test_a_signed_run_shares_only_its_pinned_files(corpus, tmp_path, capsys):
+    put(tmp_path / "more", {"b.txt": "more text"})
+    assert run(["manifest", "new", "--data", "corpus", "--data", "more"]) == 0
+    assert "51 documents in 2 files" in capsys.readouterr().out
+    assert run(["manifest", "sign", "run.toml", "--key", "key"]) == 0
+    served = load_run(Path("run.toml"), tmp_path / "state")
+    assert served.manifest.protocol == 2
+    shared = shared_data(served.manifest, served.files, [], print)
+    assert sorted(piece.path.name for piece in shared) == ["b.txt", "train.jsonl", "val.txt"]
+    moved = shutil.copytree(corpus, tmp_path / "moved")
+    assert len(shared_data(served.manifest, served.files, [moved, Path("more")], print)) == 3
+    put(corpus, {"val.txt": "changed"})
+    with pytest.raises(DataError, match=r"val\.txt has other content"):
+        shared_data(served.manifest, served.files, [], print)
+    assert run(["manifest", "sign", "run.toml", "--key", "key"]) == 3
+    assert missing_files(served.manifest, served.files) is None
+    shutil.rmtree(served.files)
+    assert "run.files is missing" in missing_files(served.manifest, served.files)
