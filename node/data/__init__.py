@@ -29,12 +29,9 @@ from atoll.protocol.sync.file_list import locate_text, parse_text_list
 
 from . import stdlib, text
 from .cache import ShardCache
-from .documents import Reader
 from .holdout import File, split
 from .pinning import pin_sharded, read_pinned
 from .selection import is_clutter
-from .streams import Source
-from .survey import select_local
 from .tokenizer import ByteTokenizer
 
 __all__ = ["Corpus", "File", "load", "pin", "size"]
@@ -82,10 +79,10 @@ def size(config: DataConfig, *, exact: bool = False) -> int:
 
 
 def load(config: DataConfig, context: int, cache: Path | None = None) -> Corpus:
-    """Read all local data of ``config`` into memory as bytes.
+    """Read a ``stdlib`` or ``text`` source into memory.
 
     Args:
-        config: The data. With ``source = "files"``, the documents are read without being compared with the index.
+        config: The data.
         context: The number of predicted bytes in a sequence.
         cache: A node's data cache. It may hold the pinned file list, and the files if ``config`` has no path.
 
@@ -93,11 +90,10 @@ def load(config: DataConfig, context: int, cache: Path | None = None) -> Corpus:
         DataError: The data is missing or differs from the pinned data, or either split is shorter than a sequence.
     """
     if config.is_sharded:
-        corpus = _load_documents(config)
-    else:
-        files = _pinned_files(config, ShardCache(cache) if cache is not None else None)
-        train, validation, held_out = _split(files, config)
-        corpus = Corpus(train, validation, config.files or list_hash(files), held_out)
+        raise DataError(f'data with source = "{config.source}" is read shard by shard; use open_samples() for it')
+    files = _pinned_files(config, ShardCache(cache) if cache is not None else None)
+    train, validation, held_out = _split(files, config)
+    corpus = Corpus(train, validation, config.files or list_hash(files), held_out)
     for name, part in (("training", corpus.train), ("validation", corpus.validation)):
         if len(part) < context + 1:
             raise DataError(
@@ -147,24 +143,6 @@ def _variants(files: list[File]) -> Iterator[list[File]]:
                 if names not in seen:
                     seen.add(names)
                     yield [File(name, file.data) for name, file in zip(names, kept, strict=True)]
-
-
-def _load_documents(config: DataConfig) -> Corpus:
-    if config.source != "files":
-        raise DataError(f'data with source = "{config.source}" cannot be loaded into memory; use local files of text')
-    joined = {"train": bytearray(), "validation": bytearray()}
-    selection = select_local(config)
-    for file in selection.files:
-        for chunk in Reader().read(Source(file.name, Path(str(file.path))), file.column or ""):
-            if not chunk.text:
-                raise DataError(f"{file.name} holds conversations or tokens, which cannot be loaded as bytes; use text")
-            joined[str(file.split)] += chunk.text.encode() + b"\0" * chunk.is_last
-    names = tuple(file.name for file in selection.files if file.split == "validation")
-    if not names:
-        train, validation, _ = _split([File("", bytes(joined["train"][:-1]))], config)
-    else:
-        train, validation = (np.frombuffer(data, np.uint8) for data in joined.values())
-    return Corpus(train, validation, config.files or "", names)
 
 
 def _split(files: list[File], config: DataConfig) -> tuple[NDArray[np.uint8], NDArray[np.uint8], tuple[str, ...]]:

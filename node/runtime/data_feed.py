@@ -280,7 +280,9 @@ class _Worker:
                     env=os.environ | {"HF_HUB_DISABLE_PROGRESS_BARS": "1", "PYTHONIOENCODING": "utf-8"},
                 )  # fmt: skip
             try:
-                await self._send(Setup(self._session.data.to_table(), folder and str(folder), str(self._cache.folder)))
+                await self._send(
+                    Setup(self._session.data.to_table(), str(folder) if folder else None, str(self._cache.folder))
+                )
             except BaseException:
                 await self.close()
                 raise
