@@ -15,35 +15,29 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import msgspec
-import numpy as np
 from blake3 import blake3
 
-from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.digest import BytesLike
-from atoll.protocol.base.errors import Fault, NonFinite, PeerMisbehaved, PeerSlow, StreamClosed
-from atoll.protocol.codecs import MAX_MAGNITUDE, Codec, averages_codec
+from atoll.protocol.base.errors import PeerMisbehaved, PeerSlow, StreamClosed
+from atoll.protocol.codecs import Codec
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
-from atoll.protocol.diloco.radial import NORM_BYTES, Directions
-from atoll.protocol.rules.averaged_chunk import Averaged, check, hash_chunk, pack, size_limit
-from atoll.protocol.rules.commits import bitmap, members_in
+from atoll.protocol.rules.averaged_chunk import Averaged, check, hash_chunk, size_limit
+from atoll.protocol.rules.commits import members_in
 from atoll.protocol.wire.messages import Digest, Member, Natural, Part, Seal, Signature, decode, encode
 from atoll.protocol.wire.transport import Stream, Transport
 
-from .contribution import Contribution, Witness
+from .contribution import Contribution
 
 PROTOCOL = "reduce/1"
-WINDOW = 8
-"""Chunks that a reducer works on at once; it reads nothing beyond them, so its memory is bounded."""
 HELLO_LIMIT = 256 * 1024
 ALIVE, CONTRIBUTION, AVERAGE, END = 0, 1, 2, 3
-_CHUNK = struct.Struct(">BI")
+FRAME_HEADER = struct.Struct(">BI")
 END_SIZE = 32
 """Bytes after the count in the frame that ends a direction: more than the smallest chunk of a sparse codec has."""
 
@@ -104,362 +98,6 @@ async def both(first: Coroutine[Any, Any, None], second: Coroutine[Any, Any, Non
             raise failure
 
 
-class Reducer:
-    """Averages one part. Contributions are added as whole, valid chunks only; whoever holds the window up for
-    ``silence`` seconds and those that a chunk may travel, or misses the cut-off, is left out from there on.
-
-    sink: called with each averaged chunk (index, bytes, hash).
-    refused: called with (member, reason, fault) when a member is left out for what it does not bring; the fault is
-    ``LOCAL`` unless it has had ``silence`` seconds for that. What it does wrong is raised by :meth:`accept`.
-    floor: ``Transport.now()`` before which silence proves nothing (the process itself was held up then).
-    silent: seconds since anything at all was heard from a member. Who has been silent for ``silence`` is dead, and is
-    not waited for: a part that is averaged anew because its reducer has died would else wait once more for what that
-    reducer owes as a member.
-    witness: told of each average.
-    """
-
-    def __init__(
-        self, transport: Transport, layout: ChunkLayout, codec: Codec, members: Sequence[Member], me: int, part: Part,
-        *, merging: Merging, silence: float, cutoff: float, sink: Callable[[int, bytes, bytes], None],
-        refused: Callable[[int, str, Fault], None], floor: Callable[[], float], silent: Callable[[int], float],
-        witness: Witness | None = None,
-    ) -> None:  # fmt: skip
-        self._transport = transport
-        self._layout = layout
-        self._codec = codec
-        self._averages_codec = averages_codec(codec.name)
-        self._members = list(members)
-        self._me = me
-        self._merging = merging
-        """Of the part's fragment."""
-        tensors = merging.part
-        self._directions = Directions(tensors, codec) if tensors is not None else None
-        self.part = part
-        self._silence = silence
-        self._cutoff = cutoff
-        self._sink = sink
-        self._refused = refused
-        self._floor = floor
-        self._silent = silent
-        self._witness = witness
-        self._began = transport.now()
-        room = max(cutoff - self._began, 0.0)
-        self._slack = min(silence, 0.55 * room)
-        """Seconds for which a minority may keep the others waiting, all of it together: T, but of a part that begins
-        late, as one that another has failed at, half of what is left, or the others' chunks would miss the cut-off."""
-        pace = max(room - 2 * silence, 0.0) / 2
-        self._travel = pace / max(part.count, 1)
-        """Seconds for which one chunk may be on its way: over a slow link that alone can be more than ``silence``. Half
-        of what is left until ``silence`` before the cut-off is twice the ideal transfer of the part."""
-        self._low = part.first
-        self._end = part.first + part.count
-        self._sums: dict[int, np.ndarray[Any, np.dtype[np.float32]]] = {}
-        self._spare: list[np.ndarray[Any, np.dtype[np.float32]]] = []
-        """Sums of chunks that are done, to be used again: fresh memory costs as much time as an addition."""
-        self._encoded = bytearray()
-        """Memory for the average that is being encoded."""
-        self._inside: dict[int, list[int]] = {}
-        self._locks: dict[int, asyncio.Lock] = {}
-        self._next = {i: part.first for i, member in enumerate(members) if member.weight and i != me}
-        self._delivered = dict.fromkeys(self._next, float("-inf"))
-        self._waited = dict.fromkeys(self._next, 0.0)
-        """Seconds for which each member, one of a minority, has kept all others waiting."""
-        self._stood = 0.0
-        """Seconds for which any minority has."""
-        self._out: set[int] = set()
-        self._barred: set[int] = set()
-        """Those of them that broke the protocol: their next streams are closed without a word."""
-        self._averages: dict[int, tuple[bytes, bytes]] = {}
-        """Each with its hash."""
-        self._connected: dict[int, Stream] = {}
-        self._adding: dict[asyncio.Task[None], int | None] = {}
-        self._closed = False
-        self._arrived = Wakeup()
-        """A contribution was added, or its member left out."""
-        self._averaged = Wakeup()
-        """A chunk was averaged, or a member left out, or all is over."""
-
-    def _leave_out(self, member: int, reason: str) -> None:
-        if member not in self._out:
-            self._out.add(member)
-            fault = Fault.SLOW if member in self._connected else Fault.GONE
-            # A part that began late, or whose reducer was held up, goes on without members that have had less than T.
-            had = self._transport.now() - max(self._began, self._floor())
-            to_blame = max(had, self._silent(member)) >= self._silence
-            self._refused(member, reason, fault if to_blame else Fault.LOCAL)
-            self._arrived.pulse()
-            self._averaged.pulse()
-
-    def _bar(self, member: int) -> None:
-        self._out.add(member)
-        self._barred.add(member)
-        self._arrived.pulse()
-        self._averaged.pulse()
-
-    async def _add(
-        self, member: int, index: int, payload: BytesLike, noted: Callable[[], object] | None = None
-    ) -> None:
-        """Add a contribution, whole and once. noted: called beside that, for each that came in its turn.
-
-        It runs to its end in a task of its own even if the member's stream breaks meanwhile: a thread that adds cannot
-        be called back, and the books must say what it did."""
-        task = asyncio.get_running_loop().create_task(self._add_whole(member, index, payload, noted))
-        self._adding[task] = member
-        task.add_done_callback(self._added)
-        await asyncio.shield(task)
-
-    def _added(self, task: asyncio.Task[None]) -> None:
-        self._adding.pop(task, None)
-        if not task.cancelled():
-            task.exception()  # raised where it is awaited, if anybody still waits
-
-    async def _add_whole(self, member: int, index: int, payload: BytesLike, noted: Callable[[], object] | None) -> None:
-        async with self._locks.setdefault(index, asyncio.Lock()):
-            if member in self._out or index < self._low:
-                raise PeerMisbehaved(f"chunk {index} came after it was averaged without it")
-            if member in self._next and self._next[member] != index:
-                if noted is not None:
-                    noted()
-                return  # it came over an earlier stream already
-            into = self._sums.get(index)
-            if into is None:
-                into = self._sums[index] = self._fresh(self._layout.size(index))
-            weight = float(self._merging.weight(self._members[member]))
-
-            def add() -> None:
-                if noted is not None:
-                    noted()
-                if self._directions is not None:
-                    self._directions.add(member, index, payload, weight, into)
-                else:
-                    self._codec.accumulate(payload, weight, into)
-
-            await self._transport.offload(add)
-            self._inside.setdefault(index, []).append(member)
-            if member in self._next:
-                self._next[member] = index + 1
-                self._delivered[member] = self._transport.now()
-        self._arrived.pulse()
-
-    def _fresh(self, size: int) -> np.ndarray[Any, np.dtype[np.float32]]:
-        for i, spare in enumerate(self._spare):
-            if spare.size == size:
-                del self._spare[i]
-                spare.fill(0)
-                return spare
-        return np.zeros(size, np.float32)
-
-    def close(self) -> None:
-        """End all streams: the round is over. Idempotent."""
-        self._closed = True
-        for stream in self._connected.values():
-            task = asyncio.get_running_loop().create_task(stream.close())
-            self._adding[task] = None
-            task.add_done_callback(self._added)
-        self._averaged.pulse()
-
-    async def run(self, own: Contribution | None) -> None:
-        """Average chunk after chunk. own: this member's own contribution, encoded as it would be sent; it passes
-        through the codec like everyone's."""
-        encoded = bytearray() if own is None else _memory(self._codec, self._layout)
-        self._encoded = _memory(self._averages_codec, self._layout)
-        for index in range(self._low, self._end):
-            if own is not None:
-                await self._add(self._me, index, await self._transport.offload(own, index, encoded))
-            since = self._transport.now()
-            while missing := [m for m, upto in self._next.items() if upto <= index and m not in self._out]:
-                now = self._transport.now()
-                few = 2 * len(missing) <= len(self._next)
-                # Half of the others at most, all of them together: when more are slow, it is the links.
-                paced = 2 * len(self._out.union(missing) & self._next.keys()) <= len(self._next)
-                late = paced and self._stood > self._slack + self._travel and now > self._due(index)
-                left = self._silence / 4
-                for member in missing:
-                    waited = now - max(since, self._delivered[member], self._floor())
-                    silent = self._silent(member)
-                    patience = self._silence + self._travel
-                    if waited > patience:
-                        self._leave_out(member, f"no chunk {index} in {patience:.1f} s")
-                    elif silent > self._silence:
-                        self._leave_out(member, f"nothing from it in {self._silence:.1f} s, chunk {index} is due")
-                    elif now > self._cutoff:
-                        self._leave_out(member, f"no chunk {index} before the round's cut-off")
-                    elif late and self._waited[member] > self._share:
-                        self._leave_out(member, f"no chunk {index} in time for the rest to come")
-                    elif paced:
-                        # To the moment: of several who take turns each would have that much more.
-                        stands = self._slack + self._travel - self._stood
-                        left = min(left, max(stands, self._share - self._waited[member], self._due(index) - now))
-                    left = min(left, patience - waited, self._silence - silent)
-                if all(member in self._out for member in missing):
-                    break
-                await self._arrived.wait(max(left, self._silence / 100))
-                if few:
-                    waited = max(self._transport.now() - max(now, self._floor()), 0.0)
-                    self._stood += waited
-                    for member in missing:
-                        self._waited[member] += waited
-            await self._finish(index)
-
-    @property
-    def _share(self) -> float:
-        """Seconds for which a member may keep the others waiting where all have waited for too long: whoever has taken
-        no more of that is not to blame for it."""
-        return self._slack / max(len(self._next), 1)
-
-    def _due(self, index: int) -> float:
-        """When a chunk is late: T, and then what this one and those before it may travel. Who is slower leaves the
-        others no time for their chunks."""
-        return self._began + self._slack + self._travel * (index + 1 - self.part.first)
-
-    async def _finish(self, index: int) -> None:
-        async with self._locks.setdefault(index, asyncio.Lock()):
-            inside = sorted(self._inside.get(index, []))
-            weight = self._merging.total(self._members, inside)
-            total = self._sums.pop(index, None)
-            contributors = bitmap(inside, len(self._members))
-            norms = self._directions.norms(index, inside) if self._directions is not None else None
-            if weight and total is not None:
-                average, digest = await self._transport.offload(
-                    self._average, index, contributors, weight, total, norms
-                )
-                self._spare.append(total)
-                if self._witness is not None:
-                    await self._transport.offload(self._witness.averaged, index, list(self._inside[index]), digest)
-            else:
-                average = pack(index, contributors, weight, b"", norms)
-                digest = hash_chunk(average)
-            self._inside.pop(index, None)
-            self._low = index + 1
-        self._locks.pop(index, None)
-        self._averages[index] = average, digest
-        self._sink(index, average, digest)
-        self._averaged.pulse()
-
-    def _average(
-        self, index: int, contributors: bytes, weight: int, total: np.ndarray[Any, np.dtype[np.float32]],
-        norms: bytes | None,
-    ) -> tuple[bytes, bytes]:  # fmt: skip
-        total /= np.float32(weight)
-        try:
-            payload = self._averages_codec.encode(total, self._encoded)
-        except NonFinite:
-            # Each contribution was within the codec's bound; rounding may take their mean a hair beyond it.
-            np.clip(total, -MAX_MAGNITUDE, MAX_MAGNITUDE, out=total)
-            payload = self._averages_codec.encode(total, self._encoded)
-        average = pack(index, contributors, weight, payload, norms)
-        return average, hash_chunk(average)
-
-    # --- one member's stream -------------------------------------------------------------------------------------
-
-    async def accept(self, member: int, stream: Stream, hello: Hello, roster_id: bytes) -> None:
-        """Serve one member's stream to its end. Raises StreamClosed when it breaks, and PeerMisbehaved when the member
-        breaks the rules: it is left out from there on. A second stream beside one that lives is refused alone, with
-        PeerSlow."""
-        if (hello.first, hello.count) != (self.part.first, self.part.count):
-            raise PeerMisbehaved(f"part {hello.first}+{hello.count} is not mine", stream.peer)
-        if not self.part.first <= hello.have <= self._end:
-            raise PeerMisbehaved(f"chunk {hello.have} is outside the part", stream.peer)
-        if member in self._barred:
-            raise StreamClosed(f"{stream.peer} broke the protocol on an earlier stream")
-        self._check_open()  # who still wants averages fetches them by their hashes
-        other = self._connected.get(member)
-        if other is not None and self._transport.now() - other.last_heard < self._silence / 2:
-            # Honest peers do that, too, when the first has broken on their side alone.
-            raise PeerSlow("two streams for one part, the first not closed")
-        if other is not None:
-            await other.close()
-        self._connected[member] = stream
-        try:
-            # What an earlier stream brought is still being added: only then is it known what comes next.
-            await asyncio.gather(*(t for t, m in self._adding.items() if m == member), return_exceptions=True)
-            due = self._end if member in self._out else self._next.get(member, self._end)
-            await stream.send(encode(Welcome(roster_id, due)))
-            written = asyncio.Event()
-            await both(self._read(member, stream, written), self._write(stream, hello.have, written))
-        except PeerMisbehaved:
-            self._bar(member)
-            raise
-        finally:
-            if self._connected.get(member) is stream:
-                del self._connected[member]
-
-    async def _read(self, member: int, stream: Stream, written: asyncio.Event) -> None:
-        """One member's contributions, to their end; and that nothing follows until a little after the last average."""
-        await self._take(member, stream)
-        reading = asyncio.get_running_loop().create_task(_nothing_more(stream))
-        try:
-            while not reading.done():
-                await asyncio.wait([reading], timeout=self._silence / 4)
-                if written.is_set():
-                    break
-            if reading.done():
-                reading.result()
-        finally:
-            reading.cancel()
-            await asyncio.gather(reading, return_exceptions=True)
-
-    async def _take(self, member: int, stream: Stream) -> None:
-        norms = NORM_BYTES * self._merging.most_norms
-        limit = _CHUNK.size + max(norms + self._codec.encoded_size(self._layout.chunk), END_SIZE)
-        count, sent = 0, Sent()
-        while True:
-            frame = await stream.receive_view(limit)
-            self._check_present(member, stream)
-            kind, index = _unpack(frame, stream)
-            if kind == END:
-                if index != count or frame[_CHUNK.size :] != sent.digest():
-                    raise PeerMisbehaved("an end that does not fit what was sent", stream.peer)
-                upto = self._next.get(member, self._end)
-                if upto < self._end and member not in self._out:
-                    raise PeerMisbehaved(f"the end after chunk {upto - 1} of a part up to {self._end - 1}", stream.peer)
-                return
-            if kind != CONTRIBUTION or member not in self._next:
-                raise PeerMisbehaved(f"frame of kind {kind} from a member that owes none", stream.peer)
-            if index != self._next[member] or index >= self._end:
-                raise PeerMisbehaved(f"chunk {index} where {self._next[member]} was due", stream.peer)
-            count += 1
-            while index >= self._low + WINDOW and member not in self._out:
-                await self._averaged.wait(self._silence)
-                self._check_open()
-                self._check_present(member, stream)
-            if member in self._out:
-                # It may keep receiving; what it still sends is read and dropped, so that its stream never jams.
-                await _drain(stream, limit, self._end - index)
-                return
-            try:
-                payload = frame[_CHUNK.size :]
-                await self._add(member, index, payload, partial(_note, sent, frame[: _CHUNK.size], payload))
-            except PeerMisbehaved as error:
-                if member in self._out:
-                    await _drain(stream, limit, self._end - index)
-                    return
-                raise PeerMisbehaved(str(error), stream.peer) from None
-
-    def _check_open(self) -> None:
-        if self._closed:
-            raise StreamClosed("the round is over")
-
-    def _check_present(self, member: int, stream: Stream) -> None:
-        """What an earlier stream brought and was not being added when the next one began comes again over that."""
-        if self._connected.get(member) is not stream:
-            raise StreamClosed("another stream has taken its place")
-
-    async def _write(self, stream: Stream, have: int, written: asyncio.Event) -> None:
-        sent = Sent()
-        for index in range(have, self._end):
-            while index not in self._averages:
-                await self._averaged.wait(self._silence / 3)
-                self._check_open()
-                if index not in self._averages:
-                    await stream.send(bytes([ALIVE]))
-            start, (average, digest) = _CHUNK.pack(AVERAGE, index), self._averages[index]
-            sent.add(start, digest)
-            await stream.send(start, average)
-        await stream.send(_CHUNK.pack(END, self._end - have) + sent.digest())
-        written.set()
-
-
 @dataclass
 class Progress:
     """How far a member is with one part at one reducer, over all its streams."""
@@ -507,12 +145,12 @@ async def exchange(
         count, sent = 0, Sent()
 
         # While one chunk is on its way the next is encoded; no more than one, so that memory stays bounded.
-        memory = [_memory(codec, layout) for _ in range(2 if own is not None else 0)]
+        memory = [chunk_buffer(codec, layout) for _ in range(2 if own is not None else 0)]
 
         def prepare(index: int) -> tuple[bytes, BytesLike]:
             assert own is not None
-            start, payload = _CHUNK.pack(CONTRIBUTION, index), own(index, memory[index % 2])
-            _note(sent, start, payload)
+            start, payload = FRAME_HEADER.pack(CONTRIBUTION, index), own(index, memory[index % 2])
+            record_chunk(sent, start, payload)
             return start, payload
 
         indices = range(max(welcome.next, hello.first), progress.end if own is not None else 0)
@@ -529,17 +167,17 @@ async def exchange(
             if ahead is not None:
                 ahead.cancel()
                 await asyncio.gather(ahead, return_exceptions=True)
-        await stream.send(_CHUNK.pack(END, count) + sent.digest())
+        await stream.send(FRAME_HEADER.pack(END, count) + sent.digest())
         progress.written = True
 
     async def read() -> None:
-        limit = _CHUNK.size + max(size_limit(codec, layout.chunk, len(members), merging), END_SIZE)
+        limit = FRAME_HEADER.size + max(size_limit(codec, layout.chunk, len(members), merging), END_SIZE)
         count, sent = 0, Sent()
 
         def take(frame: bytes | memoryview, index: int) -> tuple[Averaged, bytes, bytes]:
-            data = bytes(frame[_CHUNK.size :])
+            data = bytes(frame[FRAME_HEADER.size :])
             digest = hash_chunk(data)
-            sent.add(frame[: _CHUNK.size], digest)
+            sent.add(frame[: FRAME_HEADER.size], digest)
             averaged = check(data, index, members, codec, layout.size(index), merging)
             return averaged, data, digest
 
@@ -551,10 +189,10 @@ async def exchange(
                         frame = await stream.receive_view(limit)
             except TimeoutError:
                 raise PeerSlow(f"all averages of a part, and no end in {silence:.1f} s") from None
-            kind, index = _unpack(frame, stream)
+            kind, index = unpack_header(frame, stream)
             due = progress.due
             if kind == END:
-                if (index, due) != (count, progress.end) or frame[_CHUNK.size :] != sent.digest():
+                if (index, due) != (count, progress.end) or frame[FRAME_HEADER.size :] != sent.digest():
                     raise PeerMisbehaved("an end that does not fit what was sent", stream.peer)
                 return
             if kind != AVERAGE or index != due or due >= progress.end:
@@ -570,44 +208,32 @@ async def exchange(
     await both(read(), write())
     try:
         async with asyncio.timeout(silence):
-            await _nothing_more(stream)
+            await expect_close(stream)
     except TimeoutError:
         pass  # that it does not close is its own loss
 
 
-def _memory(codec: Codec, layout: ChunkLayout) -> bytearray:
+def chunk_buffer(codec: Codec, layout: ChunkLayout) -> bytearray:
     """For one encoded chunk: each is written to the same, since fresh memory must be cleared first."""
     return bytearray(codec.encoded_size(min(layout.chunk, layout.parameters)))
 
 
-async def _nothing_more(stream: Stream) -> None:
+async def expect_close(stream: Stream) -> None:
     """After an explicit end: wait for the other side to close. Raises :class:`PeerMisbehaved` for anything else."""
     try:
-        frame = await stream.receive_view(_CHUNK.size)
+        frame = await stream.receive_view(FRAME_HEADER.size)
     except StreamClosed:
         return
     raise PeerMisbehaved(f"{len(frame)} bytes after the end", stream.peer)
 
 
-def _note(sent: Sent, start: BytesLike, payload: BytesLike) -> None:
+def record_chunk(sent: Sent, start: BytesLike, payload: BytesLike) -> None:
     """A contribution was sent, or has come; CPU-heavy."""
     sent.add(start, blake3(payload).digest())
 
 
-def _unpack(frame: bytes | memoryview, stream: Stream) -> tuple[int, int]:
-    if len(frame) < _CHUNK.size:
+def unpack_header(frame: bytes | memoryview, stream: Stream) -> tuple[int, int]:
+    if len(frame) < FRAME_HEADER.size:
         raise PeerMisbehaved(f"a reduce frame of {len(frame)} bytes", stream.peer)
-    kind, index = _CHUNK.unpack_from(frame)
+    kind, index = FRAME_HEADER.unpack_from(frame)
     return kind, index
-
-
-async def _drain(stream: Stream, limit: int, frames: int) -> None:
-    """Read what a member that was left out still sends: its chunks, at most so many, and its end."""
-    try:
-        for _ in range(frames):
-            frame = await stream.receive_view(limit)
-            if len(frame) >= _CHUNK.size and frame[0] == END:
-                return
-    except StreamClosed:
-        return
-    raise PeerMisbehaved(f"more than the {frames} frames that a member may still send", stream.peer)

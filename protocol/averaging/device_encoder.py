@@ -21,7 +21,7 @@ from atoll.protocol.rules.commits import members_in
 from atoll.protocol.wire.messages import Body
 
 from .contribution import Contribution
-from .island import Snapshot
+from .snapshot import Snapshot
 
 Floats = NDArray[np.float32]
 

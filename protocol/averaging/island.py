@@ -8,7 +8,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import msgspec
 import numpy as np
@@ -16,8 +15,10 @@ from numpy.typing import NDArray
 
 from atoll.protocol.wire.messages import Span
 
-if TYPE_CHECKING:
-    from .device_encoder import Encoder
+from .device_encoder import Encoder
+from .snapshot import Snapshot
+
+__all__ = ["Island", "Progress", "Run", "Snapshot"]
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -37,18 +38,6 @@ class Progress(msgspec.Struct, frozen=True):
     """Training loss of the latest steps, nats per token."""
     fields: dict[str, float] = msgspec.field(default_factory=dict)
     """More for the event log (learning rate, memory, …)."""
-
-
-@dataclass(frozen=True)
-class Snapshot:
-    """What a frozen island holds: the counters at the moment of the freeze (see :class:`Progress`)."""
-
-    steps: int
-    tokens: int
-    units: int
-    leased: int
-    stopped: float = 0.0
-    """Seconds for which training stood still for it; 0 where it stands still anyway."""
 
 
 @dataclass(frozen=True)

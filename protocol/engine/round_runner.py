@@ -14,7 +14,8 @@ from atoll.protocol.averaging.all_reduce import HELLO_LIMIT, Hello
 from atoll.protocol.averaging.device_encoder import Encoded
 from atoll.protocol.averaging.in_flight import Flight, Limbo
 from atoll.protocol.averaging.island import Snapshot
-from atoll.protocol.averaging.round import Round, Surroundings
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.averaging.round_state import Surroundings
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, PeerSlow, RoundVoid
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.commits import check_seal

@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from atoll.protocol.averaging.all_reduce import HELLO_LIMIT, PROTOCOL, WINDOW, Hello, Progress, Reducer, exchange
+from atoll.protocol.averaging.all_reduce import HELLO_LIMIT, PROTOCOL, Hello, Progress, exchange
+from atoll.protocol.averaging.reducer import WINDOW, Reducer
 from atoll.protocol.base.errors import Fault, StreamClosed
 from atoll.protocol.codecs import Codec, averages_codec, get_codec
 from atoll.protocol.diloco.layout import ChunkLayout

@@ -10,8 +10,9 @@ import msgspec
 import numpy as np
 import pytest
 
+from atoll.protocol.averaging.all_reduce import Progress
 from atoll.protocol.averaging.island import Snapshot
-from atoll.protocol.averaging.round import Progress, Round
+from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.engine.peer import Peer

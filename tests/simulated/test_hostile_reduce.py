@@ -14,8 +14,10 @@ import pytest
 
 from atoll.protocol.averaging import all_reduce as reduce
 from atoll.protocol.averaging.all_reduce import PROTOCOL, Hello
+from atoll.protocol.averaging.reassignment import MAX_REDUCED
+from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.averaging.roster_builder import Calling, make_seal
-from atoll.protocol.averaging.round import MAX_REDUCED, Round
+from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.errors import StreamClosed
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.sim.network import SimTransport
@@ -310,7 +312,7 @@ def test_who_brings_each_chunk_at_the_last_moment(role: str, monkeypatch: pytest
     for name in HONEST:
         swarm.add(name)
     slow = swarm.hosts["p2"].peer_id
-    exchange, accept = reduce.exchange, reduce.Reducer.accept
+    exchange, accept = reduce.exchange, Reducer.accept
 
     def delay(stream: Stream, kind: int) -> None:
         send, sent = stream.send, [0]
@@ -328,13 +330,13 @@ def test_who_brings_each_chunk_at_the_last_moment(role: str, monkeypatch: pytest
             delay(stream, reduce.CONTRIBUTION)
         await exchange(stream, *args, transport=transport, **more)
 
-    async def average(self: reduce.Reducer, member: int, stream: Stream, *args: Any) -> None:
+    async def average(self: Reducer, member: int, stream: Stream, *args: Any) -> None:
         if role == "reducer" and self._transport.peer_id == slow:
             delay(stream, reduce.AVERAGE)
         await accept(self, member, stream, *args)
 
     monkeypatch.setattr("atoll.protocol.averaging.round.exchange", contribute)
-    monkeypatch.setattr(reduce.Reducer, "accept", average)
+    monkeypatch.setattr(Reducer, "accept", average)
 
     async def main() -> None:
         await asyncio.sleep(0.001)
@@ -430,7 +432,7 @@ def test_a_reducer_that_stands_still_and_then_holds_up_its_successor(monkeypatch
     for name in [*HONEST, HOSTILE]:
         swarm.add(name)
     hostile, loop = swarm.hosts[HOSTILE].peer_id, swarm.network.loop
-    exchange, accept = reduce.exchange, reduce.Reducer.accept
+    exchange, accept = reduce.exchange, Reducer.accept
 
     async def never(count: int) -> None:
         await asyncio.sleep(LIMIT)
@@ -441,13 +443,13 @@ def test_a_reducer_that_stands_still_and_then_holds_up_its_successor(monkeypatch
             hold_back(stream, reduce.CONTRIBUTION, never)
         await exchange(stream, hello, *args, transport=transport, **more)
 
-    async def average(self: reduce.Reducer, member: int, stream: Stream, hello: Hello, *args: Any) -> None:
+    async def average(self: Reducer, member: int, stream: Stream, hello: Hello, *args: Any) -> None:
         if self._transport.peer_id == hostile and hello.seal.coordinator != hostile:
             hold_back(stream, reduce.AVERAGE, never)
         await accept(self, member, stream, hello, *args)
 
     monkeypatch.setattr("atoll.protocol.averaging.round.exchange", contribute)
-    monkeypatch.setattr(reduce.Reducer, "accept", average)
+    monkeypatch.setattr(Reducer, "accept", average)
 
     async def main() -> None:
         await asyncio.sleep(0.001)
@@ -501,7 +503,7 @@ def test_a_leader_that_has_all_averaged_again_and_again(monkeypatch: pytest.Monk
     for name in [*HONEST, HOSTILE]:
         swarm.add(name)
     hostile, most, given = swarm.hosts[HOSTILE].peer_id, [0], [0]
-    average = reduce.Reducer._average
+    average = Reducer._average
 
     class Again(Round):
         async def _lead(self) -> None:
@@ -520,13 +522,13 @@ def test_a_leader_that_has_all_averaged_again_and_again(monkeypatch: pytest.Monk
             super()._hold(index, data, digest)
             most[0] = max(most[0], len(self.held) - 2 * len(self.chunks))
 
-    def another(self: reduce.Reducer, index: int, contributors: bytes, weight: int, total: Any, norms: Any) -> Any:
+    def another(self: Reducer, index: int, contributors: bytes, weight: int, total: Any, norms: Any) -> Any:
         if self._transport.peer_id == hostile:
             total *= np.float32(1 + given[0] / 100)
         return average(self, index, contributors, weight, total, norms)
 
     monkeypatch.setattr("atoll.protocol.engine.round_runner.Round", Again)
-    monkeypatch.setattr(reduce.Reducer, "_average", another)
+    monkeypatch.setattr(Reducer, "_average", another)
 
     async def main() -> None:
         while given[0] < 8 and swarm.network.loop.time() < LIMIT:
