@@ -11,9 +11,11 @@ from .island import Progress, Snapshot
 
 
 def early(fragment: int, due: int, fragments: int, inner_steps: int) -> int:
-    """Inner steps by which a peer's first contribution to a fragment comes early, when ``due`` is the next fragment at
-    the moment in which it begins: so that the rounds are spread over H steps from the first one on. The last in order
-    is not early."""
+    """Return how many inner steps early a peer's first contribution to ``fragment`` is due.
+
+    Staggering the first contributions spreads the rounds evenly over ``inner_steps`` from the start. ``due`` is the
+    next fragment to be averaged when the peer starts. The last fragment in turn is not early.
+    """
     turn = (fragment - due) % fragments
     return inner_steps - (turn + 1) * inner_steps // fragments
 
@@ -26,43 +28,45 @@ class _Counts:
 
 
 class Accounts:
-    """What one peer has done since its last contribution to each fragment: steps, tokens and sample units.
+    """Counts the steps, tokens and sample units that a peer has trained since it last contributed to each fragment.
 
-    The island has counters of its own (:class:`.island.Progress`), out of which every commit takes the share in which
-    this peer's contribution was averaged. With one fragment they are the account. With more, they tell what was done
-    since the last commit of any fragment; what was done before, and that fragment has not handed over, stands here.
+    The island keeps its own counters (:class:`.island.Progress`), and every commit subtracts from them the share of
+    this peer's contribution that it averaged. With one fragment those counters are enough. With several, they only
+    cover the work since the last commit of any fragment, so this class stores the older work that each fragment has not
+    contributed yet.
     """
 
     def __init__(self, layout: ChunkLayout, inner_steps: int) -> None:
         self._layout = layout
         self.inner_steps = inner_steps
-        """H, as it is in force."""
+        """The number of inner steps per round that currently applies."""
         self.clear(0)
 
     def clear(self, due: int) -> None:
-        """All progress is gone, or there was none: begin anew, ``due`` being the fragment of the next round."""
+        """Reset all counts, at the start or after progress was lost. ``due`` is the fragment of the next round."""
         count = self._layout.fragments
         self._more = [_Counts() for _ in range(count)]
         self._ages = [0] * count
         self._short = [0] * count
-        """Steps by which each contribution has been shortened."""
+        """Per fragment, the steps by which its stale contribution has been shortened."""
         self._before = [0] * count
-        """Steps of it that were made before the fragment's last commit."""
+        """Per fragment, the uncommitted steps that were taken before its last commit."""
         self._early = [early(fragment, due, count, self.inner_steps) for fragment in range(count)]
 
     def progress(self, of: Progress, fragment: int) -> Progress:
-        """The island's progress, as it counts for one fragment."""
+        """Return the island's progress as it counts for one fragment."""
         more = self._more[fragment]
         if not (more.steps or more.tokens or more.units):
             return of
-        # Below 0 by what an island that died had lost to this fragment already, and now to all.
+        # A sum is negative if this fragment had already written off work that a dead island then lost for all
+        # fragments.
         return Progress(
             max(of.steps + more.steps, 0), max(of.tokens + more.tokens, 0), max(of.units + more.units, 0), of.leased,
             of.step_time, of.loss, of.fields,
         )  # fmt: skip
 
     def snapshot(self, of: Snapshot, fragment: int) -> Snapshot:
-        """The counters of a frozen island, as they count for one fragment."""
+        """Return the counters of a frozen island as they count for one fragment."""
         more = self._more[fragment]
         return Snapshot(
             max(of.steps + more.steps, 0), max(of.tokens + more.tokens, 0), max(of.units + more.units, 0), of.leased,
@@ -70,37 +74,46 @@ class Accounts:
         )  # fmt: skip
 
     def total(self, of: Snapshot, fragment: int) -> tuple[int, int, int]:
-        """Steps, tokens and units of :meth:`snapshot`, below 0 where they are: no commit of another fragment changes
-        what these are of a given moment."""
+        """Return the steps, tokens and units of :meth:`snapshot` without clamping them at 0.
+
+        For a given moment these totals stay the same when another fragment is committed.
+        """
         more = self._more[fragment]
         return of.steps + more.steps, of.tokens + more.tokens, of.units + more.units
 
     def wanting(self, steps: int, fragment: int) -> int:
-        """Inner steps until this peer has done its part for a round of that fragment: H since its last contribution,
-        and fewer for the first. steps: those that it has done, as they count for that fragment."""
+        """Return how many more inner steps this peer needs before it is ready for a round of ``fragment``.
+
+        The target is ``inner_steps`` since the last contribution, or fewer for the first one. ``steps`` is the number
+        already taken, as counted for this fragment.
+        """
         return max(self.inner_steps - self._early[fragment] - steps, 0)
 
     def age(self, fragment: int) -> int:
-        """Rounds of a fragment that have missed what this peer has for it (:mod:`atoll.protocol.diloco.staleness`)."""
+        """Return how many rounds of ``fragment`` in a row missed this peer's work
+        (:mod:`atoll.protocol.diloco.staleness`)."""
         return self._ages[fragment]
 
     def length(self, steps: int, fragment: int) -> tuple[int, int]:
-        """Of a contribution of so many steps: the length of its Δ, in steps, and those since the fragment's last
-        commit (:meth:`atoll.protocol.diloco.staleness.Stale.share`)."""
+        """Measure a contribution of ``steps`` steps for :meth:`atoll.protocol.diloco.staleness.Stale.share`.
+
+        Returns:
+            The length of its pseudo-gradient in steps, and the steps taken since the fragment's last commit.
+        """
         return max(steps - self._short[fragment], 0), max(steps - self._before[fragment], 0)
 
     def shorten(self, steps: int, fragment: int, share: float) -> None:
-        """The Δ of a contribution of so many steps has been shortened to that share."""
+        """Record that the pseudo-gradient of a contribution of ``steps`` steps was scaled down to ``share``."""
         length, _ = self.length(steps, fragment)
         self._short[fragment] = steps - round(length * share)
 
     def grow_old(self, fragment: int, missed: bool) -> int:
-        """A round of that fragment is over, and has missed it or not; its age then."""
+        """Record whether a finished round of ``fragment`` missed this peer's work, and return the new age."""
         self._ages[fragment] = self._ages[fragment] + 1 if missed else 0
         return self._ages[fragment]
 
     def unmerged(self, of: Progress) -> int:
-        """Tokens that have not been averaged: each in the share of the model in which it has not."""
+        """Return the tokens not yet averaged, weighting each fragment's count by its share of the model."""
         shares = [self._layout.fragment(f).parameters / self._layout.parameters for f in range(len(self._more))]
         return round(sum(share * self.progress(of, number).tokens for number, share in enumerate(shares)))
 
@@ -108,15 +121,21 @@ class Accounts:
         self, fragment: int, share: float, now: Snapshot, of: Snapshot | None, *, overwrite: bool = False,
         total: tuple[int, int, int] | None = None, leases: bool = False,
     ) -> None:  # fmt: skip
-        """A commit has averaged a share (0 … 1) of this peer's contribution to a fragment.
+        """Record that a commit averaged a share of this peer's contribution to a fragment.
 
-        now: the island's counters at the moment in which the commit reaches it. of: those that the share is of, where
-        steps have been made since (see :func:`atoll.protocol.diloco.overlap.left`). The island takes the same share out
-        of its own counters; for the other fragments that moves to here. overwrite: the steps made since are lost to
-        this fragment, in the same share. They stay in the island's counters, for it may die before what it has learnt
-        is written down.
-        total: what :meth:`total` was at the freeze that ``of`` tells of; it is what counts where other fragments have
-        been committed in between. leases: it granted leases alone.
+        The island subtracts the same share from its own counters. For the other fragments that work is still
+        uncommitted, so it moves into this object.
+
+        Args:
+            fragment: The fragment that was committed.
+            share: The share of the contribution that was averaged, from 0 to 1.
+            now: The island's counters when the commit reaches it.
+            of: The counters that ``share`` refers to, if training went on after the freeze (see
+                :func:`atoll.protocol.diloco.overlap.left`).
+            overwrite: Whether this fragment loses the same share of the steps taken since the freeze. They stay in the
+                island's counters, because the island may die before what it learned is saved.
+            total: The value of :meth:`total` at the freeze. It is needed if other fragments were committed since.
+            leases: Whether the commit only granted leases.
         """
         for number, more in enumerate(self._more):
             for at, name in enumerate(("steps", "tokens", "units")):

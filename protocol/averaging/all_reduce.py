@@ -1,14 +1,18 @@
-"""Butterfly reduction of one fragment: each part is averaged by one member, over one duplex stream a pair.
+"""Butterfly all-reduce of one fragment: the stream format and the member's side.
 
-Frames of a reduce stream, after the opener's :class:`Hello` and the reducer's :class:`Welcome`: kind u8, then
- 0 nothing: a sign of life while there is nothing to send
- 1 index u32, payload: the opener's contribution to a chunk, encoded in the run's codec; where tensors are merged by
-   norms and directions (:mod:`atoll.protocol.diloco.radial`) after the norms of the tensors in it
- 2 index u32, averaged chunk: the reducer's answer (see :mod:`atoll.protocol.rules.averaged_chunk`)
- 3 count u32, BLAKE3 over the chunks sent in this direction since the stream began, each as its first five bytes and the
-   BLAKE3 of the rest (:class:`Sent`): the explicit end
-Chunks come in order, each once. Reading never waits for writing: every direction has its own task. After both ends the
-reducer closes the stream, a little later; anything else that comes after an end is misbehaviour.
+The fragment is cut into partitions, and one member (:class:`.reducer.Reducer`) averages each. Every other member opens
+one duplex stream per partition. After the member's :class:`Hello` and the reducer's :class:`Welcome`, each frame starts
+with a u8 kind:
+
+- 0, no body: a keep-alive while there is nothing to send.
+- 1, index u32, payload: the member's contribution to a chunk, encoded with the run's codec. With radial merging
+  (:mod:`atoll.protocol.diloco.radial`) the norms of the chunk's tensors come first.
+- 2, index u32, averaged chunk: the reducer's answer (see :mod:`atoll.protocol.rules.averaged_chunk`).
+- 3, count u32, hash: the end of this direction. The hash is BLAKE3 over the chunks sent in this direction of this
+  stream, each represented by its first five bytes and the BLAKE3 of the rest (:class:`Sent`).
+
+Chunks are sent in order, once each. Each direction has its own task, so reading never waits for writing. The reducer
+closes the stream shortly after both end frames. Anything sent after an end frame is a protocol violation.
 """
 
 from __future__ import annotations
@@ -39,18 +43,20 @@ HELLO_LIMIT = 256 * 1024
 ALIVE, CONTRIBUTION, AVERAGE, END = 0, 1, 2, 3
 FRAME_HEADER = struct.Struct(">BI")
 END_SIZE = 32
-"""Bytes after the count in the frame that ends a direction: more than the smallest chunk of a sparse codec has."""
+"""Bytes that follow the count in an end frame. This can exceed the size of a sparse codec's smallest chunk."""
 
 
 class Sent:
-    """What went in one direction of a stream: its end says how many chunks, and their hash. Of averages the hash is
-    known, so that nobody hashes one again for each member that it goes to."""
+    """A running hash of the chunks sent in one direction of a stream, which the end frame carries.
+
+    It takes each chunk's hash rather than its bytes, so an average is not hashed again for every recipient.
+    """
 
     def __init__(self) -> None:
         self._hash = blake3()
 
     def add(self, start: BytesLike, digest: bytes) -> None:
-        """A chunk: kind and index as they stand in the frame, and the hash of the rest."""
+        """Add a chunk, given as its frame header (kind and index) and the hash of the rest of the frame."""
         self._hash.update(start)
         self._hash.update(digest)
 
@@ -59,30 +65,32 @@ class Sent:
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """First frame of a reduce stream, from the member to the reducer. It carries the roster, so that a reducer
-    whom the coordinator's own message has not reached yet can begin."""
+    """The first frame of a reduce stream, sent by the member to the reducer.
+
+    It carries the signed roster, so the reducer can start even if the coordinator's message has not reached it yet.
+    """
 
     seal: Seal
     signature: Signature
     first: Natural
     count: Natural
     have: Natural
-    """Index of the first averaged chunk that the member still wants."""
+    """The index of the first averaged chunk that the member still needs."""
 
 
 class Welcome(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """The reducer's answer."""
+    """The reducer's reply to :class:`Hello`."""
 
     roster: Digest
     next: Natural
-    """Index of the first chunk whose contribution the reducer still takes from this member."""
+    """The index of the first chunk for which the reducer still accepts this member's contribution."""
 
 
 async def both(first: Coroutine[Any, Any, None], second: Coroutine[Any, Any, None]) -> None:
-    """Run two directions of a stream; the first failure ends the other and is raised as it is.
+    """Run both directions of a stream. The first failure cancels the other direction and is raised unchanged.
 
-    A cancellation is never lost. ``asyncio.gather`` raises the failure of a direction that comes at the same moment
-    instead, and who then tries again, as one does when a stream breaks, goes on for ever.
+    Unlike ``asyncio.gather``, this never loses a cancellation. ``gather`` raises a simultaneous failure instead, and a
+    caller that retries broken streams would then retry for ever.
     """
     loop = asyncio.get_running_loop()
     tasks = [loop.create_task(first), loop.create_task(second)]
@@ -100,16 +108,16 @@ async def both(first: Coroutine[Any, Any, None], second: Coroutine[Any, Any, Non
 
 @dataclass
 class Progress:
-    """How far a member is with one part at one reducer, over all its streams."""
+    """A member's progress on one partition at one reducer. It survives reconnections."""
 
     sent: int
-    """First chunk of which no contribution has gone out."""
+    """The first chunk whose contribution has not been sent."""
     due: int
-    """First averaged chunk that has not come."""
+    """The first averaged chunk that has not arrived."""
     end: int
-    """First chunk behind the part."""
+    """The index just past the partition's last chunk."""
     written: bool = False
-    """Whether this member's direction of the present stream has ended."""
+    """Whether this member has sent the end frame on the current stream."""
 
     @classmethod
     def of(cls, part: Part) -> Progress:
@@ -117,7 +125,7 @@ class Progress:
 
     @property
     def whole(self) -> bool:
-        """Whether all averages are here; only the explicit end may still be missing."""
+        """Whether all averages have arrived. The end frame may still be missing."""
         return self.due == self.end
 
 
@@ -126,13 +134,27 @@ async def exchange(
     codec: Codec, members: list[Member], me: int, merging: Merging, silence: float,
     own: Contribution | None, sink: Callable[[int, bytes, bytes], None],
 ) -> None:  # fmt: skip
-    """The member's side of one reduce stream: send the own chunks of a part, receive its averages.
+    """Run the member's side of a reduce stream: send our chunks of a partition and receive its averages.
 
-    progress: is brought forward; it outlives a stream that breaks. me: this member's number in the roster.
-    own: this member's contribution; None when it only receives. merging: of the part's fragment.
-    sink: called with each averaged chunk once it is valid (index, bytes, hash).
-    Raises StreamClosed when the stream breaks, PeerSlow when the end does not come within ``silence`` seconds after the
-    last average, PeerMisbehaved when the reducer breaks the rules.
+    Args:
+        stream: An open stream to the reducer.
+        hello: The first frame to send.
+        roster_id: The roster that the reducer must confirm.
+        progress: Updated in place, so that a new stream can resume after this one breaks.
+        transport: Provides the worker threads.
+        layout: The chunks of the fragment, as they are sent.
+        codec: The codec of the contributions.
+        members: The members of the roster.
+        me: This member's index in the roster.
+        merging: The merge rule of the fragment.
+        silence: The failure timeout, in seconds.
+        own: This member's contribution, or None if it only receives.
+        sink: Called with the index, bytes and hash of each averaged chunk once it has been validated.
+
+    Raises:
+        StreamClosed: The stream broke.
+        PeerSlow: No end frame came within ``silence`` seconds of the last average.
+        PeerMisbehaved: The reducer violated the protocol.
     """
     progress.written = False
     await stream.send(encode(hello))
@@ -144,7 +166,7 @@ async def exchange(
     async def write() -> None:
         count, sent = 0, Sent()
 
-        # While one chunk is on its way the next is encoded; no more than one, so that memory stays bounded.
+        # Encode the next chunk while one is being sent. Only one is encoded ahead, which bounds memory.
         memory = [chunk_buffer(codec, layout) for _ in range(2 if own is not None else 0)]
 
         def prepare(index: int) -> tuple[bytes, BytesLike]:
@@ -198,7 +220,7 @@ async def exchange(
             if kind != AVERAGE or index != due or due >= progress.end:
                 raise PeerMisbehaved(f"frame of kind {kind}, chunk {index} where {due} was due", stream.peer)
             averaged, data, digest = await transport.offload(take, frame, index)
-            del frame  # it would stay as long as the next one takes to arrive
+            del frame  # Otherwise the frame stays in memory until the next one arrives.
             if index >= progress.sent and me in members_in(averaged.contributors, len(members)):
                 raise PeerMisbehaved(f"chunk {index} counts a contribution that was not sent", stream.peer)
             sink(index, data, digest)
@@ -210,16 +232,16 @@ async def exchange(
         async with asyncio.timeout(silence):
             await expect_close(stream)
     except TimeoutError:
-        pass  # that it does not close is its own loss
+        pass  # A reducer that does not close the stream only wastes its own resources.
 
 
 def chunk_buffer(codec: Codec, layout: ChunkLayout) -> bytearray:
-    """For one encoded chunk: each is written to the same, since fresh memory must be cleared first."""
+    """Allocate a buffer for one encoded chunk. Callers reuse it, because fresh memory has to be zeroed first."""
     return bytearray(codec.encoded_size(min(layout.chunk, layout.parameters)))
 
 
 async def expect_close(stream: Stream) -> None:
-    """After an explicit end: wait for the other side to close. Raises :class:`PeerMisbehaved` for anything else."""
+    """Wait for the other side to close after its end frame. Raises :class:`PeerMisbehaved` if it sends more."""
     try:
         frame = await stream.receive_view(FRAME_HEADER.size)
     except StreamClosed:
@@ -228,7 +250,7 @@ async def expect_close(stream: Stream) -> None:
 
 
 def record_chunk(sent: Sent, start: BytesLike, payload: BytesLike) -> None:
-    """A contribution was sent, or has come; CPU-heavy."""
+    """Add a sent or received contribution to the stream's running hash. CPU-heavy."""
     sent.add(start, blake3(payload).digest())
 
 

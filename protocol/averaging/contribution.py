@@ -1,9 +1,9 @@
-"""A contribution as it is sent: chunk by chunk, each encoded when it is its turn.
+"""The interface through which a round reads this peer's contribution, and an audit hook that observes it.
 
-What a round tells whoever wants to judge it afterwards: what this peer sent, and how a reducer came to its averages.
-
-Nothing of the protocol depends on it, and without a witness nothing is told. Averages are float32 sums in the order in
-which contributions came (docs/protocol.md, Averaged chunks), so that order is part of what a judge needs.
+A :class:`Contribution` encodes one chunk at a time, when that chunk is needed. An optional :class:`Witness` is told
+what this peer sent and how it computed its averages, so that a round can be checked afterwards. The protocol does not
+depend on it. Averages are float32 sums in order of arrival (docs/protocol.md, Averaged chunks), so the hook is also
+told that order.
 """
 
 from __future__ import annotations
@@ -16,32 +16,45 @@ from atoll.protocol.wire.messages import Seal
 
 
 class Contribution(Protocol):
-    """Gives the bytes of a chunk, the same ones each time; CPU-heavy, called from any thread."""
+    """Returns the encoded bytes of a chunk, identical on every call. CPU-heavy, and called from any thread."""
 
     def __call__(self, index: int, out: bytearray | None = None, /) -> BytesLike:
-        """out: memory of at least :meth:`.codecs.Codec.encoded_size` bytes, to be used instead of fresh memory. What is
-        returned may be a view of it, and is valid until ``out`` is given again."""
+        """Encode chunk ``index``.
+
+        Args:
+            index: The chunk's index in the fragment.
+            out: An optional buffer of at least ``Codec.encoded_size`` bytes. The result may be a view of it, which is
+                valid until the buffer is passed again.
+        """
 
 
 class Witness(Protocol):
-    """Of one roster. Called from any thread; what it does must not fail, nor keep the memory of a payload."""
+    """An audit hook for one roster. It is called from any thread, must not raise, and must not keep a payload's
+    buffer."""
 
     def sent(self, index: int, payload: BytesLike) -> None:
-        """This peer is about to send that contribution to a chunk, or to add it as the chunk's reducer; again, where
-        the reducer is replaced."""
+        """Called before this peer sends its contribution to a chunk, or adds it as the chunk's reducer.
+
+        It is called again for the same chunk if the reducer is replaced.
+        """
 
     def averaged(self, index: int, order: Sequence[int], digest: bytes) -> None:
-        """This peer is about to send its average of a chunk, of the contributions of these members, by number, in the
-        order in which they were added. digest: what a commit names it by."""
+        """Called before this peer sends its average of a chunk.
+
+        Args:
+            index: The chunk's index in the fragment.
+            order: The roster indices of the contributors, in the order in which they were added.
+            digest: The hash by which a commit refers to the average.
+        """
 
 
 Witnesses = Callable[[Seal, bytes, int, int, int], Witness]
-"""Makes one for a roster: its seal and id, this peer's number in it, and the inner steps and the tokens that it counted
-at the freeze."""
+"""A factory for the audit hook of a roster. It takes the seal, the roster id, this peer's index in the roster, and the
+inner steps and tokens that this peer counted at the freeze."""
 
 
 def watched(contribution: Contribution, witness: Witness) -> Contribution:
-    """The same, of which each chunk is told before it is given."""
+    """Wrap a contribution so that ``witness`` sees each chunk before it is returned."""
 
     def payload(index: int, out: bytearray | None = None) -> BytesLike:
         data = contribution(index, out)

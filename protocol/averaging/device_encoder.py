@@ -1,9 +1,11 @@
-"""What the round asks of an island that encodes its contributions itself, because its parameters lie on a device from
-which copying them is what a round would wait for.
+"""The interface of an island that encodes contributions on its own device.
 
-Such an island keeps beside θ, where θ is: the global parameters g, the residual e, and what it has frozen for a round.
-The peer gets the encoded chunks of a contribution, all at once and before it enters a roster, so that no later part of
-the round depends on the island: chunks may be sent again as often as reducers are replaced. Back it gives the new g.
+This avoids copying raw parameters off the device, which the round would have to wait for. Next to the local weights,
+the device holds the global weights, the error-feedback residual and the weights frozen for a round.
+
+The peer receives all encoded chunks at once, before it joins a roster. The rest of the round therefore does not depend
+on the island, and chunks can be resent whenever a reducer is replaced. After the commit the peer passes the new global
+weights back.
 """
 
 from __future__ import annotations
@@ -28,10 +30,15 @@ Floats = NDArray[np.float32]
 
 @dataclass(frozen=True)
 class Encoded:
-    """A contribution in the run's codec, byte for byte what :meth:`.replica.Replica.encode` makes of the same state.
+    """A contribution encoded on the device. Its bytes equal those of :meth:`.replica.Replica.encode` for the same
+    state.
 
-    payload: the bytes of a chunk of the fragment, the same at each call until the island has encoded the next one.
-    moved: bytes that left the device for it. freeze, life: which freeze of which life of the island it was made of.
+    Attributes:
+        fragment: The fragment that was encoded.
+        payload: Returns the bytes of a chunk. They stay the same until the island encodes the next contribution.
+        moved: The number of bytes copied off the device.
+        freeze: The number of the freeze that was encoded.
+        life: The incarnation of the island that made it.
     """
 
     fragment: int
@@ -43,14 +50,19 @@ class Encoded:
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a commit is to an island that encodes.
+    """Describes a commit to an island that encodes on its device.
 
-    mine: chunks of the fragment that were averaged with a contribution of this peer, others: those averaged without it.
-    source: that contribution; None when it is not known any more, or not in θ: then e, which has gone out with it,
-    becomes zero in ``mine``, and θ moves as in ``others``. lost: θ of the fragment becomes g: what was averaged is no
-    longer known apart from what came after. dropped: θ of the fragment becomes g, since what is not in it is too old
-    (:mod:`atoll.protocol.diloco.staleness`). rule: how θ moves where the own contribution was averaged while training
-    went on.
+    Attributes:
+        fragment: The fragment that was committed.
+        commit_id: The id of the commit.
+        mine: The chunks that were averaged with this peer's contribution.
+        others: The chunks that were averaged without it.
+        source: That contribution, or None if it is no longer known or no longer in the local weights. With None, the
+            residual becomes zero in ``mine``, because it was sent along, and the local weights move as in ``others``.
+        lost: Reset the fragment's local weights to the global weights, because the averaged progress can no longer be
+            separated from later progress.
+        dropped: Reset them because the unaveraged progress is too old (:mod:`atoll.protocol.diloco.staleness`).
+        rule: How the local weights move where our contribution was averaged while training went on.
     """
 
     fragment: int
@@ -64,50 +76,75 @@ class Outcome:
 
 
 class Encoder(ABC):
-    """The part of an island that encodes. All waits are bounded: :class:`~atoll.protocol.base.errors.ResourceError`
-    when the island died or does not answer. It then begins a new life from the last global parameters that it was
-    given, with e = 0, and with all counters at 0 (:attr:`.island.Island.life`)."""
+    """The on-device encoder of an island.
+
+    Every wait is bounded, and raises :class:`~atoll.protocol.base.errors.ResourceError` if the island died or does not
+    answer. The island then starts a new incarnation (:attr:`.island.Island.life`) from the last global weights that it
+    received, with a zero residual and zero counters.
+    """
 
     @abstractmethod
     async def begin(self, params: Floats, *, commit_id: bytes, residual: Floats | None, theta: Floats | None) -> None:
-        """Take over g, the residual that belongs to it (None: zero) and θ (None: g), before the first
-        :meth:`.island.Island.resume`, which then has nothing to reload."""
+        """Load the starting state. Call it before the first :meth:`.island.Island.resume`, which then need not reload.
+
+        Args:
+            params: The global weights.
+            commit_id: The commit that they belong to.
+            residual: The error-feedback residual at that commit, or None for zero.
+            theta: The local weights, or None to start from the global weights.
+        """
 
     @abstractmethod
     async def encode(self, fragment: int, share: float = 1.0) -> Encoded | None:
-        """Encode what the last freeze or snapshot has frozen; None, and nothing leaves the device, where x is not
-        finite. share: below 1, and after a freeze alone, Δ of the fragment is shortened to it before
-        (:func:`atoll.protocol.diloco.staleness.shorten`)."""
+        """Encode the weights of the last freeze or snapshot.
+
+        Args:
+            fragment: The fragment to encode.
+            share: If below 1, the fragment's pseudo-gradient is first scaled down to this share
+                (:func:`atoll.protocol.diloco.staleness.shorten`). This is allowed after a freeze only.
+
+        Returns:
+            The contribution, or None if it is not finite. In that case nothing leaves the device.
+        """
 
     @abstractmethod
     def hold(self, wanted: Sequence[Encoded]) -> None:
-        """A roster ended void, and may be committed yet, or training goes on while one is in flight that a freeze was
-        for: keep what was frozen for these until the next commit, and for no others. Before the island goes on."""
+        """Keep the frozen weights of exactly these contributions until the next commit.
+
+        Call it before training resumes, when an aborted round may still be committed, or when training overlaps a round
+        for which the island was frozen.
+        """
 
     @abstractmethod
     async def commit(
         self, outcome: Outcome, params: Floats, *, spent: float, of: Snapshot | None, outer_step: int,
         ahead: int | None,
     ) -> tuple[Snapshot, bool]:  # fmt: skip
-        """Take over the new g, move θ and e as a commit demands, and train on.
+        """Load the new global weights, update the local weights and the residual, and resume training.
 
-        params: g after the commit, of which only the outcome's fragment is read. spent, of, outer_step, ahead: as in
-        :meth:`.island.Island.resume`. Returns what :meth:`.island.Island.move` does, and whether the outcome's source
-        was at hand: if not, the fragment was treated as ``lost``, with all counters taken off and no limit (``ahead``).
+        ``params`` holds the global weights after the commit, and only the outcome's fragment is read. ``spent``,
+        ``of``, ``outer_step`` and ``ahead`` are as in :meth:`.island.Island.resume`.
+
+        Returns:
+            The result of :meth:`.island.Island.move`, and whether the outcome's source was still available. If it was
+            not, the fragment was treated as ``lost``, all counters were cleared and ``ahead`` was ignored.
         """
 
     @abstractmethod
     async def residual(self, commit_id: bytes) -> Floats | None:
-        """A copy of e for the disk, fetched beside training; None where e belongs to another commit, or there is none.
-        commit_id: the one of :meth:`begin`, or the last that :meth:`commit` took over."""
+        """Copy the residual for saving, without pausing training.
+
+        Returns None if there is no residual, or if ``commit_id`` is not the one that was last passed to :meth:`begin`
+        or :meth:`commit`.
+        """
 
     @abstractmethod
     async def theta(self) -> Floats:
-        """A copy of θ of a frozen island, for the disk."""
+        """Copy the local weights of a frozen island, for saving."""
 
 
 def averaged(body: Body, me: int | None) -> tuple[list[int], list[int]]:
-    """Chunks of a body in whose average member ``me`` is, and those averaged without it."""
+    """Return the chunks of ``body`` that were averaged with member ``me``, and those averaged without it."""
     count = len(body.seal.members)
     mine: list[int] = []
     others: list[int] = []
@@ -119,5 +156,5 @@ def averaged(body: Body, me: int | None) -> tuple[list[int], list[int]]:
 
 
 def share_of(chunks: Sequence[int], part: ChunkLayout) -> float:
-    """The share of a fragment's elements that lie in these of its chunks, 0 … 1."""
+    """Return the share, from 0 to 1, of a fragment's elements that lie in the given chunks."""
     return sum(map(part.size, chunks)) / part.parameters

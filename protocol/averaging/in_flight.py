@@ -1,8 +1,8 @@
-"""The rounds that one peer has in flight, each of another fragment: which places of the chain they are for, what was
-brought into them, and how far training may run ahead of them.
+"""Bookkeeping for the rounds that one peer has in flight, each for a different fragment.
 
-Nothing here waits or sends. Where the overlap is no longer than it is from one round to the next there is one round at
-a time, and its place is always that of the head.
+It tracks the outer-step slot of each round, the peer's contribution to it, and how far training may run ahead. Nothing
+here waits or sends. If the overlap is no longer than the gap between two rounds, only one round runs at a time, and its
+slot is always the head's outer step.
 """
 
 from __future__ import annotations
@@ -31,14 +31,15 @@ from .island import Snapshot
 from .round import Round
 
 CALLS = 64
-"""Calls that are remembered as entered, where rounds are in flight beside one another."""
+"""How many joined invitations a peer remembers when several rounds can be in flight."""
 
 
 class Brought:
-    """What a peer was frozen with for a roster.
+    """The counters of the contribution that a peer froze for a roster.
 
-    of: the island's counters at the freeze. total: these as they count for the fragment
-    (:meth:`atoll.protocol.diloco.fragments.Accounts.total`).
+    Args:
+        of: The island's counters at the freeze.
+        total: The same counters as they count for the fragment (:meth:`.accounts.Accounts.total`).
     """
 
     def __init__(self, of: Snapshot, total: tuple[int, int, int]) -> None:
@@ -48,18 +49,21 @@ class Brought:
 
     @property
     def steps(self) -> int:
-        """Inner steps at the freeze, on the island's counters as they run now: below 0 when a later freeze has been
-        averaged since."""
+        """The inner steps at the freeze, relative to the island's current counters.
+
+        The value is negative if a later freeze has been averaged since.
+        """
         return self._counts[0]
 
     @property
     def of(self) -> Snapshot:
-        """The counters at the freeze, on the island's as they run now."""
+        """The counters at the freeze, relative to the island's current counters."""
         steps, tokens, units = (max(count, 0) for count in self._counts)
         return Snapshot(steps, tokens, units, self._of.leased, self._of.stopped)
 
     def lower(self, counted: Snapshot, share: float, of: Snapshot | None) -> None:
-        """Another commit has taken a share out of the island's counters, which were ``counted``."""
+        """Rebase the counters after another commit subtracted ``share`` from the island's, which stood at
+        ``counted``."""
         now = (counted.steps, counted.tokens, counted.units)
         since = (of.steps, of.tokens, of.units) if of is not None else (None, None, None)
         gone = [count - left(count, share, before) for count, before in zip(now, since, strict=True)]
@@ -69,19 +73,19 @@ class Brought:
 
 @dataclass(eq=False)
 class Flight:
-    """A round from its seal until it is applied, or void."""
+    """A running round, from the sealing of its roster until it is applied or aborted."""
 
     round: Round
     brought: Brought
     started: float
     ahead: bool
-    """Whether what was frozen for it is a copy, from which training goes on."""
+    """Whether the round averages a copy of the weights while training goes on."""
     paused: bool
-    """Whether training stands still for it."""
+    """Whether training is paused for the round."""
     landing: bool = False
-    """Whether it is being applied, or undone."""
+    """Whether the round's result is being applied or undone."""
     grounded: bool = False
-    """What was frozen for it is no longer in the local parameters: these began anew since."""
+    """Whether the local weights were reset after the freeze, so that they no longer contain the contribution."""
     commit: Commit | None = None
     void: RoundVoid | None = None
     task: asyncio.Task[None] | None = None
@@ -91,14 +95,14 @@ class Flight:
         return self.round.place
 
     def end(self, reason: str) -> None:
-        """Make it void, unless its outcome is known."""
+        """Abort the round, unless its outcome is already known."""
         if not self.round.outcome.done():
             self.round.outcome.set_exception(RoundVoid(reason))
 
 
 @dataclass(eq=False)
 class Entering:
-    """What a peer has frozen for a call that is not sealed yet."""
+    """The contribution that a peer has frozen for an invitation whose roster is not sealed yet."""
 
     brought: Brought
     ahead: bool
@@ -108,7 +112,7 @@ class Entering:
 
 @dataclass(eq=False)
 class Limbo:
-    """A void roster of this base that may still turn out committed: then what was frozen for it has been averaged."""
+    """An in-doubt round: it was aborted here, but others may still commit it and so average our contribution."""
 
     round: Round
     theta: NDArray[np.float32] | Encoded | None
@@ -116,28 +120,27 @@ class Limbo:
 
 
 class Answer(Enum):
-    """What to make of a call."""
+    """How a peer responds to an invitation."""
 
     ENTER = "enter"
     WAIT = "wait"
-    """It stands on a commit that is about to be applied here."""
+    """The invitation builds on a commit that this peer is about to apply."""
     BUSY = "busy"
-    """That place is taken by a round in flight."""
+    """A round in flight already has that outer-step slot."""
     REFUSE = "refuse"
 
 
 class Flights:
-    """The rounds in flight of one peer, in the order in which they were sealed; and those that ended void, but may
-    still turn out committed."""
+    """A peer's rounds in flight, in the order in which they were sealed, and its in-doubt rounds."""
 
     def __init__(self, manifest: Manifest, layout: ChunkLayout) -> None:
         self._manifest = manifest
         self._layout = layout
         self._all: list[Flight] = []
         self.width = manifest.round.in_flight
-        """Rounds that may be in flight at once."""
+        """The maximum number of rounds in flight."""
         self._behind: deque[Head] = deque(maxlen=self.width)
-        """The last heads that this peer has had, the present one included: calls on them still count."""
+        """This peer's latest heads, including the current one. Invitations that build on them are still valid."""
         self.entering: Entering | None = None
         self.limbo: list[Limbo] = []
         self._carried = (0, 0)
@@ -150,12 +153,12 @@ class Flights:
 
     @property
     def several(self) -> bool:
-        """Whether rounds may be in flight beside one another."""
+        """Whether more than one round may be in flight."""
         return self.width > 1
 
     @property
     def busy(self) -> bool:
-        """Whether a round wants this peer's link."""
+        """Whether a round needs this peer's bandwidth."""
         return any(not self.several or flight.round.reducing for flight in self._all)
 
     def add(self, flight: Flight) -> None:
@@ -168,24 +171,24 @@ class Flights:
             self._carried = (self._carried[0] + sent, self._carried[1] + received)
 
     def carried(self) -> tuple[int, int]:
-        """Bytes sent and received by all rounds so far."""
+        """Return the bytes sent and received by all rounds so far."""
         counts = [self._carried, *(flight.round.carried for flight in self._all)]
         return sum(sent for sent, _ in counts), sum(received for _, received in counts)
 
     def has(self, peer: PeerId) -> bool:
-        """Whether a round is in flight that this peer and that one are in."""
+        """Return whether ``peer`` is a member of one of our rounds in flight."""
         return any(peer in flight.round.peers for flight in self._all)
 
     def of(self, roster_id: bytes) -> Flight | None:
-        """The flight of a roster."""
+        """Return the round in flight with this roster id, if any."""
         return next((flight for flight in self._all if flight.round.roster_id == roster_id), None)
 
     def at(self, place: int) -> Flight | None:
-        """The flight for a place in the chain."""
+        """Return the round in flight for this outer-step slot, if any."""
         return next((flight for flight in self._all if flight.place == place), None)
 
     def next(self, head: Head) -> int | None:
-        """The place of the next round to be called; None while as many are in flight as may be."""
+        """Return the outer-step slot of the next round to start, or None if no more rounds may be in flight."""
         if not self.several:
             return head.outer_step
         places = range(head.outer_step, head.outer_step + reach(head.outer_step, self._manifest))
@@ -193,15 +196,18 @@ class Flights:
         return next((at for at in places if at not in taken), None)
 
     def landing(self, head: Head) -> Flight | None:
-        """A flight that is over here: void, or with a commit on this head."""
+        """Return a round that is ready to be finished: it was aborted, or its commit builds on ``head``."""
         return next(
             (f for f in self._all if f.void is not None or (f.commit is not None and f.commit.body.parent == head.id)),
             None,
         )
 
     def lost(self, head: Head, reached: Callable[[float], bool]) -> list[Flight]:
-        """Flights whose place in the chain is another commit's, and those that would have been over by now, but whose
-        commit stands beside the head: this peer is on another fork. reached: whether a moment has come."""
+        """Return the rounds that can no longer be applied.
+
+        Either another commit took their slot, or their deadline has passed and their commit is on another fork than
+        ``head``. ``reached`` tells whether a given time has come.
+        """
 
         def beside(flight: Flight) -> bool:
             body = flight.commit.body if flight.commit is not None else None
@@ -211,14 +217,14 @@ class Flights:
         return [flight for flight in self._all if flight.place < head.outer_step or beside(flight)]
 
     def until(self) -> int | None:
-        """The number of steps, on the island's counters, at which training has to wait for a round in flight."""
+        """Return the island's step count at which training must wait for a round in flight, or None for no limit."""
         marks = [f.brought.steps for f in self._all if f.ahead and not (f.grounded or f.landing)]
         if self.entering is not None and self.entering.ahead and not self.entering.grounded:
             marks.append(self.entering.brought.steps)
         return min(marks) + self._manifest.round.overlap if marks else None
 
     def lower(self, counted: Snapshot, share: float, of: Snapshot | None) -> None:
-        """A share has been taken out of the island's counters, see :meth:`Brought.lower`."""
+        """Rebase the counters of all contributions after a commit. See :meth:`Brought.lower`."""
         for flight in self._all:
             flight.brought.lower(counted, share, of)
         if self.entering is not None:
@@ -227,7 +233,7 @@ class Flights:
             limbo.brought.lower(counted, share, of)
 
     def ground(self) -> None:
-        """The local parameters begin anew: what was frozen is no longer in them, and cannot leave them."""
+        """Record that the local weights were reset, so no commit may subtract a frozen contribution from them."""
         for limbo in self.limbo:
             limbo.theta = None
         for flight in self._all:
@@ -236,13 +242,15 @@ class Flights:
             self.entering.grounded = True
 
     def wanted(self) -> int:
-        """Sample units that rounds in flight will bring, if they are committed."""
+        """Return the sample units that the rounds in flight will lease to this peer if they commit."""
         most, rounds = self._manifest.round.max_lease, (flight.round for flight in self._all)
         return sum(min(current.seal.members[current.me].want, most) for current in rounds)
 
     def read(self, peer: PeerId, report: Report) -> Report:
-        """A report as it is meant: that its sender is ready, where it does not know yet of a round that it is in, is
-        said of that round and not of the next."""
+        """Correct a report that was sent before its sender learned of a round that it is in.
+
+        Its ``ready`` flag refers to that round, so it must not trigger the next one.
+        """
         for flight in self._all if self.several else ():
             if report.ready and peer in flight.round.peers and report.round < flight.round.seal.round:
                 eta = self._manifest.round.inner_steps / self._layout.fragments * report.step_time
@@ -250,10 +258,12 @@ class Flights:
         return report
 
     def patience(self, at: int, silence: float) -> float:
-        """Until when a round has to last that is sealed now for the place ``at``: it can be signed when those before it
-        are over, each at the latest when its own D is, and each place in between takes a moment. Those ends may be put
-        off themselves, but that is no reason to put off this one: where rounds follow one another without a pause, ends
-        that are counted from ends would move away for ever."""
+        """Return the earliest deadline for a round that is sealed now for slot ``at``.
+
+        The round can only be signed after the rounds before it. Each of those ends by its own sealed deadline, and each
+        slot in between takes a little time. Extensions of their deadlines are ignored on purpose: with back-to-back
+        rounds, deadlines derived from extended deadlines would grow without bound.
+        """
         return max(
             (
                 flight.round.started + flight.round.seal.deadline
@@ -265,22 +275,24 @@ class Flights:
         )  # fmt: skip
 
     def ahead(self, body: Body, head: Head) -> bool:
-        """Whether a commit, by its body, is one of a round that may be in flight beside that for the head's place:
-        higher than the next one, and not so high that what lies between has to be caught up with."""
+        """Return whether ``body`` could belong to a round in flight after the next one.
+
+        Its height is then above the next commit's, but not so high that this peer has to catch up.
+        """
         return self.several and head.height + 1 < body.height <= head.height + self.width
 
-    # --- void, or not
+    # --- in-doubt rounds
 
     def limbo_of(self, roster_id: bytes) -> Limbo | None:
-        """What is kept of a void roster."""
+        """Return the in-doubt round with this roster id, if any."""
         return next((limbo for limbo in self.limbo if limbo.round.roster_id == roster_id), None)
 
     def seen(self) -> list[Ballot]:
-        """What was signed for void rosters, to be shown to others."""
+        """Return the ballots of in-doubt rounds, which this peer shows when it joins a round."""
         return [ballot for limbo in self.limbo for ballot in limbo.round.ballots()][:8]
 
     def recent(self, digest: bytes) -> bytes | None:
-        """An averaged chunk that is not in the log yet: of a round in progress, or of a void one."""
+        """Return an averaged chunk that is not logged yet, from a running or in-doubt round, or None."""
         for current in [*(flight.round for flight in self._all), *(limbo.round for limbo in self.limbo)]:
             if digest in current.held:
                 return current.held[digest]
@@ -289,28 +301,27 @@ class Flights:
     # --- the chain
 
     def new_head(self, head: Head) -> None:
-        """The head has changed: void rosters of this base and before are over; what was for a later place may still
-        come."""
+        """Drop the in-doubt rounds whose slot the new head has passed. Those for later slots may still commit."""
         later = head.outer_step if self.several else float("inf")
         self.limbo = [limbo for limbo in self.limbo if limbo.round.place >= later]
 
-    # --- calls
+    # --- invitations
 
     def pass_head(self, head: Head) -> None:
-        """This peer has applied one more commit."""
+        """Record that this peer applied one more commit."""
         self._behind.append(head)
 
     def leave(self, head: Head) -> None:
-        """This peer is on another chain."""
+        """Record that this peer switched to another chain."""
         self._behind.clear()
         self._behind.append(head)
 
     def knows(self, base: Head, head: Head) -> bool:
-        """Whether a base is the head, or one that it was lately."""
+        """Return whether ``base`` is the head or, with several rounds in flight, a recent head."""
         return base == head or (self.several and base in self._behind)
 
     def answer(self, base: Head, fragment: int, head: Head) -> Answer:
-        """What to make of a call for a fragment that the manifest has, on that base."""
+        """Decide how to respond to an invitation for a valid ``fragment`` that builds on ``base``."""
         if not self.knows(base, head):
             return Answer.WAIT if self.several and better(base, head) else Answer.REFUSE
         at = place(base, fragment, self._layout)

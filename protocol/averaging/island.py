@@ -1,6 +1,7 @@
-"""What the round asks of an island: the compute one peer trains with, whatever it is made of.
+"""The Island interface: the compute that one peer trains with.
 
-``node.trainer`` implements it with a child process; the simulation with arithmetic under the virtual clock.
+:mod:`atoll.node.islands` implements it for real devices. The simulation implements it with plain arithmetic under the
+virtual clock.
 """
 
 from __future__ import annotations
@@ -22,28 +23,30 @@ __all__ = ["Island", "Progress", "Run", "Snapshot"]
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """How far the island is since its last contribution. Cheap to read at any time."""
+    """The island's progress since its last contribution. It is cheap to read at any time."""
 
     steps: int = 0
     """Inner steps since the last contribution was committed."""
     tokens: int = 0
-    """Tokens in those of them that changed the parameters."""
+    """Tokens in those steps, not counting steps that left the weights unchanged."""
     units: int = 0
     """Sample units in those steps."""
     leased: int = 0
-    """Sample units leased and not yet used, without a rest that is too small for a step."""
+    """Leased sample units that are still unused, not counting a remainder too small for a step."""
     step_time: float = 0.0
-    """Seconds per inner step, an exponential average; 0 before the first step."""
+    """Seconds per inner step, as an exponential moving average. It is 0 before the first step."""
     loss: float | None = None
-    """Training loss of the latest steps, nats per token."""
+    """Training loss of the latest steps, in nats per token."""
     fields: dict[str, float] = msgspec.field(default_factory=dict)
-    """More for the event log (learning rate, memory, …)."""
+    """Extra values for the event log, such as the learning rate and memory use."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """Elements ``start`` … ``stop`` of the parameters, where θ ← keep·θ + shift
-    (:mod:`atoll.protocol.diloco.overlap`)."""
+    """A range of parameters, ``start`` to ``stop``, whose local weights become ``keep * weights + shift``.
+
+    See :mod:`atoll.protocol.diloco.overlap`.
+    """
 
     start: int
     stop: int
@@ -51,32 +54,34 @@ class Run:
 
 
 class Island(ABC):
-    """One peer's compute.
+    """The compute of one peer.
 
-    The island trains whenever it is not frozen, has a lease, and was told of global parameters by
-    :meth:`resume`. ``local`` is memory that both sides see: float32, one element a model
-    parameter, in the order of the model's layout.
+    An island trains whenever it has a lease, is not frozen, and has received weights through :meth:`resume`. The island
+    and the peer share the ``local`` array: float32, one element per model parameter, in the order of the model's
+    layout.
     """
 
     local: NDArray[np.float32]
-    """The island's own parameters θ. The peer reads and writes it only between :meth:`freeze` and :meth:`resume`."""
+    """The local weights. The peer reads and writes them only between :meth:`freeze` and :meth:`resume`."""
 
     frozen: NDArray[np.float32] | None = None
-    """Memory as ``local``'s for what a round averages while training goes on. The island writes it in
-    :meth:`snapshot`, the peer from there to the next; None where every round pauses training."""
+    """A second shared array like ``local``, holding what a round averages while training goes on. The island writes it
+    during :meth:`snapshot`, and the peer may write it between snapshots. None if every round pauses training."""
 
     encoder: Encoder | None = None
-    """What encodes on the island's own device; None where the peer does it from ``local`` and ``frozen``. May become
-    None, with a new life, when the device has no room for it. While there is one, ``local`` is only what the island
-    begins a new life from, and ``frozen`` is not used."""
+    """The on-device encoder, or None if the peer encodes from ``local`` and ``frozen``. It can become None in a new
+    incarnation if the device has no room for it. With an encoder, ``local`` only holds the weights that a new
+    incarnation starts from, and ``frozen`` is unused."""
 
     life: int = 0
-    """Grows each time an island that encodes has died, and with it all that it had not handed over."""
+    """The incarnation number. It grows whenever an island with an encoder dies and loses its uncommitted progress."""
 
     @property
     def lacks(self) -> str:
-        """What it waits for, nobody knows how long, and cannot train without (``memory``); empty while it can train, or
-        is only being started again. Meanwhile its peer takes part in no round."""
+        """The resource that the island is waiting for indefinitely, such as ``memory``.
+
+        It is empty while the island can train or is merely restarting. While it is not empty, the peer joins no round.
+        """
         return ""
 
     @abstractmethod
@@ -84,28 +89,34 @@ class Island(ABC):
 
     @abstractmethod
     def lease(self, spans: list[Span]) -> None:
-        """Add sample units that may be used, in order, after those leased before."""
+        """Append sample units that the island may train on. It uses them in order."""
 
     @abstractmethod
     def revoke(self) -> None:
-        """Drop all leases that have not been used (the chain that granted them is gone)."""
+        """Drop all unused leases, because the peer has left the chain that granted them."""
 
     @abstractmethod
     def keep(self) -> str:
-        """What :meth:`restore` needs besides θ, of a frozen island: its counters and the leases not used yet. For the
-        disk, so text."""
+        """Serialise a frozen island's counters and unused leases as text, for a later :meth:`restore`."""
 
     @abstractmethod
     def restore(self, kept: str) -> None:
-        """Take back what :meth:`keep` told in an earlier life of this process; before the first :meth:`resume`, which
-        then has ``reload`` and nothing spent. Raises ValueError, with nothing changed, for any other text."""
+        """Restore the counters and leases that :meth:`keep` returned in an earlier process.
+
+        Call it before the first :meth:`resume`, which must then reload the weights and spend nothing.
+
+        Raises:
+            ValueError: The text did not come from :meth:`keep`. Nothing is changed.
+        """
 
     @abstractmethod
     async def freeze(self) -> Snapshot:
-        """Write θ into ``local``, pause. Counters stay as they are. An inner step that has begun ends before, or, if it
-        takes long, after the :meth:`resume`, and counts only then.
+        """Pause training and write the local weights into ``local``. The counters do not change.
 
-        Bounded: raises :class:`~atoll.protocol.base.errors.ResourceError` when the island died or does not answer.
+        An inner step in progress finishes first. If it takes long, it finishes and counts after :meth:`resume` instead.
+
+        Raises:
+            ResourceError: The island died or did not answer in time.
         """
 
     @abstractmethod
@@ -113,44 +124,55 @@ class Island(ABC):
         self, *, reload: bool, spent: float, outer_step: int, of: Snapshot | None = None, ahead: int | None = None,
         until: int | None = None,
     ) -> None:  # fmt: skip
-        """Go on training after a freeze, or for the first time; or, with nothing reloaded and nothing spent, lift the
-        limit that a :meth:`snapshot` has set, or put another in its place.
+        """Start training, or continue after a freeze.
 
-        reload: take θ from ``local``, which the peer has rewritten (else θ is what it was).
-        spent: the share of the counters (steps, tokens, units) that a commit has taken over, 0 … 1; what is left
-        counts in the next contribution. 1 with a re-synchronisation as well.
-        of: the snapshot whose counters the share is of, if these are not the present ones
-        (:func:`atoll.protocol.diloco.overlap.left`).
-        outer_step: outer steps taken along the chain; learning-rate schedules follow it.
-        ahead: pause again after so many inner steps; None: never.
-        until: pause at this number of steps at the latest, on the counters as they are before any are spent; None:
-        there is no such number.
+        With nothing reloaded and nothing spent, it can also lift or replace the step limit set by :meth:`snapshot`.
+
+        Args:
+            reload: Load the local weights from ``local``, which the peer has rewritten. Otherwise they stay unchanged.
+            spent: The share of the steps, tokens and units that a commit averaged, from 0 to 1. The rest counts towards
+                the next contribution. A resynchronisation passes 1.
+            outer_step: The outer steps taken along the chain. Learning-rate schedules follow it.
+            of: The snapshot that ``spent`` refers to, if not the current counters
+                (:func:`atoll.protocol.diloco.overlap.left`).
+            ahead: Pause again after this many inner steps. None sets no limit.
+            until: Pause when the step counter reaches this value, measured before ``spent`` is subtracted. None sets no
+                limit.
         """
 
     @abstractmethod
     async def snapshot(self, ahead: int, parts: Sequence[slice], until: int | None = None) -> Snapshot:
-        """Copy θ into ``frozen``, and train on, for at most ``ahead`` inner steps. One that has begun may end after.
+        """Copy the local weights into ``frozen`` and keep training.
 
-        parts: what of θ is to be copied, the elements of a fragment; what else lies in ``frozen`` may be of rounds that
-        are in flight, and stays. until: as in :meth:`resume`.
-        The limit holds until :meth:`resume`, :meth:`move` or :meth:`freeze`. Bounded, and raises as :meth:`freeze`
-        does; the island is then frozen.
+        The step limit holds until the next :meth:`resume`, :meth:`move` or :meth:`freeze`.
+
+        Args:
+            ahead: The most inner steps to take after the copy. A step in progress may finish after it.
+            parts: The elements to copy, which make up one fragment. The rest of ``frozen`` must not change, because
+                other rounds in flight may use it.
+            until: As in :meth:`resume`.
+
+        Raises:
+            ResourceError: The island died or did not answer in time. It is then frozen.
         """
 
     @abstractmethod
     async def move(
         self, runs: list[Run], *, spent: float, outer_step: int, of: Snapshot | None, until: int | None = None
     ) -> Snapshot:
-        """Change θ by the shift that lies in ``frozen``, and train on without a limit, but for ``until``.
+        """Apply the shift stored in ``frozen`` to the local weights, and keep training with no limit but ``until``.
 
-        runs: where, and how. spent, outer_step, of, until: as in :meth:`resume`. Returns the counters as they were
-        before the share was taken out of them, and, as ``stopped``, the seconds for which training has stood still
-        since the last move, or since a snapshot before which it had no limit, for want of this or for it. When the
-        island has died, ``local`` is changed instead, and its next life goes on from there. Bounded: raises
-        :class:`~atoll.protocol.base.errors.ResourceError` when it died in the middle, so that nobody knows θ any more;
-        the island is then frozen.
+        ``runs`` says which elements change and how. The other arguments are as in :meth:`resume`. If the island has
+        already died, ``local`` is changed instead, and the next incarnation starts from there.
+
+        Returns:
+            The counters before ``spent`` was subtracted. Their ``stopped`` field holds the seconds that training spent
+            waiting for this move or performing it, since the last move or since the snapshot that first set a limit.
+
+        Raises:
+            ResourceError: The island died during the move, so its weights are unknown. It is then frozen.
         """
 
     @abstractmethod
     async def close(self) -> None:
-        """End the island; bounded; leaves no process behind."""
+        """Shut the island down within a bounded time, leaving no process behind."""

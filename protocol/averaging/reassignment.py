@@ -20,16 +20,22 @@ from .reducer import Reducer
 from .round_state import RoundState, Surroundings
 
 MAX_WORK = 8
-"""Parts a member that this peer works on at once; an honest leader's reassignments leave a few."""
+"""The most partitions, per roster member, that this peer tracks at once. An honest leader causes only a few."""
 MAX_REDUCED = 32
-"""Parts that one reducer has in work at once: to each, every other member opens a stream, and has
-:data:`atoll.protocol.wire.stream_quota.PLACES`. A leader gives half as many, since others may not know yet that some
-are done."""
+"""The most partitions that one reducer may work on at once. Every other member opens a stream for each, and is limited
+to :data:`atoll.protocol.wire.stream_quota.PLACES` streams. A leader assigns at most half as many, because others may
+not know yet that some are finished."""
 
 
 def next_generation(last: int, place: int) -> int:
-    """The generation of a reassignment by the member at that place in the order of those who lead, 0 for the first.
-    last: the newest that it has heard of. What a dead leader told others only must not go before what it says."""
+    """Return the generation number for a new reassignment.
+
+    A successor's number must exceed any that a dead leader sent to only some of the members.
+
+    Args:
+        last: The newest generation that the sender has seen.
+        place: The sender's position in the leader order, starting at 0.
+    """
     return max(last, place) + 1
 
 
@@ -42,20 +48,22 @@ class Reassignment(RoundState, ABC):
     ) -> None:  # fmt: skip
         super().__init__(around, seal, signature, roster_id, theta)
         self._given: list[Reassign] = []
-        """What this peer gave to others as the leader, repeated since a message may be lost."""
+        """The reassignments that this peer issued as leader. It repeats them in case a message was lost."""
         self._serving: dict[tuple[int, int], Reducer] = {}
         self._progress: dict[tuple[int, int], float] = {}
-        """When each part last brought a new average."""
+        """Per partition, the time of its latest average."""
         self.faulty: dict[PeerId, None] = {}
-        """Reducers that failed as far as this peer saw itself, whatever others say of them."""
+        """Reducers that this peer itself saw fail, regardless of what others report."""
 
     @abstractmethod
     def _take(self, part: Part) -> None:
         """Start work on a partition that a reassignment names."""
 
     def _entitled(self, sender: int) -> bool:
-        """Whether that member may lead, as far as can be seen from here: all before it have been silent for a while.
-        Half of T, since others may have heard them last a little earlier."""
+        """Return whether ``sender`` may act as leader, because every member before it has left or fallen silent.
+
+        Half the failure timeout is enough, since the sender may have last heard them a little earlier than we did.
+        """
         for member in self._order:
             if member == sender:
                 return True
@@ -65,7 +73,7 @@ class Reassignment(RoundState, ABC):
         return False
 
     def _replace_silent(self) -> None:
-        """Give the missing chunks of silent reducers to live members; contributors encode again from x."""
+        """Reassign the missing chunks of failed reducers to live members. Contributors then encode them again."""
         missing = [index for index, digest in enumerate(self.chunks) if digest is None]
         parts = list(self._parts())
         working = [part for part in parts if self._works(part)]
@@ -76,7 +84,7 @@ class Reassignment(RoundState, ABC):
             if part not in working and any(part.first <= i < part.first + part.count for i in orphaned):
                 self.failed_reducers[self.peers[part.reducer]] = None
                 self.faulty[self.peers[part.reducer]] = None
-                if part.reducer not in self._distrusted:  # else it has been named already
+                if part.reducer not in self._distrusted:  # A distrusted reducer has already been reported.
                     fault = Fault.SLOW if self._alive(part.reducer) else Fault.GONE
                     self._refused(part.reducer, f"its part {part.first}+{part.count} stands still, or nearly", fault)
         members = self.seal.members
@@ -91,13 +99,13 @@ class Reassignment(RoundState, ABC):
                 runs[-1].append(index)
             else:
                 runs.append([index])
-        # Oneself first: the leader is the one of whom everybody knows that it is alive.
+        # The leader comes first, because it is the one member that everybody knows to be alive.
         able.sort(key=lambda member: member != self.me)
         busy, given = self._in_work(), list[Part]()
         for run in runs:
             free = [member for member in able if busy[member] < MAX_REDUCED // 2]
             if not free:
-                break  # the rest when some of these are done
+                break  # The rest is assigned once some partitions have finished.
             given.append(Part(free[len(given) % len(free)], run[0], len(run)))
             busy[given[-1].reducer] += 1
         if not given:
@@ -110,8 +118,10 @@ class Reassignment(RoundState, ABC):
         self._reassigned(message)
 
     def _works(self, part: Part) -> bool:
-        """Whether a reducer may still deliver: it is not silent, and it has not stood still for long. A process whose
-        threads or disk hang goes on answering, so life alone proves nothing."""
+        """Return whether a partition's reducer may still deliver: it is alive and has made progress recently.
+
+        Being alive is not enough, because a process with hung threads or a hung disk still answers pings.
+        """
         if part.reducer == self.me:
             return True
         if part.reducer in self._distrusted:
@@ -120,22 +130,24 @@ class Reassignment(RoundState, ABC):
         sizes = [
             around.replica.codec.encoded_size(self._chunks.size(i)) for i in range(part.first, part.first + part.count)
         ]
-        # A reducer may wait T for a member, and twice the way of a chunk; beyond that, another must still have the time
-        # to average the part anew.
+        # A reducer may wait one failure timeout for a member, plus twice a chunk's transfer time. Waiting longer would
+        # leave another reducer no time to average the partition again.
         travel = max(transfer_seconds(sum(sizes), count, rate), 3 * chunk_seconds(max(sizes, default=0), count, rate))
         patience = 1.5 * self.silence + travel
         still = around.transport.now() - max(self._progress[(part.first, part.count)], around.messenger.epoch)
         return self._alive(part.reducer) and still <= patience and part not in self._late()
 
     def _late(self) -> list[Part]:
-        """Parts of which averages come, but so slowly that nobody else could average the rest in time; none when it is
-        half of all parts or more, which says something about this member or the links."""
+        """Return the partitions that progress so slowly that no other reducer could finish them in time.
+
+        If more than half are late, none is returned, because this member or the links are the likely cause.
+        """
         now, budget = self.around.transport.now(), max(self.seal.deadline - 4 * self.silence, 0.0)
         began = max(self.started, self.around.messenger.epoch)
 
         def late(part: Part) -> bool:
             done = sum(self.chunks[i] is not None for i in range(part.first, part.first + part.count))
-            # Three times the ideal transfer, since a reducer lets its members take twice that.
+            # Allow three times the ideal transfer time, since a reducer allows its members twice that time.
             due = began + 2 * self.silence + 0.75 * budget * (done + 1) / part.count
             return done < part.count and now > due
 
@@ -143,7 +155,7 @@ class Reassignment(RoundState, ABC):
         return parts if 2 * len(parts) <= max(len(self.seal.parts), 2) else []
 
     def _in_work(self, replaced: Sequence[Part] = ()) -> Counter[int]:
-        """How many parts each reducer has in work, without those that others replace."""
+        """Count each reducer's unfinished partitions, except those covered by ``replaced``."""
         return Counter(
             self._reducer_of[(first, count)]
             for (first, count), task in self._work.items()
@@ -162,7 +174,7 @@ class Reassignment(RoundState, ABC):
         if at > len(self.chunks):
             raise PeerMisbehaved("a reassignment outside the fragment")
         if len(self._work) + len(message.parts) > MAX_WORK * len(self.peers):
-            # Each is a task and a stream, to whomever the leader names.
+            # Each partition costs a task and a stream to a peer of the leader's choice.
             raise PeerMisbehaved(f"a reassignment of {len(message.parts)} parts, with {len(self._work)} in work")
         reducers = self._in_work(message.parts) + Counter(part.reducer for part in message.parts)
         if max(reducers.values(), default=0) > MAX_REDUCED:
@@ -170,7 +182,7 @@ class Reassignment(RoundState, ABC):
         self._generation = message.generation
         for part in message.parts:
             for old in [k for k in self._work if k[0] < part.first + part.count and part.first < k[0] + k[1]]:
-                # Its reducer is silent to the leader; what it still sends would only make a second version.
+                # The leader has given up on this reducer. Anything that it still sends would be a second version.
                 whole = all(i in range(part.first, part.first + part.count) for i in range(old[0], old[0] + old[1]))
                 if old in self._reducer_of and self._reducer_of[old] != self.me:
                     replaced = self.peers[self._reducer_of[old]]

@@ -40,21 +40,34 @@ from .all_reduce import (
 from .contribution import Contribution, Witness
 
 WINDOW = 8
-"""Chunks that a reducer works on at once; it reads nothing beyond them, so its memory is bounded."""
+"""The number of chunks that a reducer works on at once. It reads no further ahead, which bounds its memory."""
 
 
 class Reducer:
-    """Averages one part. Contributions are added as whole, valid chunks only; whoever holds the window up for
-    ``silence`` seconds and those that a chunk may travel, or misses the cut-off, is left out from there on.
+    """Averages one partition of a fragment from the contributions of all members.
 
-    sink: called with each averaged chunk (index, bytes, hash).
-    refused: called with (member, reason, fault) when a member is left out for what it does not bring; the fault is
-    ``LOCAL`` unless it has had ``silence`` seconds for that. What it does wrong is raised by :meth:`accept`.
-    floor: ``Transport.now()`` before which silence proves nothing (the process itself was held up then).
-    silent: seconds since anything at all was heard from a member. Who has been silent for ``silence`` is dead, and is
-    not waited for: a part that is averaged anew because its reducer has died would else wait once more for what that
-    reducer owes as a member.
-    witness: told of each average.
+    Only complete, valid chunks are added. A member that blocks the window for ``silence`` seconds plus the transfer
+    time of a chunk, or that misses the cut-off, is left out of all later chunks.
+
+    Args:
+        transport: Provides the clock and the worker threads.
+        layout: The chunks of the fragment, as they are sent.
+        codec: The codec of the contributions.
+        members: The members of the roster.
+        me: This peer's index in ``members``.
+        part: The partition to average.
+        merging: How contributions to this fragment are weighted and merged.
+        silence: The failure timeout, in seconds.
+        cutoff: The ``Transport.now()`` time after which missing contributions are no longer awaited.
+        sink: Called with the index, bytes and hash of each averaged chunk.
+        refused: Called with the member, reason and fault when a member is left out for not delivering. The fault is
+            ``LOCAL`` if the member had less than ``silence`` seconds. :meth:`accept` raises protocol violations
+            instead.
+        floor: Returns the time before which silence is ignored, because this process itself was stalled.
+        silent: Returns the seconds since anything was heard from a member. A member silent for ``silence`` seconds
+            counts as dead and is not awaited. Otherwise a partition taken over from a dead reducer would wait a second
+            time, for that reducer's own contribution.
+        witness: An audit hook that is told of each average.
     """
 
     def __init__(
@@ -70,7 +83,7 @@ class Reducer:
         self._members = list(members)
         self._me = me
         self._merging = merging
-        """Of the part's fragment."""
+        """The merge rule of the partition's fragment."""
         tensors = merging.part
         self._directions = Directions(tensors, codec) if tensors is not None else None
         self.part = part
@@ -84,45 +97,47 @@ class Reducer:
         self._began = transport.now()
         room = max(cutoff - self._began, 0.0)
         self._slack = min(silence, 0.55 * room)
-        """Seconds for which a minority may keep the others waiting, all of it together: T, but of a part that begins
-        late, as one that another has failed at, half of what is left, or the others' chunks would miss the cut-off."""
+        """The total seconds for which a minority may delay the others. This is the failure timeout, but at most about
+        half the remaining time for a partition that starts late (a reassigned one), or the other members' chunks would
+        miss the cut-off."""
         pace = max(room - 2 * silence, 0.0) / 2
         self._travel = pace / max(part.count, 1)
-        """Seconds for which one chunk may be on its way: over a slow link that alone can be more than ``silence``. Half
-        of what is left until ``silence`` before the cut-off is twice the ideal transfer of the part."""
+        """The seconds allowed for the transfer of one chunk, which can exceed ``silence`` on a slow link. All chunks
+        together get half the spare time before the cut-off, which is twice the partition's ideal transfer time."""
         self._low = part.first
         self._end = part.first + part.count
         self._sums: dict[int, np.ndarray[Any, np.dtype[np.float32]]] = {}
         self._spare: list[np.ndarray[Any, np.dtype[np.float32]]] = []
-        """Sums of chunks that are done, to be used again: fresh memory costs as much time as an addition."""
+        """Buffers of finished sums, kept for reuse because allocating one takes as long as an addition."""
         self._encoded = bytearray()
-        """Memory for the average that is being encoded."""
+        """The buffer into which each average is encoded."""
         self._inside: dict[int, list[int]] = {}
         self._locks: dict[int, asyncio.Lock] = {}
         self._next = {i: part.first for i, member in enumerate(members) if member.weight and i != me}
         self._delivered = dict.fromkeys(self._next, float("-inf"))
         self._waited = dict.fromkeys(self._next, 0.0)
-        """Seconds for which each member, one of a minority, has kept all others waiting."""
+        """Per member, the seconds for which it has delayed the others as part of a minority."""
         self._stood = 0.0
-        """Seconds for which any minority has."""
+        """The total seconds for which a minority has delayed the others."""
         self._out: set[int] = set()
         self._barred: set[int] = set()
-        """Those of them that broke the protocol: their next streams are closed without a word."""
+        """The left-out members that violated the protocol. Their later streams are closed without a reply."""
         self._averages: dict[int, tuple[bytes, bytes]] = {}
-        """Each with its hash."""
+        """The finished averages by chunk index, each with its hash."""
         self._connected: dict[int, Stream] = {}
         self._adding: dict[asyncio.Task[None], int | None] = {}
         self._closed = False
         self._arrived = Wakeup()
-        """A contribution was added, or its member left out."""
+        """Signalled when a contribution is added or a member is left out."""
         self._averaged = Wakeup()
-        """A chunk was averaged, or a member left out, or all is over."""
+        """Signalled when a chunk is averaged, a member is left out or the reducer is closed."""
 
     def _leave_out(self, member: int, reason: str) -> None:
         if member not in self._out:
             self._out.add(member)
             fault = Fault.SLOW if member in self._connected else Fault.GONE
-            # A part that began late, or whose reducer was held up, goes on without members that have had less than T.
+            # A member is not blamed if it had less than the failure timeout, because the partition started late or this
+            # process was stalled.
             had = self._transport.now() - max(self._began, self._floor())
             to_blame = max(had, self._silent(member)) >= self._silence
             self._refused(member, reason, fault if to_blame else Fault.LOCAL)
@@ -138,10 +153,12 @@ class Reducer:
     async def _add(
         self, member: int, index: int, payload: BytesLike, noted: Callable[[], object] | None = None
     ) -> None:
-        """Add a contribution, whole and once. noted: called beside that, for each that came in its turn.
+        """Add one contribution to its chunk's sum, completely and only once.
 
-        It runs to its end in a task of its own even if the member's stream breaks meanwhile: a thread that adds cannot
-        be called back, and the books must say what it did."""
+        The addition runs in its own task and finishes even if the member's stream breaks, because a worker thread
+        cannot be interrupted and the bookkeeping must match what it did. ``noted`` is called for every contribution
+        that arrived in order.
+        """
         task = asyncio.get_running_loop().create_task(self._add_whole(member, index, payload, noted))
         self._adding[task] = member
         task.add_done_callback(self._added)
@@ -150,7 +167,7 @@ class Reducer:
     def _added(self, task: asyncio.Task[None]) -> None:
         self._adding.pop(task, None)
         if not task.cancelled():
-            task.exception()  # raised where it is awaited, if anybody still waits
+            task.exception()  # Mark the error as retrieved. It is still raised in any task that awaits this one.
 
     async def _add_whole(self, member: int, index: int, payload: BytesLike, noted: Callable[[], object] | None) -> None:
         async with self._locks.setdefault(index, asyncio.Lock()):
@@ -159,7 +176,7 @@ class Reducer:
             if member in self._next and self._next[member] != index:
                 if noted is not None:
                     noted()
-                return  # it came over an earlier stream already
+                return  # An earlier stream already delivered this chunk.
             into = self._sums.get(index)
             if into is None:
                 into = self._sums[index] = self._fresh(self._layout.size(index))
@@ -189,7 +206,7 @@ class Reducer:
         return np.zeros(size, np.float32)
 
     def close(self) -> None:
-        """End all streams: the round is over. Idempotent."""
+        """Close all streams because the round is over. Calling it again has no effect."""
         self._closed = True
         for stream in self._connected.values():
             task = asyncio.get_running_loop().create_task(stream.close())
@@ -198,8 +215,11 @@ class Reducer:
         self._averaged.pulse()
 
     async def run(self, own: Contribution | None) -> None:
-        """Average chunk after chunk. own: this member's own contribution, encoded as it would be sent; it passes
-        through the codec like everyone's."""
+        """Average the partition's chunks in order.
+
+        Args:
+            own: This member's contribution, or None. It passes through the codec like everyone else's.
+        """
         encoded = bytearray() if own is None else chunk_buffer(self._codec, self._layout)
         self._encoded = chunk_buffer(self._averages_codec, self._layout)
         for index in range(self._low, self._end):
@@ -209,7 +229,8 @@ class Reducer:
             while missing := [m for m, upto in self._next.items() if upto <= index and m not in self._out]:
                 now = self._transport.now()
                 few = 2 * len(missing) <= len(self._next)
-                # Half of the others at most, all of them together: when more are slow, it is the links.
+                # At most half of the other members are dropped for their pace. If more are slow, the links are the
+                # cause.
                 paced = 2 * len(self._out.union(missing) & self._next.keys()) <= len(self._next)
                 late = paced and self._stood > self._slack + self._travel and now > self._due(index)
                 left = self._silence / 4
@@ -226,7 +247,7 @@ class Reducer:
                     elif late and self._waited[member] > self._share:
                         self._leave_out(member, f"no chunk {index} in time for the rest to come")
                     elif paced:
-                        # To the moment: of several who take turns each would have that much more.
+                        # Wake exactly at the limit, or members that take turns being slow would each gain extra time.
                         stands = self._slack + self._travel - self._stood
                         left = min(left, max(stands, self._share - self._waited[member], self._due(index) - now))
                     left = min(left, patience - waited, self._silence - silent)
@@ -242,13 +263,15 @@ class Reducer:
 
     @property
     def _share(self) -> float:
-        """Seconds for which a member may keep the others waiting where all have waited for too long: whoever has taken
-        no more of that is not to blame for it."""
+        """One member's share of the allowed delay, in seconds. A member within its share is not blamed for the
+        total."""
         return self._slack / max(len(self._next), 1)
 
     def _due(self, index: int) -> float:
-        """When a chunk is late: T, and then what this one and those before it may travel. Who is slower leaves the
-        others no time for their chunks."""
+        """Return the time at which a chunk becomes late: the allowed delay plus the transfer time up to that chunk.
+
+        A slower member would leave the others no time for their remaining chunks.
+        """
         return self._began + self._slack + self._travel * (index + 1 - self.part.first)
 
     async def _finish(self, index: int) -> None:
@@ -283,34 +306,38 @@ class Reducer:
         try:
             payload = self._averages_codec.encode(total, self._encoded)
         except NonFinite:
-            # Each contribution was within the codec's bound; rounding may take their mean a hair beyond it.
+            # Every contribution was within the codec's range, but rounding can push their mean just outside it.
             np.clip(total, -MAX_MAGNITUDE, MAX_MAGNITUDE, out=total)
             payload = self._averages_codec.encode(total, self._encoded)
         average = pack(index, contributors, weight, payload, norms)
         return average, hash_chunk(average)
 
-    # --- one member's stream -------------------------------------------------------------------------------------
+    # --- serving one member's stream
 
     async def accept(self, member: int, stream: Stream, hello: Hello, roster_id: bytes) -> None:
-        """Serve one member's stream to its end. Raises StreamClosed when it breaks, and PeerMisbehaved when the member
-        breaks the rules: it is left out from there on. A second stream beside one that lives is refused alone, with
-        PeerSlow."""
+        """Serve one member's stream until it ends.
+
+        Raises:
+            StreamClosed: The stream broke.
+            PeerMisbehaved: The member violated the protocol, and is left out from now on.
+            PeerSlow: The member already has a live stream. Only the new stream is refused.
+        """
         if (hello.first, hello.count) != (self.part.first, self.part.count):
             raise PeerMisbehaved(f"part {hello.first}+{hello.count} is not mine", stream.peer)
         if not self.part.first <= hello.have <= self._end:
             raise PeerMisbehaved(f"chunk {hello.have} is outside the part", stream.peer)
         if member in self._barred:
             raise StreamClosed(f"{stream.peer} broke the protocol on an earlier stream")
-        self._check_open()  # who still wants averages fetches them by their hashes
+        self._check_open()  # A member that still needs averages fetches them by hash.
         other = self._connected.get(member)
         if other is not None and self._transport.now() - other.last_heard < self._silence / 2:
-            # Honest peers do that, too, when the first has broken on their side alone.
+            # Honest peers do this too, when the first stream broke on their side only.
             raise PeerSlow("two streams for one part, the first not closed")
         if other is not None:
             await other.close()
         self._connected[member] = stream
         try:
-            # What an earlier stream brought is still being added: only then is it known what comes next.
+            # The next expected chunk is known only once the chunks of an earlier stream have been added.
             await asyncio.gather(*(t for t, m in self._adding.items() if m == member), return_exceptions=True)
             due = self._end if member in self._out else self._next.get(member, self._end)
             await stream.send(encode(Welcome(roster_id, due)))
@@ -324,7 +351,7 @@ class Reducer:
                 del self._connected[member]
 
     async def _read(self, member: int, stream: Stream, written: asyncio.Event) -> None:
-        """One member's contributions, to their end; and that nothing follows until a little after the last average."""
+        """Read a member's contributions, then check that it sends nothing more until just after the last average."""
         await self._take(member, stream)
         reading = asyncio.get_running_loop().create_task(expect_close(stream))
         try:
@@ -363,7 +390,7 @@ class Reducer:
                 self._check_open()
                 self._check_present(member, stream)
             if member in self._out:
-                # It may keep receiving; what it still sends is read and dropped, so that its stream never jams.
+                # The member may still receive averages. Discard what it sends so that its stream does not block.
                 await _drain(stream, limit, self._end - index)
                 return
             try:
@@ -382,7 +409,7 @@ class Reducer:
             raise StreamClosed("the round is over")
 
     def _check_present(self, member: int, stream: Stream) -> None:
-        """What an earlier stream brought and was not being added when the next one began comes again over that."""
+        """Raise StreamClosed if a newer stream replaced this one. The member resends unadded chunks on the new one."""
         if self._connected.get(member) is not stream:
             raise StreamClosed("another stream has taken its place")
 
@@ -402,7 +429,7 @@ class Reducer:
 
 
 async def _drain(stream: Stream, limit: int, frames: int) -> None:
-    """Read what a member that was left out still sends: its chunks, at most so many, and its end."""
+    """Discard the remaining chunks and the end frame of a left-out member, reading at most ``frames`` frames."""
     try:
         for _ in range(frames):
             frame = await stream.receive_view(limit)

@@ -1,7 +1,7 @@
-"""One peer's copy of the run: the global state at a head, its own residual, and how a commit changes both.
+"""One peer's copy of the run's state, and the arithmetic by which a commit changes it.
 
-The rules are those of Decoupled DiLoCo's carry with error feedback (arXiv 2604.21428, 2506.21263), kept exact: an
-inner step counts once, and a chunk that was not averaged is as if it had never been sent.
+The rules are Decoupled DiLoCo's carry with error feedback (arXiv 2604.21428, 2506.21263), applied exactly: each inner
+step counts once, and a chunk that was not averaged changes nothing.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ CARRY = Overlap()
 
 @dataclass(frozen=True)
 class Applied:
-    """What a commit was to this peer."""
+    """The effect of a commit on this peer."""
 
     share: float
-    """Of the fragment, in which this peer's contribution was averaged, 0 … 1."""
+    """The share of the fragment, from 0 to 1, in which this peer's contribution was averaged."""
     runs: list[Run]
-    """How the local parameters move, where a shift was asked for."""
+    """How the local weights must move. It is empty unless a shift was requested."""
 
 
 class Replica:
-    """Global parameters g, outer momentum b, residual e, and the position in the chain that they belong to.
+    """The global weights, outer momentum and error-feedback residual at one position in the chain.
 
-    Arrays are float32 with one element a model parameter. ``residual`` is None where nothing is contributed
-    (observers, archives) and where the codec loses nothing.
+    Arrays are float32 with one element per model parameter. ``residual`` is None for peers that contribute nothing
+    (observers and archives) and for lossless codecs.
     """
 
     def __init__(
@@ -62,13 +62,13 @@ class Replica:
         self.layout = layout
         self.codec = codec
         self.averages = averages_codec(codec.name)
-        """What averages travel in."""
+        """The codec of averaged chunks."""
         self.state = state
         self.position = position
         self.residual = residual
         self._factors = Factors(layout) if isinstance(layout, LowRankLayout) else None
         self.rank = rank_in_force(manifest, layout, state, position) if rank is None else rank
-        """Of the factors in the next round, where it is estimated anew from time to time; else 0."""
+        """The rank of the next round's low-rank factors if the run re-estimates it periodically, and otherwise 0."""
         self._digest: asyncio.Task[bytes] | None = None
         self._memory = threading.local()
 
@@ -76,31 +76,35 @@ class Replica:
     def params(self) -> Floats:
         return self.state.params
 
-    # --- digest --------------------------------------------------------------------------------------------------
+    # --- digest
 
     def start_digest(self, transport: Transport) -> asyncio.Task[bytes]:
-        """Hash what changed, off the event loop; the task's result is the state digest at the head."""
+        """Start hashing the changed state in a worker thread, and return a task that yields the digest at the head."""
         if self._digest is None:
             self._digest = asyncio.get_running_loop().create_task(transport.offload(self.state.digest), name="digest")
         return self._digest
 
     async def digest(self, transport: Transport) -> bytes:
-        """State digest at the head, waiting for it if it is not known yet."""
+        """Return the state digest at the head, waiting until it has been computed."""
         return await asyncio.shield(self.start_digest(transport))
 
-    # --- contributing --------------------------------------------------------------------------------------------
+    # --- contributing
 
     def contribution(self, index: int, theta: Floats, out: Floats | None = None, *, fragment: int = 0) -> Floats:
-        """x of one chunk of a fragment: Δ + residual, Δ = g − θ. ``theta``: the frozen local parameters, all of them.
+        """Compute one chunk of the contribution: global weights minus local weights, plus the residual.
 
-        out: float32, as long as the chunk, to be written and returned instead of fresh memory.
+        Args:
+            index: The chunk's index in the fragment.
+            theta: The frozen local weights of the whole model.
+            out: An optional float32 array of the chunk's length, which is filled and returned.
+            fragment: The fragment that the chunk belongs to.
         """
         span = self.layout.fragment(fragment).span(index)
         x = np.empty(span.stop - span.start, np.float32) if out is None else out
         params, local = self.state.params[span], theta[span]
         if self.residual is None:
             return np.subtract(params, local, out=x)
-        # β < 1 lets old quantization errors fade (arXiv 2508.15706).
+        # A decay below 1 lets old quantization errors fade (arXiv 2508.15706).
         decay = np.float32(self.manifest.codec.error_feedback)
         subnormals_on()
         table().contribution(frozen(params), frozen(local), frozen(self.residual[span]), decay, x)
@@ -109,8 +113,10 @@ class Replica:
     def encode(
         self, index: int, theta: Floats, fragment: int = 0, out: bytearray | None = None
     ) -> bytearray | memoryview:
-        """What is sent of one chunk; the same bytes each time while nothing has been committed. out: to be written to
-        instead of fresh memory (:meth:`.codecs.Codec.encode`)."""
+        """Encode one chunk for sending. The bytes stay the same until the next commit.
+
+        ``out`` is an optional output buffer, as in ``Codec.encode``.
+        """
         x = self.contribution(
             index, theta, self._scratch(self.layout.fragment(fragment).size(index)), fragment=fragment
         )
@@ -119,14 +125,14 @@ class Replica:
     def _packed(
         self, fragment: int, index: int, rank: int, x: Floats, out: bytearray | None = None
     ) -> bytearray | memoryview:
-        """The payload of a chunk of a fragment."""
+        """Encode the values ``x`` of a chunk, first projecting them to low-rank factors if the run uses those."""
         if self._factors is None:
             return self.codec.encode(x, out)
         place = self.layout.place(fragment, index)
         return self.codec.encode(self._factors.project(place, x, self.state.momentum, rank), out)
 
     def _unpacked(self, codec: Codec, fragment: int, index: int, rank: int, payload: BytesLike, out: Floats) -> None:
-        """The elements of a chunk of a fragment, from a payload that is valid."""
+        """Decode a validated payload into the chunk's elements, in ``out``."""
         if self._factors is None:
             codec.decode(payload, len(out), out)
             return
@@ -136,13 +142,16 @@ class Replica:
         self._factors.expand(place, values, self.state.momentum, out, rank)
 
     def _forget_factors(self) -> None:
-        """The momentum has changed."""
+        """Drop the cached low-rank bases, which depend on the outer momentum."""
         if isinstance(self.layout, LowRankLayout):
             self._factors = Factors(self.layout)
 
     def sender(self, theta: Floats | Encoded, fragment: int = 0) -> Contribution:
-        """What gives a contribution chunk by chunk, as it is sent: by :meth:`encode`, or as the island has encoded it,
-        and after the norms of its tensors where they are merged by norms and directions."""
+        """Return a function that yields each chunk of the contribution as it is sent.
+
+        The bytes come from :meth:`encode`, or from the island if it has encoded them. With radial merging, each chunk
+        is prefixed with the norms of its tensors.
+        """
         part = self.manifest.merging.of(fragment).part
 
         def payload(index: int, out: bytearray | None = None) -> BytesLike:
@@ -162,14 +171,14 @@ class Replica:
         return lambda index, out=None: norms.of(index) + payload(index, out)
 
     def _scratch(self, size: int) -> Floats:
-        """Memory of this thread for one chunk: fresh pages for each would cost as much time as the encoding."""
+        """Return this thread's buffer for one chunk. Allocating one per chunk would take as long as encoding it."""
         memory: Floats | None = getattr(self._memory, "chunk", None)
         if memory is None:
             memory = self._memory.chunk = np.empty(min(self.layout.chunk, self.layout.parameters), np.float32)
         return memory[:size]
 
     def sendable(self, theta: Floats, fragment: int = 0) -> bool:
-        """Whether the codec takes every element of a fragment's x: finite, and of a sane magnitude."""
+        """Return whether every element of the fragment's contribution is finite and within the codec's range."""
         part = self.layout.fragment(fragment)
         for index in range(part.count):
             # The largest magnitude is NaN or infinite when any element is.
@@ -178,11 +187,14 @@ class Replica:
                 return False
         return True
 
-    # --- applying ------------------------------------------------------------------------------------------------
+    # --- applying
 
     def means(self, body: Body, chunks: Sequence[bytes]) -> list[Floats | None]:
-        """What a commit's averaged chunks come to, as they travel; None where nobody contributed. Raises
-        PeerMisbehaved."""
+        """Decode a commit's averaged chunks in their wire shape. A chunk without contributors gives None.
+
+        Raises:
+            PeerMisbehaved: A chunk is not valid.
+        """
         means: list[Floats | None] = []
         wire = self.layout.wire(body.fragment, body.seal.rank)
         averages = check_all(body, chunks, self.layout, self.codec, self.manifest.merging)
@@ -196,8 +208,10 @@ class Replica:
         return means
 
     def _lengthen(self, body: Body, averages: Sequence[Averaged]) -> Callable[[int, Floats], None]:
-        """What makes of the directions in a decoded chunk, in place, what is merged
-        (:mod:`atoll.protocol.diloco.radial`); nothing where means are averaged. CPU-heavy."""
+        """Return a function that rescales the averaged directions of a decoded chunk in place. CPU-heavy.
+
+        This completes radial merging (:mod:`atoll.protocol.diloco.radial`). With plain means the function does nothing.
+        """
         merging = self.manifest.merging.of(body.fragment)
         part = merging.part
         if part is None:
@@ -235,20 +249,27 @@ class Replica:
         rule: Overlap = CARRY,
         checked: Sequence[Averaged] | None = None,
     ) -> Applied:
-        """Take one outer step of the commit's fragment; CPU-heavy, to be run off the event loop. Nothing of the other
-        fragments is looked at or changed.
+        """Take one outer step for the commit's fragment, leaving other fragments untouched.
 
-        me, frozen: this peer's place in the roster and its θ at the freeze, when it took part. Where its chunk is
-        in the average, the frozen Δ leaves the local parameters and the codec's error stays behind as residual;
-        elsewhere both stay as they were. Without ``frozen`` that error is not known: the residual has gone out there,
-        and nothing stays of it.
-        local: the peer's θ now, written in place; it moves with the global parameters. The same array as ``frozen``
-        when the peer has paused since the freeze.
-        shift: instead of ``local``, while training goes on: where to write how θ moves, by ``rule``; may be the array
-        ``frozen``, whose use is over with the commit.
-        checked: what :func:`atoll.protocol.rules.averaged_chunk.check_all` has said of these chunks, if it was asked.
+        This is CPU-heavy, so run it off the event loop. In chunks that averaged this peer's contribution, the frozen
+        pseudo-gradient is removed from the local weights and the codec's error becomes the residual. Other chunks keep
+        both.
+
+        Args:
+            body: The body of the commit.
+            commit_id: The id of the commit.
+            chunks: Its averaged chunks.
+            me: This peer's index in the roster, if it took part.
+            frozen: This peer's local weights at the freeze. Without them the codec's error is unknown, so the residual
+                becomes zero wherever it was sent.
+            local: The current local weights, which are moved in place along with the global weights. Pass the same
+                array as ``frozen`` if training has been paused since the freeze.
+            shift: Used instead of ``local`` while training goes on, to receive the shift of the local weights. It may
+                be the ``frozen`` array, which is not needed after the commit.
+            rule: How the local weights move if training went on after the freeze.
+            checked: The result of :func:`atoll.protocol.rules.averaged_chunk.check_all` for these chunks, if known.
         """
-        # Everything is checked before the first write; then chunk after chunk, so that it takes no memory to speak of.
+        # Validate everything before the first write. Then work chunk by chunk, which needs almost no extra memory.
         averages = checked
         if averages is None:
             averages = check_all(body, chunks, self.layout, self.codec, self.manifest.merging)
@@ -258,11 +279,11 @@ class Replica:
         members = len(body.seal.members)
         fragment, part = body.fragment, self.layout.fragment(body.fragment)
         rank = body.seal.rank
-        # The period of a delayed momentum is one of steps of this fragment.
+        # The period of delayed momentum counts the outer steps of this fragment only.
         phase = (body.outer_step - 1) // self.layout.fragments % outer.period
 
         def one(index: int) -> tuple[int, Run]:
-            """Apply one chunk; the number of its elements when this peer's contribution is in it, and how θ moves."""
+            """Apply one chunk. Return its size if it includes our contribution, else 0, and how the weights move."""
             averaged = averages[index]
             sent = me is not None and me in members_in(averaged.contributors, members)
             mine = sent and frozen is not None
@@ -277,7 +298,7 @@ class Replica:
                 assert frozen is not None
                 x = self.contribution(index, frozen, scratch, fragment=fragment)
                 payload = self._packed(fragment, index, rank, x)
-                # The scratch holds x, so the decoded values go where the difference will be.
+                # The scratch buffer holds the contribution, so decode into the residual and subtract in place.
                 residual = self.residual[span]
                 self._unpacked(self.codec, fragment, index, rank, payload, residual)
                 np.subtract(x, residual, out=residual)
@@ -303,7 +324,7 @@ class Replica:
             if mine and local is not None and local is frozen:
                 local[span] = new
                 return len(new), run
-            # The mean has been used, so its memory is free.
+            # The mean is no longer needed, so its buffer can be reused.
             out = shift[span] if shift is not None else scratch
             if mine:
                 keep = rule.committed(start, new, out)
@@ -317,7 +338,7 @@ class Replica:
 
         done = spread(one, range(len(chunks)), 4 * self.layout.chunk, spare=shift is not None)
         self._forget_factors()
-        # In this order: a round that is in flight beside this one's may ask for the digest at any moment.
+        # Clear the digest before moving the position, because another round in flight may read both at any moment.
         self._digest = None
         self.position = position_of(body, commit_id)
         self.rank = rank_in_force(self.manifest, self.layout, self.state, self.position)
@@ -325,8 +346,10 @@ class Replica:
         return Applied(share, _joined([run for _, run in done]) if shift is not None else [])
 
     def start(self, rule: Overlap, frozen: Floats, out: Floats, fragment: int = 0) -> None:
-        """θ̃, what training goes on from while a round of that fragment is in flight on this head; CPU-heavy. ``out``
-        stays as it is elsewhere."""
+        """Write the weights that training continues from while a round of ``fragment`` is in flight. CPU-heavy.
+
+        Elements of ``out`` outside the fragment are not changed.
+        """
         part = self.layout.fragment(fragment)
 
         def one(index: int) -> None:
@@ -336,7 +359,7 @@ class Replica:
         spread(one, range(part.count), 4 * self.layout.chunk)
 
     def abort(self, rule: Overlap, frozen: Floats, fragment: int = 0) -> list[Run]:
-        """How θ moves when a round of that fragment ends without a commit: the shift is written into ``frozen``;
+        """Compute the shift that undoes :meth:`start` after an aborted round, and write it into ``frozen``.
         CPU-heavy."""
         part = self.layout.fragment(fragment)
 
@@ -349,8 +372,14 @@ class Replica:
         return _joined(spread(one, range(part.count), 4 * self.layout.chunk, spare=1))
 
     def adopt(self, state: GlobalState, position: Position, rank: int | None = None, *, residual: bool = False) -> None:
-        """Go over to another head's state (a re-synchronisation). rank: what :func:`rank_in_force` says there, if that
-        is known. residual: whether it stays, since the head is on the own chain; else it is void."""
+        """Replace the state with that of another head (a resynchronisation).
+
+        Args:
+            state: The global weights and outer momentum at that head.
+            position: Its position in the chain.
+            rank: The result of :func:`rank_in_force` there, if known.
+            residual: Keep the residual, because the head is on our own chain. Otherwise it is set to zero.
+        """
         self.state = state
         self.position = position
         self._digest = None
@@ -361,8 +390,10 @@ class Replica:
 
 
 def rank_in_force(manifest: Manifest, layout: ChunkLayout, state: GlobalState, position: Position) -> int:
-    """The rank of the factors in the rounds on a head, as its chain and its state say; 0 where it is the manifest's.
-    CPU-heavy after a window."""
+    """Return the low-rank factors' rank for rounds that build on a head, or 0 if the manifest's fixed rank applies.
+
+    This is CPU-heavy at the end of an estimation window.
+    """
     codec, head = manifest.codec, position.head
     if not codec.window or not isinstance(layout, LowRankLayout):
         return 0
@@ -374,7 +405,7 @@ def rank_in_force(manifest: Manifest, layout: ChunkLayout, state: GlobalState, p
 
 
 def _joined(runs: list[Run]) -> list[Run]:
-    """Neighbours with the same ``keep`` as one."""
+    """Merge adjacent ranges that have the same ``keep``."""
     joined: list[Run] = []
     for run in runs:
         if joined and (joined[-1].stop, joined[-1].keep) == (run.start, run.keep):

@@ -1,4 +1,4 @@
-"""A coordinator's call: who answers, who enters, and the roster that follows (design: "One round", 2)."""
+"""The state of a coordinator's matchmaking, and the roster that results (docs/protocol.md, Call and seal)."""
 
 from __future__ import annotations
 
@@ -20,8 +20,11 @@ from atoll.protocol.wire.transport import PeerId
 
 @dataclass
 class Shown:
-    """Bodies that void rosters of this base have signed, with the votes that were shown for each: two members may know
-    two votes each. All are checked as they come, so none can stand in another's way."""
+    """Collects the ballots of in-doubt rounds that joining members show to the coordinator.
+
+    Votes for the same body are combined, because each member may know different ones. Every ballot is validated on
+    arrival, so a bad one cannot displace a good one.
+    """
 
     manifest: Manifest
     layout: ChunkLayout
@@ -29,7 +32,7 @@ class Shown:
     _known: dict[bytes, tuple[Ballot, dict[int, bytes]]] = field(default_factory=dict)
 
     def add(self, ballots: Iterable[Ballot]) -> None:
-        """Raises :class:`PeerMisbehaved` at the first body that is not sound, or vote that does not verify."""
+        """Validate and add ballots. Raises :class:`PeerMisbehaved` at the first invalid body or vote."""
         for ballot in ballots:
             commit_id = hash_of(ballot.body)
             if commit_id not in self._known:
@@ -41,7 +44,7 @@ class Shown:
             votes |= new_votes(ballot.body, commit_id, ballot.votes, votes, self.signer)
 
     def ballots(self) -> list[Ballot]:
-        """One for each body."""
+        """Return one ballot per body, with all votes collected for it."""
         return [
             Ballot(ballot.roster, ballot.body, [Vote(member, votes[member]) for member in sorted(votes)])
             for ballot, votes in self._known.values()
@@ -50,29 +53,31 @@ class Shown:
 
 @dataclass
 class Calling:
-    """One call in progress. ``expected``: those whose answer is waited for, as they were heard a moment ago."""
+    """One matchmaking in progress. ``expected`` holds the recently heard peers whose answers the coordinator awaits."""
 
     nonce: bytes
     round: int
     base: Head
     expected: set[PeerId]
     leases: bool = False
-    """For leases alone: nobody brings a weight."""
+    """Whether the round only grants leases, in which case every member has weight 0."""
     entered: dict[PeerId, Member] = field(default_factory=dict)
     answered: set[PeerId] = field(default_factory=set)
-    """Who entered or refused; the busy are asked again."""
+    """The peers that joined or refused. Busy peers are not included, because they are invited again."""
     busy: dict[PeerId, PeerId] = field(default_factory=dict)
-    """Who has entered another's call, and whose."""
+    """Maps each peer that joined another coordinator's round to that coordinator."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     fragment: int | None = None
-    """What the round is of; None: whose turn it is at the base."""
+    """The fragment to average. None means the one that is due at the base."""
     seen: Shown = field(kw_only=True)
-    """By those who have entered."""
+    """The ballots shown by the peers that joined."""
 
     def enter(self, peer: PeerId, message: Enter) -> None:
-        """A peer enters, once; what it says of another than itself is ignored.
+        """Add a peer that joins. A repeated message, or one that describes a different peer, adds nobody.
 
-        Raises :class:`PeerMisbehaved` when what it has seen is not valid; then it has answered, and is not in."""
+        Raises:
+            PeerMisbehaved: The peer showed an invalid ballot. It counts as having answered, but has not joined.
+        """
         self.busy.pop(peer, None)
         self.answer(peer)
         if message.member.peer == peer and peer not in self.entered:
@@ -84,7 +89,7 @@ class Calling:
         self.changed.set()
 
     def complete(self) -> bool:
-        """Whether everyone who is waited for has answered."""
+        """Return whether every expected peer has answered."""
         return self.expected <= self.answered
 
 
@@ -92,11 +97,10 @@ def make_seal(
     calling: Calling, own: Member, *, coordinator: PeerId, manifest: Manifest, layout: ChunkLayout,
     unfit: Collection[PeerId] = (), leases: bool = False, rank: int = 0,
 ) -> Seal:  # fmt: skip
-    """The roster of those who entered, the own included, for the fragment called for: most uncommitted tokens first
-    when there are too many.
+    """Build the roster from the coordinator's entry ``own`` and the peers that joined.
 
-    unfit: members that get no part to reduce, since they failed at one on this base. rank: of the factors, where the
-    manifest's is estimated anew.
+    If too many joined, those with the most uncommitted tokens are kept. Members in ``unfit`` have failed as reducers
+    and get no partition. ``rank`` is the rank of the low-rank factors, in runs that re-estimate it.
     """
     cap = 0 if leases else manifest.round.weight_cap
     fragment = layout.due(calling.base.outer_step) if calling.fragment is None else calling.fragment

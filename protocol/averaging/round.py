@@ -1,4 +1,8 @@
-"""One round after its seal: reduce, sign, until a commit or a void roster (design: "One round", 3 and 4)."""
+"""One round after its roster is sealed: all-reduce, then voting, until it commits or is aborted.
+
+:class:`Round` runs the all-reduce and ties the phases together. :mod:`.reassignment` replaces failed reducers,
+:mod:`.voting` agrees on the commit, and :mod:`.round_state` holds what they share. See docs/protocol.md, A round.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +30,15 @@ from .voting import Voting
 
 
 class Round(Reassignment, Voting):
-    """A sealed roster on its way to a commit. ``run`` ends with the commit, or raises :class:`RoundVoid`.
+    """Takes a sealed roster to a commit. :meth:`run` returns the commit or raises :class:`RoundVoid`.
 
-    theta: this peer's frozen local parameters (float32, all of them; those of the fragment are read), or what the
-    island has encoded of them; None when its weight is 0.
+    Args:
+        around: The peer's services.
+        seal: The sealed roster.
+        signature: The coordinator's signature of the seal.
+        roster_id: The hash of the seal.
+        theta: This peer's frozen local weights (float32, the whole model; only the fragment is read), or the island's
+            encoding of them. None if this peer's weight is 0.
     """
 
     def __init__(
@@ -39,7 +48,7 @@ class Round(Reassignment, Voting):
         super().__init__(around, seal, signature, roster_id, theta)
         self._sends: Contribution | None = None
         self._others: dict[int, bytes] = {}
-        """By chunk: the hash of the newest version beside the first."""
+        """Per chunk, the hash of the newest version other than the first."""
         self._exchanges: dict[asyncio.Task[None], Progress] = {}
         self._streams: dict[int, Stream] = {}
         self._sent = self._received = 0
@@ -48,7 +57,7 @@ class Round(Reassignment, Voting):
 
     @property
     def carried(self) -> tuple[int, int]:
-        """Bytes sent and received for this round so far."""
+        """The bytes sent and received for this round so far."""
         streams = self._streams.values()
         return (
             self._sent + sum(stream.bytes_sent for stream in streams),
@@ -56,16 +65,20 @@ class Round(Reassignment, Voting):
         )
 
     def stay(self, until: float) -> None:
-        """Last until that moment of ``Transport.now()`` at least, since an earlier round is in flight; before
+        """Extend the deadline to ``until`` (``Transport.now()``) to wait for an earlier round. Call it before
         :meth:`run`."""
         self.ends = max(self.ends, until)
 
     def news(self) -> None:
-        """The head is another: it may be this round's turn."""
+        """Tell the round that the head has changed, so its turn to vote may have come."""
         self._changed.pulse()
 
     async def run(self) -> Commit:
-        """Reduce and sign. Raises :class:`RoundVoid`; all tasks have ended when it returns."""
+        """Run the all-reduce and the vote, and return the commit. The round's tasks have ended when it returns.
+
+        Raises:
+            RoundVoid: The round was aborted.
+        """
         try:
             for part in self.seal.parts:
                 self._take(part)
@@ -96,7 +109,8 @@ class Round(Reassignment, Voting):
     async def _end(self) -> None:
         self._over = True
         committed = self.has_commit
-        # Where only the explicit end of a stream is missing, it is waited for: nobody needs it, but its lack is told.
+        # Streams that lack only their end frame are left running. The frame is not needed, but a missing one is
+        # reported.
         ending = [t for t, p in self._exchanges.items() if committed and p.whole and p.written and not t.done()]
         if ending:
             self.around.afterwards(self._see_off(ending))
@@ -105,14 +119,14 @@ class Round(Reassignment, Voting):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         for reducer in self._serving.values():
-            # After a commit others may still be reading their averages; after a void round nobody wants them.
+            # After a commit, other members may still be reading their averages. After an abort nobody needs them.
             asyncio.get_running_loop().call_later(self.silence if committed else 0.0, reducer.close)
         if not self.outcome.done():
             self.outcome.cancel()
 
     async def _see_off(self, tasks: list[asyncio.Task[None]]) -> None:
         try:
-            # An end within T of the last average, and a close within T of that.
+            # Allow one failure timeout for the end frame and one for the close.
             await asyncio.wait(tasks, timeout=2 * self.silence)
         finally:
             for task in tasks:
@@ -136,7 +150,7 @@ class Round(Reassignment, Voting):
         return self._sends
 
     def _take(self, part: Part) -> None:
-        """Begin to work on a part, as its reducer or as one of its contributors."""
+        """Start work on a partition, as its reducer or as a contributor."""
         key = (part.first, part.count)
         self._reducer_of[key] = part.reducer
         self._progress[key] = self.around.transport.now()
@@ -158,14 +172,15 @@ class Round(Reassignment, Voting):
         self._changed.pulse()
 
     def _hold(self, index: int, data: bytes, digest: bytes | None = None) -> None:
-        """An averaged chunk is here. digest: its hash, where that is known."""
+        """Store an averaged chunk. ``digest`` is its hash, if already known."""
         digest = hash_chunk(data) if digest is None else digest
         self.held[digest] = data
         for first, count in self._progress:
             if first <= index < first + count:
                 self._progress[(first, count)] = self.around.transport.now()
         if self.chunks[index] not in (None, digest):
-            # One more than the first, and those that are proposed: a leader may have a part averaged again and again.
+            # A leader can have a partition averaged repeatedly. To bound memory, keep only the first version, the
+            # newest one and any that were proposed.
             other, self._others[index] = self._others.get(index, digest), digest
             if other != digest and not self._named(index, other):
                 self.held.pop(other, None)
@@ -177,14 +192,14 @@ class Round(Reassignment, Voting):
         self._changed.pulse()
 
     def _named(self, index: int, digest: bytes) -> bool:
-        """Whether a version of a chunk stands in a body that may be committed, or is."""
+        """Return whether a proposed or committed body refers to this version of a chunk."""
         bodies = [proposal.body for proposal in self.proposals.values()]
         if self.has_commit:
             bodies.append(self.outcome.result().body)
         return any(body.chunks[index].hash == digest for body in bodies)
 
     def account(self) -> Account:
-        """What this peer's link carried, up to the last average, or until now without it."""
+        """Return the traffic on this peer's link until the last average arrived, or until now if one is missing."""
         if self._whole is not None:
             return self._whole
         layout, codec = self._chunks, self.around.replica.codec
@@ -198,7 +213,7 @@ class Round(Reassignment, Voting):
             average = sum(here) / len(here)
         (sent, received), load = self.carried, 1.0
         if self.around.carried is not None and self._before is not None:
-            # What the link carried in this time, of all rounds together.
+            # Count the traffic of all rounds that shared the link during this time.
             own, total = sent + received, self.around.carried()
             sent, received = total[0] - self._before[0], total[1] - self._before[1]
             load = max((sent + received) / max(own, 1), 1.0)
@@ -219,7 +234,7 @@ class Round(Reassignment, Voting):
             self._received += stream.bytes_received
 
     async def _exchange(self, part: Part, progress: Progress) -> None:
-        """Contribute to another's part until all its averages are here; reconnects as long as the round lasts."""
+        """Exchange a partition with its reducer until all averages have arrived, reconnecting while the round lasts."""
         around, reducer = self.around, self.peers[part.reducer]
         while True:
             stream: Stream | None = None
@@ -240,7 +255,7 @@ class Round(Reassignment, Voting):
                 self._changed.pulse()
                 return
             except (TransportError, TimeoutError):
-                if progress.whole:  # all that this peer wants, even if the end never came
+                if progress.whole:  # All averages have arrived, so a missing end frame does not matter.
                     return
             finally:
                 if stream is not None:
@@ -249,16 +264,16 @@ class Round(Reassignment, Voting):
             await asyncio.sleep(self.silence * CHUNK_RETRY)
 
     async def serve(self, stream: Stream, hello: Hello) -> None:
-        """A member opened a reduce stream to this peer. Raises TransportError."""
+        """Serve a reduce stream that a member opened to this peer. Raises TransportError."""
         member = self.peers.index(stream.peer)
         key = (hello.first, hello.count)
         waited = self.around.transport.now() + self.silence
-        # The part may be one that has just been reassigned to this peer, and the news is still under way.
+        # The partition may just have been reassigned to this peer, with the message still on its way.
         while key not in self._serving and self.around.transport.now() < waited:
             await self._changed.wait(self.silence / 4)
         reducer = self._serving.get(key)
         if reducer is None:
-            # It may follow a leader that this peer does not.
+            # The member may be following a different leader.
             raise PeerSlow(f"part {hello.first}+{hello.count} is not this peer's, for all that it was told")
         self._open(stream)
         try:
@@ -269,7 +284,7 @@ class Round(Reassignment, Voting):
     # --- control messages and leading
 
     def receive(self, peer: PeerId, message: Control) -> None:
-        """A message of this roster from one of its members."""
+        """Handle a control message about this roster. Messages from non-members are ignored."""
         if peer not in self.peers:
             return
         if isinstance(message, Reassign):
@@ -283,12 +298,16 @@ class Round(Reassignment, Voting):
         self._changed.pulse()
 
     async def _lead(self) -> None:
-        """Lead while it is this member's turn: replace silent reducers, then propose; end what cannot be won."""
+        """Drive the round until it has an outcome.
+
+        As leader, replace failed reducers and then propose a body. As any member, stand in for a leader that does not
+        propose, and abort a round that cannot reach a majority.
+        """
         proposed_at, repeated_at = float("-inf"), self.around.transport.now()
         expected_since = repeated_at
         while not self.outcome.done():
             if self.around.transport.now() >= self.ends:
-                # Timers may stand still while a machine is suspended; the round's end does not move.
+                # Timers can stop while a machine is suspended, so compare with the clock as well.
                 self.outcome.set_exception(RoundVoid(f"no commit within {self.seal.deadline:.1f} s"))
                 return
             self._give_up_if_hopeless()

@@ -27,12 +27,12 @@ from .device_encoder import Encoded
 from .replica import Replica
 
 CHUNK_RETRY = 0.2
-"""Share of T between two attempts to reach a reducer or a donor."""
+"""The pause between two attempts to reach a reducer or a serving peer, as a share of the failure timeout."""
 
 
 @dataclass
 class Surroundings:
-    """What a round needs of its peer."""
+    """The services of a peer that a round uses."""
 
     transport: Transport
     messenger: Messenger
@@ -42,16 +42,16 @@ class Surroundings:
     replica: Replica
     events: Events
     fetch: Callable[[Body, list[PeerId], Callable[[bytes], bytes | None]], Awaitable[list[bytes]]]
-    """Get the averaged chunks of a body from several peers, but those that are here. Raises TransportError."""
+    """Fetches a body's averaged chunks from several peers, skipping those already held. Raises TransportError."""
     everyone: Callable[[], Iterable[PeerId]]
     obsolete: Callable[[], bool]
-    """Whether a better head than the round's base is known: then nothing is signed."""
+    """Returns whether a better head than the round's base is known, in which case this peer does not sign."""
     afterwards: Callable[[Coroutine[Any, Any, None]], object] = asyncio.ensure_future
-    """Runs what a round that has committed still has to do, a few seconds at most."""
+    """Runs the clean-up that remains after a commit, which takes a few seconds at most."""
     carried: Callable[[], tuple[int, int]] | None = None
-    """Bytes sent and received by all rounds of this peer so far; None where there is one at a time."""
+    """Returns the bytes sent and received by all of this peer's rounds. None if only one round runs at a time."""
     witness: Witness | None = None
-    """Told of what this peer sends and averages in this round."""
+    """An audit hook that is told what this peer sends and averages in this round."""
 
 
 class RoundState:
@@ -73,44 +73,44 @@ class RoundState:
             key=lambda m: (not seal.members[m].reachable, rank(seal.run, seal.base.id, self.peers[m])),
         )
         self._order = [coordinator, *rest]
-        """Who leads, and who after them: the coordinator, then the others by rank, those first who can be dialled."""
+        """The leader order: the coordinator, then the reachable members by rank, then the others by rank."""
         self.theta = theta if seal.members[self.me].weight else None
         self._chunks = around.layout.wire(seal.fragment, seal.rank)
-        """The chunks of the round's fragment as they travel."""
+        """The layout of the fragment's chunks on the wire."""
         self._merging = around.manifest.merging.of(seal.fragment)
         self.silence = around.manifest.round.silence
         self.started = around.transport.now()
         self.ends = self.started + seal.deadline
         self.place = place_of(seal, around.layout)
-        """The outer step of the head that its commit has to stand on."""
+        """The round's outer-step slot: the outer step of the head that its commit must build on."""
         self.outcome: asyncio.Future[Commit] = asyncio.get_running_loop().create_future()
         self.held: dict[bytes, bytes] = {}
-        """Averaged chunks by hash; two reducers may have averaged the same chunk."""
+        """Averaged chunks by hash. Two reducers may have averaged the same chunk."""
         self.chunks: list[bytes | None] = [None] * sum(part.count for part in seal.parts)
-        """Hash of the version of each chunk that this peer would propose."""
+        """Per chunk, the hash of the version that this peer would propose."""
         self._whole_since = self.started
-        """When the last of them came."""
+        """The time at which the last missing chunk arrived."""
         self._generation = 0
         self._work: dict[tuple[int, int], asyncio.Task[None]] = {}
         self._reducer_of: dict[tuple[int, int], int] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._over = False
-        """Whether :meth:`run` is ending, or has: votes for a void roster are still counted, and nothing is begun."""
+        """Whether the round is ending or has ended. Votes are then still counted, but no new work starts."""
         self._distrusted: set[int] = set()
-        """Reducers that broke the protocol towards this peer."""
+        """Reducers that violated the protocol towards this peer."""
         self.failed_reducers: dict[PeerId, None] = {}
-        """Members whose parts had to be given to others, or that told two stories."""
+        """Members whose partitions were reassigned, or that sent different averages to different members."""
         self._gone: set[int] = set()
         self._changed = Wakeup()
 
     @property
     def reducing(self) -> bool:
-        """Whether averages are still missing here."""
+        """Whether any averaged chunk is still missing."""
         return None in self.chunks
 
     @property
     def has_commit(self) -> bool:
-        """Whether a commit of this roster is known, with or without its chunks."""
+        """Whether a commit of this roster is known, even if its chunks have not all arrived."""
         outcome = self.outcome
         return outcome.done() and not outcome.cancelled() and outcome.exception() is None
 
@@ -136,7 +136,7 @@ class RoundState:
         )  # fmt: skip
 
     def _silent(self, member: int) -> float:
-        """Seconds since anything came from a member, counted from the seal at the earliest."""
+        """Return the seconds since a member was last heard, counting from the seal at the earliest."""
         if member == self.me:
             return 0.0
         return self.around.messenger.silent_for(self.peers[member], self.started)
@@ -145,7 +145,7 @@ class RoundState:
         return member not in self._gone and self._silent(member) <= self.silence
 
     def leader(self) -> int:
-        """The member that leads now: the first in order that is not silent."""
+        """Return the current leader: the first live member in the leader order."""
         return next(member for member in self._order if self._alive(member))
 
     def _parts(self) -> Iterable[Part]:

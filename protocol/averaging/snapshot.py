@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Snapshot:
-    """What a frozen island holds: the counters at the moment of the freeze (see :class:`Progress`)."""
+    """The counters of an island at the moment of a freeze (see :class:`.island.Progress`)."""
 
     steps: int
     tokens: int
     units: int
     leased: int
     stopped: float = 0.0
-    """Seconds for which training stood still for it; 0 where it stands still anyway."""
+    """Seconds for which this operation paused training, or 0 if training was paused anyway."""

@@ -19,20 +19,20 @@ from .device_encoder import Encoded
 from .round_state import CHUNK_RETRY, RoundState, Surroundings
 
 MAX_PROPOSALS = 2
-"""Bodies looked at for one roster from one member: each may lead, and once more after reducers were replaced."""
+"""The most bodies accepted from one member for one roster: one as leader, and one more after a reassignment."""
 HERALDS = 3
-"""Members that send the commit to everyone: those who lead first."""
+"""How many members, taken in leader order, broadcast the commit to all peers."""
 
 
 @dataclass
 class Proposal:
-    """A body for this roster, with the votes seen for it."""
+    """A proposed commit body and the votes seen for it."""
 
     body: Body
     by: PeerId
-    """Who sent it first."""
+    """The peer that sent it first."""
     refused: bool = False
-    """Whether this peer does not sign it, as things stand."""
+    """Whether this peer currently refuses to sign it."""
     votes: dict[int, bytes] = field(default_factory=dict)
 
 
@@ -49,12 +49,12 @@ class Voting(RoundState):
         self.signed: bytes | None = None
         self._signed_at = float("inf")
         self._led = self._unled = False
-        """Whether the coordinator has proposed or voted, and whether that was waited for in vain."""
+        """Whether the coordinator has proposed or voted, and whether the wait for that timed out."""
         self._turn_at: float | None = None
-        """Since when the commits before this round's are there."""
+        """The time at which all commits before this round's had been applied."""
 
     def learn(self, ballot: Ballot, sender: PeerId | None = None) -> None:
-        """A body for this roster, and votes for it. Raises :class:`PeerMisbehaved` when it is unsound, or a vote is."""
+        """Record a proposed body and its votes. Raises :class:`PeerMisbehaved` if the body or a vote is invalid."""
         commit_id = hash_of(ballot.body)
         proposal = self.proposals.get(commit_id)
         if proposal is None:
@@ -62,7 +62,7 @@ class Voting(RoundState):
             if hash_of(ballot.body.seal) != self.roster_id:
                 raise PeerMisbehaved("a ballot with another roster's body")
             by = sender or self.around.transport.peer_id
-            # Where rounds are in flight beside one another the head may change under a proposal.
+            # With several rounds in flight, the head can change under a proposal, so more bodies are allowed.
             most = MAX_PROPOSALS if self._single else 2 * MAX_PROPOSALS
             if sum(proposal.by == by for proposal in self.proposals.values()) >= most:
                 raise PeerMisbehaved(f"more than {most} bodies for one roster from one member", by)
@@ -72,7 +72,7 @@ class Voting(RoundState):
         proposal.votes |= new_votes(ballot.body, commit_id, ballot.votes, proposal.votes, self.around.signer)
         unheard = self.signed == commit_id and all(vote.member != self.me for vote in ballot.votes)
         if unheard and sender is not None and sender == self.peers[self.leader()]:
-            # The own vote has not reached who leads: a stream broke, or a daemon died with it.
+            # The leader has not received our vote, because a stream broke or a daemon died. Send it again.
             vote = Vote(self.me, proposal.votes[self.me])
             self.around.messenger.post(sender, Ballot(self.roster_id, ballot.body, [vote]))
         self._count(proposal)
@@ -84,15 +84,16 @@ class Voting(RoundState):
         self.committed(Commit(proposal.body, votes))
 
     def committed(self, commit: Commit) -> None:
-        """A verified commit of this roster: completed here, or sent by a peer. The first members in order tell all."""
+        """End the round with a verified commit, whether it was completed here or received from a peer."""
         if not self.outcome.done():
             self.outcome.set_result(commit)
-            # All members count votes, so three who tell everyone are enough; who misses it asks by its pings.
+            # Every member counts votes, so a few broadcasters are enough. A member that misses the commit gets it in
+            # reply to its pings.
             if self.me in self._order[:HERALDS]:
                 self.around.messenger.post_all(self.around.everyone(), Committed(commit))
 
     def ballots(self) -> list[Ballot]:
-        """What this peer has seen signed for the roster; shown when it enters the next call."""
+        """Return the ballots with votes seen for this roster. A peer shows them when it joins the next round."""
         return [
             Ballot(self.roster_id, proposal.body, [Vote(m, s) for m, s in sorted(proposal.votes.items())])
             for proposal in self.proposals.values()
@@ -100,13 +101,13 @@ class Voting(RoundState):
         ]
 
     def averaged(self, commit: Commit) -> list[bytes]:
-        """The averaged chunks of a commit of this roster, all of which are held."""
+        """Return the averaged chunks of a commit of this roster. All of them must be held."""
         return [self.held[entry.hash] for entry in commit.body.chunks]
 
     # --- proposing
 
     async def _propose(self) -> None:
-        """Propose the body: one seen already if there is any, else the one that follows from the chunks held."""
+        """Broadcast a proposal: a body that already has votes if there is one, or else one built from our chunks."""
         around = self.around
         position = around.replica.position
         seen = [
@@ -125,7 +126,7 @@ class Voting(RoundState):
                 entries.append(ChunkEntry(digest, unpack(self.held[digest], pieces).contributors))
             state = await around.replica.digest(around.transport)
             if around.replica.position != position:
-                return  # another commit came first; the next proposal stands on that
+                return  # Another commit was applied meanwhile. The next proposal builds on it.
             body = make_body(
                 self.seal, self.roster_id, position, state, entries, around.manifest, around.layout
             )  # fmt: skip
@@ -135,42 +136,46 @@ class Voting(RoundState):
         around.messenger.post_all(self.peers, Ballot(self.roster_id, proposal.body, votes))
 
     def _expects_proposal(self) -> bool:
-        """Whether this member holds all averages, and nobody has proposed a body yet."""
+        """Return whether this member holds all averages and is waiting for an acceptable proposal."""
         return None not in self.chunks and self._in_turn() and all(p.refused for p in self.proposals.values())
 
     def _patience(self, before: int) -> float:
-        """Seconds for which a member expects that of who leads, with so many before it in order: T for each, and twice
-        what it has taken to get the averages. Then it proposes, too."""
+        """Return the seconds to wait for the leader's proposal before proposing.
+
+        The wait is one failure timeout for each of the ``before`` members ahead of us, plus twice the time that the
+        all-reduce took.
+        """
         return self.silence * before + 2 * (self._whole_since - self.started)
 
     def _voters(self) -> set[int]:
         return {member for proposal in self.proposals.values() for member in proposal.votes}
 
     def _idle(self) -> set[int]:
-        """Members that have not voted, though this one did so 2T ago, and four times as long as it took to get the
-        averages."""
+        """Return the members whose votes are overdue.
+
+        Votes are due two failure timeouts after our own, plus four times the duration of the all-reduce.
+        """
         patience = 2 * self.silence + 4 * (self._whole_since - self.started)
         if self.around.transport.now() - max(self._signed_at, self.around.messenger.epoch) <= patience:
             return set()
         return set(range(len(self.peers))) - self._voters() - {self.me}
 
     def neglected(self) -> bool:
-        """Whether the coordinator of this round, which is over, lived and did nothing for it: neither proposed nor
-        voted until others stood in, or their patience was at its end."""
+        """Return whether the coordinator of this finished round was alive but neither proposed nor voted in time."""
         coordinator = self._order[0]
         if coordinator == self.me or coordinator in self._voters():
             return False
         if self._silent(coordinator) > self.silence or self.around.messenger.epoch > self.started:
-            return False  # it is gone, or this peer was held up itself
+            return False  # The coordinator is gone, or this process was stalled.
         if coordinator in self._idle():
             return True
-        # A round beside others may have ended without ever having had its turn.
+        # With several rounds in flight, a round can end before its turn to vote has come.
         ended = self.around.transport.now() >= self.ends - self.silence / 5
         had_time = self._turn_at is not None and self.ends - self._turn_at > 2 * self.silence
         return not self._led and (self._unled or (ended and had_time))
 
     def _give_up_if_hopeless(self) -> None:
-        """End early when no body can win any more (silence, split signatures, members that gave up)."""
+        """Abort early if silent members, split votes or members that gave up make a majority impossible."""
         if self.outcome.done():
             return
         count, needed = len(self.peers), majority(len(self.peers))
@@ -193,15 +198,15 @@ class Voting(RoundState):
     # --- signing
 
     def _in_turn(self) -> bool:
-        """Whether the commits before this round's are all there. Signing waits for that, and nothing else does."""
+        """Return whether all commits before this round's have been applied. Only voting waits for this."""
         return self._single or self.around.replica.position.head.outer_step == self.place
 
     def _stands(self, body: Body) -> bool:
-        """Whether a body stands on this peer's head."""
+        """Return whether ``body`` builds on this peer's head."""
         return self._single or body.parent == self.around.replica.position.head.id
 
     async def _until_it_stands(self, body: Body) -> bool:
-        """Wait until this peer's head is what a body stands on; False when it will not be any more."""
+        """Wait until ``body`` builds on this peer's head. Return False if it never will."""
         while not self._stands(body):
             if self.around.replica.position.head.outer_step > self.place or self.outcome.done():
                 return False
@@ -209,7 +214,7 @@ class Voting(RoundState):
         return True
 
     async def _consider(self, commit_id: bytes, proposal: Proposal) -> None:
-        """Sign a body once everything that its signature claims is true here."""
+        """Sign a proposed body once this peer has verified its parent, its state digest and all its chunks."""
         around = self.around
         body = proposal.body
         try:
@@ -223,14 +228,14 @@ class Voting(RoundState):
             await self._gather(body, proposal)
             await self._compare(body, proposal)
         except PeerMisbehaved as error:
-            # Whoever made it, this is who passed it on, or voted for it, without having checked.
+            # Blame the sender. Whoever built the body, the sender forwarded it or voted for it without checking.
             proposal.refused = True
             self._refused(self.peers.index(proposal.by), str(error))
             return
         late = around.transport.now() >= self.ends
         if self.signed is not None or self.outcome.done() or around.obsolete() or late or not self._stands(body):
             return
-        # One signature per roster, ever: after a restart the nonce in the roster is no longer this process's.
+        # A peer signs once per roster. A restarted process cannot sign again, because its nonce is not in the roster.
         self.signed, self._signed_at = commit_id, around.transport.now()
         signature = around.signer.sign(vote_bytes(commit_id))
         around.messenger.post_all(self.peers, Ballot(self.roster_id, body, [Vote(self.me, signature)]))
@@ -238,11 +243,11 @@ class Voting(RoundState):
         self._count(proposal)
 
     async def _compare(self, body: Body, proposal: Proposal) -> None:
-        """While no reducer has been replaced there is one average of each chunk: wait while a body has another.
+        """Wait while ``body`` names a different average than the one that we received from the reducer.
 
-        Then either the proposer lies, or the reducer told two stories. It is the reducer when others, of whom each
-        signs only what its reducer sent it, have voted for the body and this vote decides; otherwise the body is not
-        signed, unless news of a replaced reducer comes.
+        Without a reassignment each chunk has exactly one average, so either the proposer lies or the reducer
+        equivocated. The reducer is blamed if other members, who sign only what they received, have voted for the body
+        and our vote would decide. Otherwise the body stays unsigned unless a reassignment arrives.
         """
         began = self.around.transport.now()
         while (index := self._foreign(body)) is not None:
@@ -267,20 +272,21 @@ class Voting(RoundState):
             self._refused(reducer, reason)
 
     def _foreign(self, body: Body) -> int | None:
-        """The first chunk of a body that is another than the one and only average that its reducer sent here."""
+        """Return the first chunk whose hash in ``body`` differs from the only average that its reducer sent us."""
         if self._generation > 0:
             return None
         pairs = enumerate(zip(self.chunks, body.chunks, strict=True))
         return next((index for index, (held, entry) in pairs if held is not None and held != entry.hash), None)
 
     async def _gather(self, body: Body, proposal: Proposal | None) -> None:
-        """Hold every chunk of a body, fetching what is lacking from members, those who signed it first.
+        """Obtain and validate every chunk of ``body``. Missing chunks are fetched from members, signers first.
 
-        Raises :class:`PeerMisbehaved` when what was signed for is not sound.
+        Raises:
+            PeerMisbehaved: A chunk is not valid.
         """
         around, began = self.around, self.around.transport.now()
         while missing := [i for i, entry in enumerate(body.chunks) if entry.hash not in self.held]:
-            # What its reducer is about to send anyway is not fetched beside it.
+            # Do not fetch chunks that their reducers are about to send anyway.
             coming = all(self.chunks[i] is None for i in missing) and all(
                 self._alive(part.reducer) and part.reducer not in self._distrusted for part in self._parts()
             )
@@ -301,7 +307,7 @@ class Voting(RoundState):
         )  # fmt: skip
 
     async def _complete(self, commit: Commit) -> None:
-        """After the majority: hold all of the commit's chunks. Bounded by the deadline and T beyond it."""
+        """Obtain all chunks of a commit, within the round's deadline plus one failure timeout."""
         limit = max(self.ends - self.around.transport.now(), 0) + self.silence
         async with asyncio.timeout(limit):
             await self._gather(commit.body, self.proposals.get(hash_of(commit.body)))

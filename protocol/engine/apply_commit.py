@@ -1,4 +1,4 @@
-"""Applying commits: whole, on their parent, in the log before in the state."""
+"""Applies commits. A commit is applied completely, only on its parent, and is logged before the state changes."""
 
 from __future__ import annotations
 
@@ -34,13 +34,14 @@ from .save_progress import Keeping
 
 Floats = NDArray[np.float32]
 CROWD = 4.0
-"""Times as long as otherwise that this peer waits for the chunks of a commit at most, where many others want them."""
+"""The largest factor by which the timeout for a commit's chunks grows when many peers fetch them at once."""
 
 
 class Applying:
-    """Applies commits of rounds that this peer was in, and of others.
+    """Applies commits, whether or not this peer was a member of their round.
 
-    arrived: awaited when the head is another.
+    Args:
+        arrived: Awaited after the head has changed.
     """
 
     def __init__(
@@ -84,10 +85,10 @@ class Applying:
         self._nonce = core.nonce
         self._refuse = core.refuse
         self.contributed = 0
-        """Tokens of this peer that commits have averaged since it started."""
+        """This peer's tokens that commits have averaged since the process started."""
 
     async def apply(self, commit_id: bytes, commit: Commit, chunks: list[bytes], stake: Stake, seconds: float) -> None:
-        """Log a commit, apply it whole, and go on training. seconds: that it took, for the log."""
+        """Validate, log and apply a commit, then resume training. ``seconds`` is the round's duration, for the log."""
         body = commit.body
         await self._saving.done()
         checked = await self._check(commit_id, commit, chunks)
@@ -100,7 +101,8 @@ class Applying:
         way = await self._handing.prepare(body, stake)
         self._core.moving = True
         try:
-            # What an earlier life of this process has sent held the residual, too, which it left on the disk.
+            # ``me`` also matches an earlier incarnation of this peer, whose contribution included the residual that it
+            # saved.
             applied = await self._transport.offload(
                 self._core.replica.apply, body, commit_id, chunks, me=number_of(self._me, body.seal), rule=way.rule,
                 frozen=stake.frozen if not isinstance(stake.frozen, Encoded) else None, local=way.local,
@@ -119,7 +121,10 @@ class Applying:
             self._saving.begin()
 
     async def _check(self, commit_id: bytes, commit: Commit, chunks: list[bytes]) -> list[Averaged] | None:
-        """The averages of a commit, if it may be applied here now; one that is false is never looked at again."""
+        """Validate a commit and return its averages, or None if it cannot be applied now.
+
+        An invalid commit is rejected permanently.
+        """
         body, offload = commit.body, self._transport.offload
         try:
             check_child(body, self._core.replica.position, self._manifest, self._layout)
@@ -133,7 +138,7 @@ class Applying:
                     await self._training.reload()
                 self._incoming.again(commit_id, commit)
             else:
-                # What every byte on disk says again is so; then the commit is what is wrong.
+                # The state rebuilt from disk does not match the commit either, so the commit is wrong.
                 await self._spurn(commit_id, commit, "it attests a state that is not its parent's")
             return None
         if body.seal.rank != (rank := self._core.replica.rank):
@@ -142,7 +147,7 @@ class Applying:
         return checked
 
     def _note_members(self, body: Body, me: int | None) -> None:
-        """What a commit says of those who were in it, this peer included."""
+        """Update the records of the commit's members, and pass this peer's new leases to the island."""
         self._succession.committed(PeerId(body.seal.coordinator))
         for member in body.seal.members:
             if member.weight:
@@ -155,8 +160,8 @@ class Applying:
             self._island.lease([lease.span for lease in body.leases if lease.member == me])
 
     def _name_outsized(self, body: Body, averages: list[Averaged]) -> None:
-        """Who tried to decide by the length of its contribution how far the model moves. It has no great part in that,
-        and should be known all the same."""
+        """Report members whose contribution had an outsized norm. Merging limits their influence, but users should
+        know."""
         for number, times in outsized_in(body, averages).items():
             reason = (
                 f"round {body.round}: the norm of a tensor of its contribution is {times:.3g} times the largest of the "
@@ -169,7 +174,7 @@ class Applying:
                 self._refuse(peer, reason)
 
     async def _spurn(self, commit_id: bytes, commit: Commit, reason: str) -> None:
-        """A commit with a majority's signatures that is false all the same: never apply it, and go on training."""
+        """Permanently reject a commit that is invalid despite a majority of signatures, and resume training."""
         body = commit.body
         self._refuse(PeerId(body.seal.coordinator), f"the commit of round {body.round}: {reason}")
         self._incoming.refute(commit_id, commit)
@@ -189,7 +194,7 @@ class Applying:
         )  # fmt: skip
 
     async def follow(self, commit_id: bytes, commit: Commit) -> None:
-        """Apply a commit on this head that this peer had no live part in: another roster's, or a void one's."""
+        """Fetch and apply a commit on our head whose round we were not in, or had aborted."""
         body = commit.body
         try:
             check_child(body, self._core.replica.position, self._manifest, self._layout)
@@ -203,13 +208,13 @@ class Applying:
             wire = self._layout.wire(body.fragment, body.seal.rank)
             size = encoded_size(wire, self._manifest.codec.name, body.seal.members)
             rate = self._core.rates.download or ASSUMED
-            # Where there are more peers than a group holds, as many more want the same of each member at once. Names
-            # cost nothing, though, and a false commit is not to be waited for much longer because of them.
+            # With more peers than fit in a group, each member serves more of them at once. The factor is capped,
+            # because identities are free and must not make us wait much longer for a fake commit.
             crowd = min(max((len(self._directory.known) + 1) / self._manifest.round.max_group, 1.0), CROWD)
             async with asyncio.timeout(4 * self._silence + 4 * crowd * transfer_seconds(size, 2, rate)):
                 chunks = await self._fetcher.chunks(body, donors, self._flights.recent)
         except (TransportError, TimeoutError) as error:
-            # Whoever has the head has its chunks; the way to it is then the ordinary catching up.
+            # Any peer at that head has the chunks, so ordinary catching up will get them.
             self._events("warning", message=f"round {body.round}: a chunk of the commit is not to be had: {error}")
             if fault_of(error) is not Fault.LOCAL and not (isinstance(error, Declined) and error.retry):
                 self._incoming.miss(commit_id, commit)
@@ -218,8 +223,11 @@ class Applying:
         await self.apply_late(commit_id, commit, chunks, self._transport.now() - started)
 
     async def apply_late(self, commit_id: bytes, commit: Commit, chunks: list[bytes], seconds: float) -> None:
-        """Apply a commit on this head outside of its round. What was frozen for its roster, if this peer was in it,
-        has been averaged and leaves the local weights; all else moves along."""
+        """Apply a commit on our head outside its round.
+
+        If this peer was in the roster, its frozen contribution has been averaged and is removed from the local weights.
+        All other local progress is carried over.
+        """
         body = commit.body
         me = place_in(body, self._me, self._nonce)
         limbo = self._flights.limbo_of(hash_of(body.seal))
@@ -229,7 +237,7 @@ class Applying:
             self._events("warning", message="progress since a void round that was committed after all is dropped")
         elif self._keeping.was_handed_over(body) and self._island is not None:
             self._events("warning", message="the inner steps that were saved have been averaged; they are dropped")
-            self._island.revoke()  # some of these samples are in that average too
+            self._island.revoke()  # Some of the leased samples are in that average too.
             lost, self._keeping.carried = True, False
         stake = Stake(me, None if lost else frozen, limbo.brought if limbo is not None else None, lost)
         await self.apply(commit_id, commit, chunks, stake, seconds)

@@ -1,4 +1,4 @@
-"""What a peer is engaged in until a roster is sealed: its own call, or another's that it enters."""
+"""Matchmaking state: the round that a peer is coordinating or joining, until its roster is sealed."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from .leader_election import Succession
 
 @dataclass
 class Invitation:
-    """A call of another that this peer is to enter."""
+    """An invitation from another coordinator that this peer intends to accept."""
 
     coordinator: PeerId
     call: Call
 
 
 class Engagement:
-    """At most one call at a time."""
+    """Tracks the single matchmaking that a peer takes part in at a time."""
 
     def __init__(self, core: Core, succession: Succession) -> None:
         self._core = core
@@ -37,53 +37,52 @@ class Engagement:
         self._refuse = core.refuse
         self._wake = core.agenda.wake
         self.calling: Calling | None = None
-        """The own call in progress."""
+        """The matchmaking that this peer is coordinating, if any."""
         self.whose: PeerId | None = None
-        """Whose call this peer is engaged in, itself included, up to the end of its round where there is one at
-        a time."""
+        """The coordinator that this peer is committed to, possibly itself. If only one round runs at a time, it stays
+        set until that round ends."""
         self.invitation: Invitation | None = None
-        """A call that is to be entered."""
+        """The invitation to accept next."""
         self.awaited: Call | None = None
-        """The call that was entered, whose seal is waited for …"""
+        """The accepted invitation whose sealed roster is awaited."""
         self.sealed: asyncio.Future[Sealed | None] | None = None
-        """… with this."""
+        """Resolves to that sealed roster, or to None if none will come."""
         self.failed = False
-        """Whether none comes because of its coordinator: it released this peer, took the call back, or sealed what
-        breaks the rules."""
+        """Whether the coordinator ended the wait, by releasing this peer, withdrawing or sealing an invalid roster."""
         self.given_up = False
-        """Whether it released this peer."""
+        """Whether the coordinator released this peer."""
 
     def begin_call(self, calling: Calling) -> None:
-        """This peer calls."""
+        """Record that this peer has started matchmaking as coordinator."""
         self.calling, self.whose = calling, self._core.me
 
     def end_call(self) -> None:
-        """No more answers to the own call are taken."""
+        """Stop accepting answers to this peer's invitation."""
         self.calling = None
 
     def enter(self, coordinator: PeerId, call: Call) -> None:
-        """Another's call is entered, and its seal waited for."""
+        """Record that this peer accepted an invitation and now waits for the sealed roster."""
         self.whose, self.awaited, self.failed, self.given_up = coordinator, call, False, False
         self.sealed = asyncio.get_running_loop().create_future()
 
     def wait_no_more(self) -> None:
-        """No seal is waited for."""
+        """Stop waiting for a sealed roster."""
         self.sealed = self.awaited = None
 
     def be_free(self) -> None:
-        """What this peer was engaged in is over."""
+        """Mark this peer as free to join or coordinate another round."""
         self.whose = None
 
     def invite(self, invitation: Invitation) -> None:
         self.invitation = invitation
 
     def take_invitation(self) -> Invitation | None:
-        """The call that is to be entered, which nobody else takes then."""
+        """Remove and return the pending invitation."""
         invitation, self.invitation = self.invitation, None
         return invitation
 
     def release(self, peer: PeerId, call: bytes) -> None:
-        """A coordinator takes back what it has called for."""
+        """Handle a coordinator's message that it releases this peer from an invitation."""
         if self.awaited is not None and self.awaited.call == call and peer == self.whose:
             self.given_up |= self._fail()
         invitation = self.invitation
@@ -91,19 +90,20 @@ class Engagement:
             self.invitation = None
 
     def taken_back(self, peer: PeerId, call: bytes) -> None:
-        """A coordinator cannot lead what it has called for: it stands behind the others on this base."""
+        """Handle a coordinator that cannot run the round it invited to. It moves back in the leader order for this
+        base."""
         if self.awaited is not None and self.awaited.call == call and peer == self.whose:
             self._succession.void(peer)
             self._fail()
 
     def offer_seal(self, sender: PeerId, sealed: Sealed) -> None:
-        """A seal has come, from its coordinator or by way of another: take it if it is the one waited for."""
+        """Validate and accept a sealed roster if it is the awaited one. Another member may have forwarded it."""
         call, seal = self.awaited, sealed.seal
         if call is None or self.whose != seal.coordinator or seal.nonce != call.call:
             return
         coordinator = PeerId(seal.coordinator)
         if not self._signer.verify(coordinator, seal_bytes(hash_of(seal)), sealed.signature):
-            # Whoever forged it: the coordinator's own may still come.
+            # Keep waiting, because the coordinator's genuine seal may still arrive.
             self._refuse(sender, "a seal whose signature does not verify")
             return
         try:
@@ -111,7 +111,8 @@ class Engagement:
             if (seal.round, seal.leases, seal.fragment) != (call.round, call.leases, call.fragment):
                 raise PeerMisbehaved("a seal that is not what was called for")
             if len({part.reducer for part in seal.parts}) < len(seal.parts):
-                # Each is a stream from every member, and beyond its places the honest could bring nothing.
+                # Each partition needs a stream from every member, so honest members could exceed the reducer's stream
+                # quota.
                 raise PeerMisbehaved("a seal that gives one reducer several parts")
             if seal.rank != self._core.replica.rank:
                 raise PeerMisbehaved(f"a seal with rank {seal.rank} where {self._core.replica.rank} is in force")
@@ -124,14 +125,14 @@ class Engagement:
         self.resolve(sealed)
 
     def _fail(self) -> bool:
-        """No seal will come, by the coordinator's doing; False when the waiting had ended before."""
+        """End the wait and blame the coordinator. Return False if the wait had already ended."""
         waited = self.sealed is not None and not self.sealed.done()
         self.failed |= waited
         self.resolve(None)
         return waited
 
     def resolve(self, sealed: Sealed | None) -> None:
-        """End the waiting for a seal; None: none will come."""
+        """End the wait for a sealed roster. None means that none will come."""
         if self.sealed is not None and not self.sealed.done():
             self.sealed.set_result(sealed)
             if self._flights.several:

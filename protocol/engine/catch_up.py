@@ -1,4 +1,4 @@
-"""Catching up: from the own head to a better one that others have."""
+"""Catching up: moves a peer from its own head to a better head that other peers have."""
 
 from __future__ import annotations
 
@@ -34,13 +34,14 @@ from .save_progress import Keeping
 T = TypeVar("T")
 
 MAX_DONORS = 8
-"""Peers asked at once for what this one lacks."""
+"""The most peers that are asked at once for missing state."""
 
 
 class CatchingUp:
-    """Looks into better heads, and goes over to them.
+    """Verifies better heads that other peers claim, and switches to them.
 
-    arrived: awaited when the head is another.
+    Args:
+        arrived: Awaited after the head has changed.
     """
 
     def __init__(
@@ -88,46 +89,50 @@ class CatchingUp:
         self._spawn = core.tasks.spawn
         self._wake = core.agenda.wake
         self._tried = b""
-        """The last commit that was to be applied before a leap (:meth:`_own_round`)."""
+        """The last commit that :meth:`_own_round` chose to apply before a fast-forward."""
         self._above: dict[bytes, Body] = {}
-        """The bodies above the own head up to the one that this peer is about to go over to, by commit, newest first.
-        Kept while it cannot get there: the next way may begin further on."""
+        """The bodies between our head and the target head, by commit id, newest first. They are kept after a failed
+        attempt, because the next sync plan may start further along the chain."""
         self._waits = False
-        """Whether all donors had no place when it last tried, and that has been said."""
+        """Whether the last attempt found all serving peers busy, and that has already been logged."""
         self._patience: asyncio.Timeout | None = None
-        """With donors, while something is awaited from them."""
+        """The timeout around the current download, which :meth:`stop` uses to interrupt it."""
 
     def stop(self) -> None:
-        """This peer leaves: it waits for no donor. What they have given stays on the disk."""
-        if self._patience is not None and not self._patience.expired():  # it may be told twice
+        """Interrupt the current download because this peer is leaving. Data already received stays on disk."""
+        if self._patience is not None and not self._patience.expired():  # This method may be called twice.
             self._patience.reschedule(asyncio.get_running_loop().time())
 
     def look(self) -> None:
-        """Begin to look into the better heads that are known."""
+        """Start a background task that verifies the better heads that peers claim."""
         ahead = sorted(
             self._heads.ahead, key=lambda peer: (self._messenger.failing(peer), -self._messenger.heard(peer))
         )
         if len(ahead) > MAX_DONORS:
-            # Else those who speak most would be all that are ever asked, and could show this peer the past for ever.
+            # Pick half at random. Otherwise only the most talkative peers are asked, and they could serve old heads for
+            # ever.
             half = MAX_DONORS // 2
             ahead = [*ahead[:half], *self._transport.random.sample(ahead[half:], MAX_DONORS - half)]
         self._heads.look(self._spawn(self._look_into(ahead)))
 
     async def _look_into(self, claimants: list[PeerId]) -> None:
-        """Ask those who claim a better head for a way to it that can be verified. Runs beside the rounds: anybody can
-        claim a head, so a claim alone must keep this peer from nothing."""
+        """Ask the peers that claim a better head for a verifiable sync plan.
+
+        This runs alongside rounds, because anybody can claim a head and a claim alone must not block this peer.
+        """
         try:
             starts = await self._transport.offload(self._store.restorable)
-            # The state in memory is one to begin at, whether or not the disk had room for what led to it.
+            # The state in memory is a valid starting point, even if the disk had no room for the commits that led to
+            # it.
             starts = {**starts, self._core.head.id: self._core.head}
             plan = await self._fetcher.plan(claimants, self._core.head, starts, self._store.download_cost)
             if plan is not None and plan.base == plan.head:
-                await self._guide.take(plan.lineage)  # of a chain that is here
+                await self._guide.take(plan.lineage)  # The chain is already on this disk.
             self._heads.show(plan)
         except (TransportError, *REFUSED) as error:
             self._events("warning", message=f"cannot catch up yet: {error}")
             if error.fault is Fault.LOCAL:
-                claimants = []  # nothing was learnt about them
+                claimants = []  # The failure was local, so it says nothing about these peers.
                 await asyncio.sleep(self._silence)
         for peer in claimants:
             if peer not in self._fetcher.mute:
@@ -135,31 +140,33 @@ class CatchingUp:
         if self._heads.plan is None:
             for peer in claimants:
                 if peer in self._heads.claimed and not better(self._heads.claimed[peer], self._core.head):
-                    # Nothing is wrong with its head, but that it could not show the anchor behind it.
+                    # The peer's head is plausible, but it could not prove that the head descends from the anchor.
                     self._guide.doubt(peer)
                     self._heads.ahead.pop(peer, None)
                 else:
-                    # Who is heard, and gives no answer to that, is not out of reach.
+                    # A peer that is heard but ignores the request does not count as unreachable.
                     away = self._messenger.silent_for(peer, float("-inf")) > self._silence
                     self._heads.disbelieve(peer, mute=away and peer in self._fetcher.mute)
         else:
-            # Others had a way. Who kept this peer waiting for one, or showed a false one, is not to do so each time.
+            # A plan was found. Back off from peers that were slow or offered an invalid one, so that they cannot delay
+            # every attempt.
             self._disbelieve(list(self._fetcher.vain))
         self._heads.looked()
         self._wake.set()
 
     def found_on_disk(self, head: Head) -> None:
-        """Go over to a head on the disk, if it is better: as when a chain that was left is the organiser's."""
+        """Switch to a head on our own disk if it is better, for example when the organiser anchors a chain that we
+        left."""
         if self._guide.surpasses(head, b"", self._core.head):
             self._heads.show(Plan(head, head, None, [], []))
             self._wake.set()
 
     async def catch_up(self, plan: Plan) -> None:
-        """Fetch what lies between this head and a verified better one, and go over to it."""
+        """Fetch what lies between our head and the plan's verified better head, and switch to it."""
         before = self._core.state
         self._heads.set_out()
         if not self._guide.surpasses(plan.head, plan.anchored, self._core.head):
-            self._heads.look_again()  # it may have shown what is behind the own head
+            self._heads.look_again()  # The plan may have proved that our own head descends from the anchor.
             return
         if (false := self._false_step(plan)) is not None:
             self._refute(plan, false)
@@ -180,7 +187,7 @@ class CatchingUp:
             if self._core.stopping:
                 return
             waits = isinstance(error, Declined) and error.retry
-            if not (waits and self._waits):  # a crowd may wait for hours
+            if not (waits and self._waits):  # Warn only once, because with many joiners the wait can take hours.
                 self._events("warning", message=f"cannot catch up yet: {error}")
             self._waits = waits
             if (false := self._false_step(plan)) is not None:
@@ -191,7 +198,7 @@ class CatchingUp:
                 await asyncio.sleep(self._silence)
         else:
             self._waits = False
-            self._timing.in_company()  # others are where it goes
+            self._timing.in_company()  # Other peers are at the new head.
             if self._core.head == plan.head:
                 for peer in _having(plan, plan.base):
                     if peer not in self._fetcher.vain:
@@ -199,27 +206,31 @@ class CatchingUp:
         finally:
             self._core.moving = False
         if self._core.state == "joining":
-            # Whether the run is over on this chain, too, is found out at once.
+            # The main loop checks next whether the run has finished on the new chain too.
             trains = "training" if before in ("joining", "finished") else before
             self._core.set_state("observing" if self._island is None else trains)
 
     def _false_step(self, plan: Plan) -> Step | None:
-        """The first commit of a plan that is known to be false."""
+        """Return the plan's first commit that is known to be invalid, if any."""
         return next((step for step in plan.steps if self._incoming.spurned(step.position.head.id)), None)
 
     def _refute(self, plan: Plan, false: Step) -> None:
-        """Nobody has the state at a false commit, or above it, so none of these is waited for. What came before it and
-        is on the disk by now may be all that is left of the run: who has no outer step goes on from there."""
+        """Stop waiting for an invalid commit and its descendants, whose state nobody can have.
+
+        The commits before it that are already on disk may be all that is left of the run. A peer without an outer step
+        therefore continues from them.
+        """
         for step in plan.steps[plan.steps.index(false) :]:
             self._fetcher.refuted(step.position.head)
         if not self._core.head.outer_step and (kept := self._store.best()).outer_step:
             self.found_on_disk(kept)
 
     def _leading_on(self, plan: Plan) -> list[Step] | None:
-        """The commits that lead from the own head to a plan's, wherever the plan itself begins: meanwhile this peer may
-        have applied some of them, or the disk has more of them than were applied. None where there is no such way.
+        """Return the commits from our head to the plan's head, or None if ours is not an ancestor. Reads the disk.
 
-        Reads the disk."""
+        The plan may start elsewhere: this peer may have applied some of its commits meanwhile, or the disk may hold
+        commits that were never applied.
+        """
         own = self._core.head
         for at, step in enumerate(plan.steps):
             if step.commit.body.parent == own.id:
@@ -232,8 +243,11 @@ class CatchingUp:
         return [*steps, *plan.steps]
 
     def _own_round(self, plan: Plan) -> list[Step] | None:
-        """Of the commits that a plan leaps over the one above the own head, where it averages what this peer brought.
-        Applied by itself it takes out just that, and the rest can be kept in the leap. It is tried once."""
+        """Return the first commit that the plan would skip, if it averaged this peer's contribution.
+
+        Applying it separately removes exactly that contribution, so the remaining local progress survives the
+        fast-forward. Each commit is tried once.
+        """
         step = next((step for step in plan.leapt if step.commit.body.parent == self._core.head.id), None)
         if step is None or step.position.head.id == self._tried:
             return None
@@ -243,10 +257,12 @@ class CatchingUp:
         return [step]
 
     async def _bring(self, donors: Sequence[PeerId], work: Coroutine[Any, Any, T]) -> T:
-        """Do what brings this peer a part of the way, unless it leaves. If it fails, those who said that they had that
-        part are not believed for a while; other donors have done nothing. That while grows each time, but not where
-        more of a checkpoint is here now: over a bad line it is had bit by bit. Who has no state at all, and knows of
-        nobody else who has one, waits for a place with them: it could only begin the run again."""
+        """Run one download of a sync plan, unless this peer is leaving.
+
+        If it fails, back off from ``donors``, the peers that claimed to have the data. The backoff grows each time,
+        unless more of a checkpoint arrived, since a bad link delivers it piece by piece. A peer with no state and no
+        other source does not back off from busy peers, because its only alternative is to restart the run.
+        """
         blobs = self._fetcher.blobs
         try:
             async with asyncio.timeout(0 if self._core.stopping else None) as self._patience:
@@ -269,13 +285,15 @@ class CatchingUp:
             self._heads.disbelieve(peer, longer=longer)
 
     async def _fetch(self, plan: Plan, step: Step) -> list[bytes]:
-        """The chunks of one commit, from the disk or from others."""
+        """Get the chunks of one commit, from the disk or from other peers."""
         donors = _having(plan, step.position.head)
         return await self._bring(donors, self._fetcher.chunks(step.commit.body, plan.donors, self._store.chunk))
 
     async def _fetched(self, plan: Plan, steps: Sequence[Step]) -> AsyncGenerator[tuple[Step, list[bytes]]]:
-        """The commits in order, each with its chunks. Those of the next are fetched while one is applied: one after the
-        other they may take as long as a round, and then this peer is behind for ever."""
+        """Yield each commit with its chunks, prefetching the next while one is applied.
+
+        Fetching and applying in sequence could take as long as a round, and the peer would never catch up.
+        """
         loop = asyncio.get_running_loop()
         ahead: asyncio.Task[list[bytes]] | None = None
         try:
@@ -289,8 +307,10 @@ class CatchingUp:
                 await asyncio.gather(ahead, return_exceptions=True)
 
     async def _walk(self, plan: Plan, steps: list[Step]) -> None:
-        """Fetch and apply commits one after another, as far as they follow from this head. Each is logged when it is
-        applied: before that nobody knows whether it fits the state."""
+        """Fetch and apply commits in order while they build on our head.
+
+        Each is logged only when it is applied, because only then is it known to match the state.
+        """
         async with aclosing(self._fetched(plan, steps)) as fetched:
             async for step, chunks in fetched:
                 if step.commit.body.parent != self._core.head.id:
@@ -300,10 +320,10 @@ class CatchingUp:
                     self._disbelieve(_having(plan, step.position.head))
                     raise PeerMisbehaved(f"the commit of round {step.commit.body.round} is false")
                 if self._core.head.id != step.position.head.id:
-                    return  # what is being fetched does not follow
+                    return  # The commit was not applied, so the prefetched one does not build on our head.
 
     async def _take(self, step: Step, chunks: list[bytes]) -> None:
-        """Apply a commit on this head, whose round may be in flight here."""
+        """Apply a commit on our head, finishing its round if that is still in flight here."""
         commit = step.commit
         flight = self._flights.of(hash_of(commit.body.seal))
         if flight is None:
@@ -318,11 +338,12 @@ class CatchingUp:
             await self._rounds.land(flight, chunks)
 
     async def _go_over(self, plan: Plan) -> None:
-        """Rebuild the state of another head beside the own one, and take it: a fork's end, or a jump over commits that
-        are no longer kept. Until it is whole, and every commit on the way has been found to fit, nothing is given up.
+        """Build the state of another head next to our own, and then switch to it.
 
-        What this peer has not handed over moves along where its head is below the new one and nothing of it has been
-        averaged in between. Else it belongs to the chain that is left: it is dropped, and said to be lost.
+        This leaves a fork, or fast-forwards over commits that peers no longer keep. Nothing is discarded until the new
+        state is complete and every commit on the way has been validated. Uncommitted progress is carried over if our
+        head is an ancestor of the new one and none of that progress was averaged in between. Otherwise it is dropped
+        and reported as lost.
         """
         self._above = await self._transport.offload(way_down, plan, self._core.head, self._above, self._store.commit)
         if plan.checkpoint is not None:
@@ -348,7 +369,7 @@ class CatchingUp:
         self._ends.clear()
         self._above = {}
         try:
-            # A restart must not wait for a head to which the disk never led.
+            # Record the head only if the disk can restore it, or a restart would wait for a state that it never had.
             if plan.head.id in await self._transport.offload(self._store.restorable):
                 await self._transport.offload(self._store.see, plan.head)
         except REFUSED as error:
@@ -372,7 +393,7 @@ class CatchingUp:
         await self._arrived()
 
     async def _extend(self, replica: Replica, plan: Plan, step: Step, chunks: list[bytes]) -> None:
-        """Apply a commit of a plan to the state that is built beside the own one."""
+        """Apply one commit of a plan to the state that is being built next to our own."""
         commit_id = step.position.head.id
         try:
             await self._restoring.extend(replica, commit_id, step.commit, chunks)
@@ -387,10 +408,11 @@ class CatchingUp:
             raise
 
     async def _kept_over(self) -> list[Body] | None:
-        """The commits from the own head to the one gone over to, if what this peer has not handed over outlives them:
-        none averages a part of it, and its samples are leased to nobody else. None where that is not so, or not known.
+        """Return the commits up to the new head if our uncommitted progress can survive them, and take their leases.
 
-        It takes up the samples that they lease to it."""
+        It survives if no commit averaged any of it and its samples were not leased to another peer. The result is None
+        if that is untrue or unknown.
+        """
         assert self._island is not None
         replica, bodies = self._core.replica, list(self._above.values())[::-1]
         if not bodies or bodies[0].parent != replica.position.head.id:
@@ -398,11 +420,12 @@ class CatchingUp:
         try:
             check_child(bodies[0], replica.position, self._manifest, self._layout)
         except PeerMisbehaved:
-            return None  # it may lease the samples that are used here to others
+            return None  # That chain may have leased the samples that we used to other peers.
         if bodies[0].state != await replica.digest(self._transport):
-            return None  # what was trained is a difference from a state that the others do not have
+            return None  # Our progress is relative to a state that the others do not have.
         self._training.note_life()
-        # An earlier life's contribution counts as well: it held the residual, and perhaps steps taken up by this one.
+        # An earlier incarnation's contribution counts too. It included the residual, and perhaps steps that this
+        # process restored.
         if any(averages(body, number_of(self._core.me, body.seal)) for body in bodies):
             return None
         if not self._handing.outlives(bodies):
@@ -413,9 +436,14 @@ class CatchingUp:
         return bodies
 
     async def _give_up(self, base: Head) -> None:
-        """A checkpoint came from others, as one commit after it attests it, and a better chain's says otherwise. Which
-        of them is false cannot be told, so it is fetched again, as the better chain has it; what this peer has computed
-        itself it believes. Raises StateError."""
+        """Discard a downloaded checkpoint that a commit on the better chain contradicts.
+
+        Another commit attested the checkpoint, and this peer cannot tell which of the two is wrong, so it downloads the
+        better chain's version. A state that the peer computed itself is never discarded this way.
+
+        Raises:
+            StateError: Always, to end this attempt.
+        """
         if (held := self._store.checkpoints.get(base.id)) is not None:
             reason = "a commit after it attests another state than the one it was taken for"
             await self._transport.offload(self._store.checkpoints.drop, held, reason)
@@ -423,6 +451,6 @@ class CatchingUp:
 
 
 def _having(plan: Plan, head: Head) -> list[PeerId]:
-    """The donors that say that they have this head of a plan's way, or one further on."""
+    """Return the serving peers that claim ``head`` or a later head of the plan."""
     heads = {head.id, plan.head.id, *(other.id for other in plan.path if other.height >= head.height)}
     return [peer for peer, best in plan.offered.items() if best.id in heads]

@@ -1,4 +1,4 @@
-"""Commits that have come in and are not applied yet."""
+"""Holds commits that have been received but not yet applied."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from .context import Core
 from .head_tracker import Heads
 
 COMMITS = 16
-"""Commits on the head that are kept until one of them is followed."""
+"""The most commits on our head that are kept until one of them is applied."""
 
 
 class Incoming:
-    """Commits on the head, and a few above it, kept until one of them is followed."""
+    """The inbox of received commits: those that build on our head, and a few further ahead."""
 
     def __init__(self, core: Core, heads: Heads, engagement: Engagement) -> None:
         self._core = core
@@ -35,21 +35,23 @@ class Incoming:
         self._directory = core.directory
         self._flights = core.flights
         self._wake = core.agenda.wake
-        # Beside those on the head there is room for all that one identity alone may make up above it.
+        # The extra room holds all the commits further ahead that a single identity can fabricate.
         self.commits: deque[tuple[bytes, Commit]] = deque(maxlen=COMMITS + core.flights.width - 1)
         self._spurned: deque[bytes] = deque(maxlen=64)
-        """Commits with a majority's signatures that are false all the same."""
+        """Ids of commits that are invalid despite a majority of signatures."""
         self._missed: deque[bytes] = deque(maxlen=64)
-        """Commits whose chunks were not to be had from those who were in them."""
+        """Ids of commits whose chunks could not be fetched from their members."""
         self._owing = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
-        """Who signed such a commit: for what only they have signed, no round is ended for a while."""
+        """Backoff for the signers of such commits. A commit signed only by them does not abort our round."""
         self._false = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
-        """The same of those who signed what is false."""
+        """The same backoff for the signers of invalid commits."""
 
     def offer(self, peer: PeerId, commit: Commit) -> None:
-        """A commit arrived: this round's, the next one for this head, or a sign that this peer is behind.
+        """Handle a received commit. It may end our round, be the next one to apply, or show that we are behind.
 
-        Raises :class:`PeerMisbehaved` for one that is not valid."""
+        Raises:
+            PeerMisbehaved: The commit is not valid.
+        """
         body = commit.body
         commit_id = hash_of(body)
         own = self._core.head
@@ -59,7 +61,7 @@ class Incoming:
             return
         roster = hash_of(body.seal)
         if (verified := self._verified(commit_id, roster)) is not None:
-            commit = verified  # three members send it to everyone
+            commit = verified  # Three members broadcast each commit, so verify it only once.
         else:
             verify_commit(commit, self._manifest, self._layout, self._signer)
         head = Head(commit_id, body.height, body.weight, body.round, body.outer_step)
@@ -68,11 +70,11 @@ class Incoming:
             flight.round.committed(commit)
             return
         if self._is_empty(commit_id, commit):
-            return  # if there is anything behind it, somebody has it who can be caught up with
+            return  # If the commit is real, some peer has it as its head and we will catch up from there.
         if all(commit_id != known for known, _ in self.commits):
             if body.parent != own.id:
                 if self._flights.ahead(body, own) and not self._told_ahead(body):
-                    self.commits.append((commit_id, commit))  # those before it are about to come, too
+                    self.commits.append((commit_id, commit))  # The commits before it should arrive soon.
                 return
             self.commits.append((commit_id, commit))
             rival = self.rival(commit)
@@ -88,7 +90,7 @@ class Incoming:
             self._wake.set()
 
     def _verified(self, commit_id: bytes, roster: bytes) -> Commit | None:
-        """A commit as it has been verified here already: kept, or that of a round in flight."""
+        """Return this commit if it has already been verified, in the inbox or in a round in flight."""
         flight = self._flights.of(roster)
         if flight is not None and flight.round.has_commit:
             commit = flight.round.outcome.result()
@@ -97,13 +99,15 @@ class Incoming:
         return next((commit for known, commit in self.commits if known == commit_id), None)
 
     def _told_ahead(self, body: Body) -> bool:
-        """Whether another commit above the next one is kept that has the height and the coordinator of this one: of
-        what an identity makes up by itself no more is kept than of what it may have led."""
+        """Return whether the inbox already holds a commit with the same height and coordinator.
+
+        This limits the commits that one identity can fabricate to the number that it could really have led.
+        """
         said = body.height, body.seal.coordinator
         return any((known.body.height, known.body.seal.coordinator) == said for _, known in self.commits)
 
     def _keep(self, kept: Callable[[bytes, Body], bool]) -> None:
-        """Forget those of which that does not hold."""
+        """Keep only the commits for which ``kept`` returns True."""
         rest = [(commit_id, commit) for commit_id, commit in self.commits if kept(commit_id, commit.body)]
         self.commits = deque(rest, maxlen=self.commits.maxlen)
 
@@ -111,42 +115,46 @@ class Incoming:
         self._keep(lambda known, _: known != commit_id)
 
     def spurn(self, commit_id: bytes) -> None:
-        """Never to be looked at again."""
+        """Reject a commit permanently."""
         self._spurned.append(commit_id)
         self._forget(commit_id)
 
     def refute(self, commit_id: bytes, commit: Commit) -> None:
-        """The same, and who signed it knew that it is false."""
+        """Reject a commit permanently and back off from its signers, who knew that it was invalid."""
         self.spurn(commit_id)
         self._put_off(commit, self._false)
 
     def spurned(self, commit_id: bytes) -> bool:
-        """Whether that is one of them."""
+        """Return whether a commit has been rejected permanently."""
         return commit_id in self._spurned
 
     def miss(self, commit_id: bytes, commit: Commit) -> None:
-        """Its chunks are not to be had: whoever has it as its head has them."""
+        """Record that a commit's chunks could not be fetched. Catching up can still get them from a peer at that
+        head."""
         self._missed.append(commit_id)
         self._put_off(commit, self._owing)
 
     def _put_off(self, commit: Commit, whom: PutOff) -> None:
-        """Do without its signers for a while."""
+        """Back off from a commit's signers, and drop the commits that only distrusted peers have signed."""
         for signer in _signers(commit):
-            if signer in self._directory.known:  # others are as many as somebody likes
+            if signer in self._directory.known:
+                # Unknown identities are not tracked, because anybody can create any number of them.
                 whom.add(signer)
-        # It may have come again meanwhile, or another like it.
+        # The same commit, or a similar one, may have arrived again meanwhile.
         rest = [kept for kept in self.commits if not self._is_empty(*kept)]
         self.commits = deque(rest, maxlen=self.commits.maxlen)
 
     def found(self, commit: Commit) -> None:
-        """Its chunks were to be had."""
+        """Record that a commit's chunks were fetched, which clears its signers' backoff for missing chunks."""
         for signer in _signers(commit):
             self._owing.discard(signer)
 
     def _is_empty(self, commit_id: bytes, commit: Commit) -> bool:
-        """Whether nothing is to be expected behind the signatures of a commit: those who signed it have signed what is
-        false, or owe the chunks of another, or are names that this peer has never heard; those cost nothing, and their
-        records little more."""
+        """Return whether a commit is not worth fetching, because none of its signers is credible.
+
+        A signer is not credible if it signed an invalid commit, failed to serve another commit's chunks, or has never
+        been heard by this peer. Identities and their records cost almost nothing to create.
+        """
         if commit_id in self._missed or commit_id in self._spurned:
             return True
         signers = _signers(commit)
@@ -159,49 +167,54 @@ class Incoming:
         self._false.discard(peer)
 
     def again(self, commit_id: bytes, commit: Commit) -> None:
-        """It is to be followed first."""
+        """Put a commit back at the front of the inbox."""
         self.commits.appendleft((commit_id, commit))
 
     def new_head(self) -> None:
-        """Forget what stands neither on the head nor above it."""
+        """Drop the commits that neither build on the new head nor lie shortly ahead of it."""
         self._keep(lambda _, body: body.parent == self._core.head.id or self._flights.ahead(body, self._core.head))
 
     def rosters(self) -> set[bytes]:
-        """The rosters of those that are kept."""
+        """Return the roster ids of the commits in the inbox."""
         return {hash_of(commit.body.seal) for _, commit in self.commits}
 
     def overtakes(self, base: Head, fragment: int | None, flight: Flight | None = None) -> bool:
-        """Whether one of them takes the place that a roster, or call, was for. flight: of that roster."""
+        """Return whether a commit in the inbox takes the slot of the round for ``base`` and ``fragment``.
+
+        ``flight`` is that round, if it is already running.
+        """
         return any(
             self.takes(commit, base, fragment) and not (flight is not None and self._waits(commit, flight))
             for _, commit in self.commits
         )
 
     def _waits(self, commit: Commit, rival: Flight) -> bool:
-        """Whether a commit that weighs nothing waits for the end of a group's round: that of a peer alone, and that of
-        leases alone if the round averages something. For its commit will be the better head."""
+        """Return whether a commit should wait for our group's round, whose commit will be the better head.
+
+        A single-peer commit always waits. A lease-only commit waits if our round averages something.
+        """
         alone, leases = len(commit.body.seal.members) == 1, not commit.body.chunks
         return len(rival.round.peers) > 1 and (alone or (leases and bool(rival.round.seal.parts)))
 
     def takes(self, commit: Commit, base: Head, fragment: int | None) -> bool:
-        """Whether a commit on this head takes the place that another roster, or call, was for."""
+        """Return whether a commit on our head takes the outer-step slot of the round for ``base`` and ``fragment``."""
         if not self._flights.several:
             return True
-        # One of leases alone takes none.
+        # A lease-only commit takes no slot.
         if not commit.body.chunks or fragment is None or commit.body.parent != self._core.head.id:
             return False
         return place(base, fragment, self._layout) == self._core.head.outer_step
 
     def rival(self, commit: Commit) -> Flight | None:
-        """The round in flight whose place a commit on this head takes."""
+        """Return the round in flight that a commit on our head displaces, if any."""
         for flight in self._flights:
-            # A frozen island is unfrozen by any commit, and must not train on while a round averages what it holds.
+            # Any commit resumes a frozen island, which must not train while a round is reading its weights.
             if flight.paused or self.takes(commit, flight.round.seal.base, flight.round.seal.fragment):
                 return flight
         return None
 
     def to_follow(self) -> tuple[bytes, Commit] | None:
-        """The next commit on this head that is to be followed: a round whose place it takes has to end before."""
+        """Remove and return the next commit to apply. A round that it displaces is aborted and must finish first."""
         for commit_id, commit in self.commits:
             if commit.body.parent != self._core.head.id:
                 continue
@@ -213,9 +226,11 @@ class Incoming:
         return None
 
     def merge(self, ballot: Ballot) -> bool:
-        """Votes for a void roster of this base; True when they complete a commit.
+        """Add votes for an in-doubt round on our head, and return whether they complete a commit.
 
-        Raises :class:`PeerMisbehaved` when they are not what they should be."""
+        Raises:
+            PeerMisbehaved: The votes or the completed commit are not valid.
+        """
         body = ballot.body
         if body.parent != self._core.head.id or hash_of(body.seal) != ballot.roster:
             return False

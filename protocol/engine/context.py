@@ -1,4 +1,4 @@
-"""What all parts of a peer work with, and where it stands on the chain. No decisions."""
+"""The services and state that a peer's components share. This module makes no protocol decisions."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from atoll.protocol.wire.transport import PeerId, Transport
 
 @dataclass(eq=False, kw_only=True)
 class Core:
-    """One of a peer, shared by its parts. ``island``: None for a peer that follows without training."""
+    """Services and state shared by one peer's components. ``island`` is None for a peer that does not train."""
 
     transport: Transport
     signer: Signer
@@ -44,7 +44,7 @@ class Core:
     reachable: bool
     events: Refusals
     nonce: bytes
-    """Of this process start."""
+    """A random value that identifies this incarnation of the peer."""
     messenger: Messenger
     directory: Directory
     guide: Guide
@@ -53,33 +53,33 @@ class Core:
     rates: Rates
     tasks: Tasks
     agenda: Agenda
-    """The main task's."""
+    """Schedules the wake-ups of the main loop."""
     witnesses: Witnesses | None = None
-    """Who is told what rounds average; a developer's aid."""
+    """A factory for audit hooks that observe what rounds average. It is a debugging aid."""
     state: State = "joining"
     stopping: bool = False
     last_round: int = 0
-    """The highest round on this head that anyone has told of."""
+    """The highest round number that any peer has reported on this head."""
     elsewhere_until: float = float("-inf")
-    """Until when a round may be going on that this peer is not in: there are more peers than a group holds, say."""
+    """The time until which a round without this peer may be running, for example because the group was full."""
     told_at: float = float("-inf")
-    """When all others will have read whether this peer can be dialled, since that has changed."""
+    """The time by which our new reachability has spread through the DHT."""
     moving: bool = False
-    """Whether the head is new, and the island has not followed yet: what it has done still counts for the old one."""
+    """Whether the head has changed but the island has not been updated, so its counters still refer to the old head."""
     replica: Replica = field(init=False)
-    """Set before anything but :attr:`head` reads it."""
+    """The state at the head. It is None until loaded, and only :attr:`head` may be read before that."""
 
     def __post_init__(self) -> None:
         self.me = self.transport.peer_id
         self.silence = self.manifest.round.silence
         self._outer_steps = self.manifest.outer_steps
         self._reasoned = False, False
-        """Whether the state was last told with a reason, and whether that was a quorum."""
+        """Whether the last ``state`` event had a reason, and whether that reason was a missing quorum."""
         self.replica = None  # type: ignore[assignment]
         self.base_since = self.transport.now()
-        """When this peer came to its head."""
+        """The time at which this peer reached its head."""
         self._stepped = (-1, self.base_since)
-        """The outer step of the head, and when this peer came to that."""
+        """The head's outer step, and the time at which this peer reached it."""
 
     @property
     def head(self) -> Head:
@@ -88,23 +88,26 @@ class Core:
 
     @property
     def finished(self) -> bool:
-        """Whether the run's budget of outer steps is used up at this head."""
+        """Whether the run has taken all its outer steps at this head."""
         return self.head.outer_step >= self._outer_steps
 
     @property
     def winding_up(self) -> bool:
-        """Whether all inner steps are done, and what is left of them is averaged, fragment after fragment."""
+        """Whether all inner steps are done and the last rounds are averaging what remains, one fragment at a time."""
         return self.head.outer_step >= self.manifest.regular_steps and not self.finished
 
     @property
     def next_round(self) -> int:
-        """The number of the next round to be called. Where as many came to nothing on this head as there are numbers,
-        or somebody has called for the last of them at once, it is that one again: rosters differ by their calls."""
+        """The number of the next round.
+
+        Once the numbers allowed on this head are used up, the last one is reused. The rosters still differ in their
+        nonces.
+        """
         return min(self.last_round + 1, self.head.round + MAX_ROUND_GAP)
 
     @property
     def fragment(self) -> int:
-        """The fragment of the next round to be called."""
+        """The fragment of the next round."""
         at = self.flights.next(self.head)
         return self.layout.due(self.head.outer_step if at is None else at)
 
@@ -114,15 +117,15 @@ class Core:
 
     @property
     def lacks(self) -> str:
-        """What this peer's island cannot train without, and waits for; empty where there is none."""
+        """The resource that the island is waiting for, or an empty string. See ``Island.lacks``."""
         return self.island.lacks if self.island is not None else ""
 
     def elapsed(self) -> float:
-        """Seconds since this peer saw the last outer step, or began."""
+        """Return the seconds since this peer saw the last outer step, or since it started."""
         return self.transport.now() - self._stepped[1]
 
     def new_head(self) -> None:
-        """The head has changed."""
+        """Reset the per-head state after the head has changed."""
         self.base_since = self.transport.now()
         if self.head.outer_step != self._stepped[0]:
             self._stepped = (self.head.outer_step, self.base_since)
@@ -130,26 +133,32 @@ class Core:
         self.elsewhere_until = float("-inf")
 
     def hear_round(self, message: Report | Heard) -> None:
-        """Another tells of the last round that it knows."""
+        """Record the latest round number that another peer reports."""
         if message.round <= self.last_round:
             return
         head = self.head
         if message.head == head and message.round <= head.round + MAX_ROUND_GAP // 2:
             self.last_round = message.round
-            if self.elsewhere_until == float("-inf"):  # once a base: anybody can say so
+            if self.elsewhere_until == float("-inf"):  # Only once per base, because anybody can claim this.
                 self.elsewhere_until = self.transport.now() + self._usual_round()
 
     def _usual_round(self) -> float:
-        """Seconds that a round may take for its transfers over links like this peer's, as D has it. Not by what others
-        state of theirs: whoever lies about a round could choose how long that is believed."""
+        """Estimate the seconds that the round deadline allows for transfers, assuming links like our own.
+
+        The rates that others report are ignored, or a peer that lies about a round could choose how long it is
+        believed.
+        """
         count, upload, download = self.manifest.round.max_group, self.rates.upload, self.rates.download
         members = [Member("?", bytes(16), 1, 0, 0, upload, download, True)] * count
         size = encoded_size(self.layout.wire(self.fragment, self.replica.rank), self.manifest.codec.name, members)
         return 4 * transfer_seconds(size, count, slowest_link(members))
 
     def set_state(self, state: State, reason: str = "") -> None:
-        """Say what this peer does now, and why it does no more; told once, until the state, or that there is a reason,
-        or that it is a quorum, is another."""
+        """Set this peer's state, with an optional reason why it is waiting.
+
+        A ``state`` event is logged only if the state changes, a reason appears or disappears, or the reason changes to
+        or from a missing quorum.
+        """
         changed, reasoned = state != self.state, (bool(reason), is_missing(reason))
         if changed or reasoned != self._reasoned:
             self.state, self._reasoned = state, reasoned

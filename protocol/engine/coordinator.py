@@ -1,4 +1,7 @@
-"""The coordinator: calls, collects who enters, and seals the roster (design: "One round", 2)."""
+"""The coordinator's side of matchmaking: invite peers, collect answers and seal the roster.
+
+See docs/protocol.md, Call and seal.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from .round_trigger import Due, Timing
 
 
 class Coordinating:
-    """This peer's own calls."""
+    """Runs the matchmaking for rounds that this peer coordinates."""
 
     def __init__(
         self,
@@ -60,12 +63,12 @@ class Coordinating:
         self._silence = core.silence
         self._refuse = core.refuse
         self._waited_for: asyncio.Task[None] | None = None
-        """The last look into better heads that a call of this peer has waited for."""
+        """The last check of better heads that one of our matchmakings waited for."""
         self._taken_back = b""
-        """The last call of this peer that its island could not follow."""
+        """The nonce of our last invitation that we withdrew because the island failed."""
 
     def answered(self, peer: PeerId, message: Enter | Busy | Refuse) -> None:
-        """A peer has answered a call, this one or an earlier one."""
+        """Handle a peer's answer to our current invitation or to an earlier one."""
         calling = self._engagement.calling
         self._timing.deaf.discard(peer)
         if isinstance(message, Enter):
@@ -90,11 +93,11 @@ class Coordinating:
                 calling.changed.set()
             case Refuse():
                 self._heads.learn(peer, message.head)
-                calling.entered.pop(peer, None)  # it has waited for the seal for too long
+                calling.entered.pop(peer, None)  # The peer may have joined and then given up waiting for the seal.
                 calling.answer(peer)
 
     async def call(self, due: Due) -> None:
-        """Call, collect, seal, and take part."""
+        """Invite peers, collect their answers, seal the roster and take part in the round."""
         rules, now = self._manifest.round, self._transport.now()
         idle = self._succession.idle_before(self._me)
         live = self._reports.live()
@@ -125,10 +128,10 @@ class Coordinating:
         speaking = asyncio.get_running_loop().create_task(self._speak(calling))
         try:
             own = await self._training.enter(call)
-            # On a large island a sequence may take longer than T, and a peer answers a call after it.
+            # On a large island one sequence can take longer than the failure timeout, and a peer answers only after it.
             slowest = max((report.step_time for report in live.values()), default=0.0)
             window = now + min(self._silence + 2 * slowest, 2 * self._silence)
-            # A large model is longer in being frozen, here and where the answers come from.
+            # Freezing a large model takes longer, both here and at the invited peers.
             window = max(window, self._transport.now() + self._silence / 2)
             if call.leases:
                 window = now + self._silence / 2
@@ -139,10 +142,10 @@ class Coordinating:
                     break
                 for peer in calling.expected - calling.answered:
                     if peer in calling.busy and calling.busy[peer] in self._succession.sealless:
-                        calling.answer(peer)  # in a call that this peer expects nothing of
-                    # Silence counts from the last word, which may have come before the call.
+                        calling.answer(peer)  # The peer joined a coordinator that we expect never to seal.
+                    # Silence counts from the peer's last message, which may predate the invitation.
                     dead = self._messenger.silent_for(peer, float("-inf")) > self._silence
-                    # Who misleads is waited for a moment, so that those who are in a round are known of at all.
+                    # Wait briefly even for peers that misled us, so that we learn whether they are in another round.
                     heard = self._transport.now() - now > self._silence / 5
                     if dead or self._messenger.failing(peer) or (heard and peer in self._succession.misleading):
                         calling.answer(peer)
@@ -153,17 +156,18 @@ class Coordinating:
                     self._messenger.post_all(list(calling.busy), call)
             else:
                 for peer in calling.expected - calling.answered - calling.busy.keys():
-                    # It speaks and does not answer: it is called all the same, and waited for again after a while. Who
-                    # fell silent meanwhile may be frozen, or cut off; that is no reason to do without it afterwards.
+                    # A peer that is heard but does not answer is still invited, but is not awaited for a while. One
+                    # that fell silent may be suspended or cut off, which is no reason to back off from it.
                     if self._messenger.heard(peer) > (now + window) / 2:
                         self._timing.deaf.add(peer)
             self._engagement.end_call()
             if self._gives_way(calling, over=True):
                 return
-            self._succession.pass_over(idle)  # only now: a call that gives way shows that somebody else has called
+            # Only now, because if we had yielded, that would show that another peer did send invitations.
+            self._succession.pass_over(idle)
             for peer in calling.busy:
                 if peer in calling.expected and peer not in calling.answered:
-                    self._succession.misleading.add(peer)  # until it enters a call
+                    self._succession.misleading.add(peer)  # This lasts until the peer accepts an invitation.
             calling.seen.add(self._flights.seen())
             if any(self._incoming.merge(ballot) for ballot in calling.seen.ballots()):
                 return
@@ -196,7 +200,7 @@ class Coordinating:
             own = None
             await self._rounds.run(sealed, snapshot)
         except ResourceError as error:
-            # Else the others would go on waiting for this peer, which lives and stands first.
+            # Withdraw explicitly, or the others would keep waiting for this peer, which is alive and first in order.
             self._taken_back = calling.nonce
             self._messenger.post_all(calling.entered, Refuse(calling.nonce, self._core.head))
             await self._timing.stand_back(error)
@@ -209,21 +213,27 @@ class Coordinating:
             self._engagement.be_free()
 
     async def _left_behind(self, here: int) -> bool:
-        """Whether the run has gone on without those who would be in the round, so that it would only make a fork. Some
-        peers learn of that by their own call. Claims count when there is a way to what they name, found within T/2."""
+        """Return whether the run has moved on without the ``here`` peers that joined, so their round would only fork.
+
+        Some peers first learn of a better head from the answers to their invitation. A claim counts only if a sync plan
+        for it is found within half the failure timeout.
+        """
         if self._heads.plan is None and len(self._heads.ahead) >= here:
             if self._heads.looking is None:
                 self._catching_up.look()
             looking = self._heads.looking
             if looking is not None and looking is not self._waited_for:
-                self._waited_for = looking  # once: who answers slowly must not hold up every call
+                self._waited_for = looking  # Wait only once per check, so that a slow peer cannot delay every round.
                 await asyncio.wait([looking], timeout=self._silence / 2)
         return self._heads.plan is not None
 
     def _with_newcomers(self, chosen: list[PeerId], live: dict[PeerId, Report], now: float) -> list[PeerId]:
-        """There are more than a group holds, and those come first who bring most. Who has no samples does not come to
-        bring more, and gets samples by being in a round only: an eighth of the places, one at least, is for those of
-        them for whom none is left, drawn; where there is but one, in half of the calls."""
+        """Reserve seats for peers without samples when more peers are live than fit in a group.
+
+        Seats normally go to the peers with the most tokens, but a peer gets samples only by being in a round. An eighth
+        of the seats, and at least one, therefore goes to randomly chosen peers without samples that would otherwise be
+        left out. If there is only one seat, they get it in half of the rounds.
+        """
         most, random = self._manifest.round.max_group - 1, self._transport.random
         idle = [peer for peer in chosen[most:] if not live[peer].leased and self._timing.may_call_for(peer, now)]
         places = max(most // 8, 1) if most > 1 or random.random() < 0.5 else 0
@@ -234,13 +244,15 @@ class Coordinating:
         return [*first, *rest]
 
     def _gives_way(self, calling: Calling, *, over: bool = False) -> bool:
-        """Whether an earlier candidate's call, which has come here or of which others say so, takes the place of this
-        peer's."""
+        """Return whether we should yield to a coordinator earlier in order, which invited us or which others report."""
         return self._engagement.invitation is not None or self._succession.gives_way(calling, over=over)
 
     async def _speak(self, calling: Calling) -> None:
-        """Until the seal, those who have entered wait for a sign of life; their reports, which are answered, may go to
-        others, and a step of this peer's own, or a late member, may take longer than T."""
+        """Send keep-alives to the peers that joined, until the roster is sealed.
+
+        They may hear nothing else from us, because their reports may go to other candidates, and our own inner step or
+        a late member can take longer than the failure timeout.
+        """
         while True:
             await asyncio.sleep(self._silence / 3)
             self._messenger.post_all(calling.entered, Heard(self._core.head, self._core.last_round))

@@ -1,4 +1,4 @@
-"""Which heads others have, and which of them are worth going after."""
+"""Tracks the heads that other peers claim, and which of them are worth catching up with."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .context import Core
 
 
 class Heads:
-    """What others say that their heads are, and what this peer makes of it."""
+    """The heads that other peers claim, and how far this peer trusts each claim."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -26,25 +26,25 @@ class Heads:
         self._wake = core.agenda.wake
         self._reached = core.agenda.reached
         self.claimed: dict[PeerId, Head] = {}
-        """What each peer last said."""
+        """The head that each peer last claimed."""
         self.ahead: dict[PeerId, Head] = {}
-        """Those of them that are worth a look: better than the own head, or with the organiser's anchor behind them."""
+        """The claims worth verifying: heads that are better than ours, or that descend from the organiser's anchor."""
         self.doubts = PutOff(core.transport.now, core.silence, 60 * core.silence)
-        """Who claimed a head that could not be had."""
+        """Backoff for peers that claimed a head that could not be fetched."""
         self._mute: dict[PeerId, bool] = {}
-        """Those of them that gave no answer at all, which says nothing against what they claim, and whether they have
-        been given another chance since they last gave one."""
+        """The backed-off peers that did not answer at all, which does not disprove their claims. The value says whether
+        the peer has had its early retry since it last answered."""
         self.owed = GENESIS
-        """The best head that this peer ever had; below it, it takes part in nothing."""
+        """The best head that this peer has ever had. It joins no round while its head is worse."""
         self.better_since: float | None = None
-        """When a better head than the own was first known."""
+        """The time at which a better head than ours first became known."""
         self.looking: asyncio.Task[None] | None = None
-        """What looks into them."""
+        """The task that is verifying the better heads, if any."""
         self.plan: Plan | None = None
-        """A verified way to a better head."""
+        """A verified sync plan to a better head, if any."""
 
     def look_again(self) -> None:
-        """The own head or the organiser's anchor is another: which of the others' heads are worth a look?"""
+        """Recompute which claims are worth verifying, after our head or the organiser's anchor has changed."""
         if self._core.replica is None:
             return
         self.ahead = {
@@ -55,13 +55,16 @@ class Heads:
         self._wake.set()
 
     def is_here(self, peer: PeerId) -> bool:
-        """Whether a peer was last heard to be at this head, or about to be."""
+        """Return whether a peer last claimed our head or, with several rounds in flight, one of our recent heads."""
         head = self.claimed.get(peer)
         return head is not None and self._flights.knows(head, self._core.head)
 
     def told(self, peer: PeerId, record: Record) -> None:
-        """A record names a head; records are old news, so what the peer said itself since then stands. What it says of
-        the anchor nothing else says."""
+        """Take the head and anchor from a peer's record.
+
+        Records lag behind, so a better head that the peer reported directly takes precedence. Only records carry anchor
+        information.
+        """
         self._guide.told(peer, record.anchor, record.anchored)
         known = self.claimed.get(peer)
         if known is None or better(record.head, known):
@@ -71,10 +74,10 @@ class Heads:
         self.learn(peer, known)
 
     def learn(self, peer: PeerId, head: Head) -> None:
-        """A peer says what its head is."""
+        """Record the head that a peer claims."""
         own = self._core.head
         if self.claimed.get(peer) == own != head:
-            self._wake.set()  # it may have stood before this peer
+            self._wake.set()  # The peer may have been ahead of us in the leader order.
         self.claimed[peer] = head
         if peer in self.doubts:
             return
@@ -85,21 +88,25 @@ class Heads:
             self.ahead.pop(peer, None)
 
     def must_catch_up(self) -> bool:
-        """Whether a better head has been known for so long that its commit will not come by itself any more."""
+        """Return whether a better head has been known for so long that its commit will no longer arrive by itself."""
         if not self.ahead:
             self.better_since = None
             return False
         now = self._transport.now()
         self.better_since = self.better_since or now
-        # The next commit may be one that a round in flight here is about to bring.
+        # Wait longer if one of our rounds in flight may be about to produce the next commit.
         coming = self._flights.at(self._core.head.outer_step) is not None
         return self._reached(self.better_since + (2 * self._silence if coming else self._silence / 5))
 
     def disbelieve(self, peer: PeerId, *, mute: bool = False, longer: bool = True) -> None:
-        """What that peer said is not what it gives; it is asked again after a while, each time a longer one.
+        """Ignore a peer's claims for an exponentially growing time, because it did not deliver the head that it
+        claimed.
 
-        mute: it gave no answer, nor was it heard lately. Then it is asked again as soon as it says something itself:
-        behind NAT, it may be that only now there is a way to it. longer: False where it has given a part of it.
+        Args:
+            peer: The peer to back off from.
+            mute: The peer neither answered nor was heard recently. It is retried as soon as it sends a message, because
+                a peer behind NAT may be reachable only then.
+            longer: Whether the backoff grows. Pass False if the peer delivered part of the data.
         """
         self.claimed.pop(peer, None)
         self.ahead.pop(peer, None)
@@ -110,50 +117,52 @@ class Heads:
             self._mute.setdefault(peer, False)
 
     def spoke(self, peer: PeerId) -> None:
-        """A peer has sent a message of its own. Who stays mute all the same gets no third chance before its time."""
+        """Lift the backoff of an unresponsive peer that has sent a message. It gets only one such early retry."""
         if self._mute.get(peer) is False:
             self._mute[peer] = True
             self.doubts.lift(peer)
 
     def believe(self, peer: PeerId) -> None:
-        """A head that it said it has was verified, and reached: what failed before is not held against it."""
+        """Clear a peer's backoff, because a head that it claimed was verified and reached."""
         self._mute.pop(peer, None)
         self.doubts.discard(peer)
 
     def answered(self, peer: PeerId) -> None:
-        """A peer that was asked has said what head it has."""
+        """Record that a peer answered the request for its head."""
         self._mute.pop(peer, None)
 
     def owes(self) -> bool:
-        """Whether this peer has had a better head than its own is now, or was shown an outer step when it had no head.
+        """Return whether this peer must regain a lost state before it joins a round.
 
-        For the latter any outer step will do, and a restart forgets it: what it was shown may have been made up."""
+        That is so if it once had a better head, or if it was shown an outer step while it had no head. In the second
+        case any outer step will do and a restart clears the condition, because what it was shown may be fabricated.
+        """
         if self._core.fetcher.shown and not self._core.head.outer_step:
             return True
         return self.owed != GENESIS and self._store.prefers(self.owed, self._core.head)
 
     def owe(self, head: Head) -> None:
-        """This peer has had that head, and its state is lost here."""
+        """Record that this peer once had ``head`` and has lost its state."""
         self.owed = head
 
     def look(self, task: asyncio.Task[None]) -> None:
-        """A task has begun to look into the better heads."""
+        """Record the task that has started verifying the better heads."""
         self.looking = task
 
     def looked(self) -> None:
-        """It is done."""
+        """Record that the verification has finished."""
         self.looking = None
 
     def show(self, plan: Plan | None) -> None:
-        """A way was found, or none."""
+        """Store the sync plan that was found, or None."""
         self.plan = plan
 
     def set_out(self) -> None:
-        """The way that was found is taken now."""
+        """Clear the sync plan, because catching up with it starts now."""
         self.better_since = self.plan = None
 
     def new_head(self) -> None:
-        """The own head is another."""
+        """Reset the catch-up timer after our head has changed."""
         self.better_since = None
 
     def forget(self, peer: PeerId) -> None:

@@ -1,4 +1,4 @@
-"""What one peer does with its island: freezing, going on, what is handed over and what is left."""
+"""Controls a peer's island: freezing it, resuming it, and counting its uncommitted work."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Floats = NDArray[np.float32]
 
 
 class Training:
-    """The island as the round sees it."""
+    """Drives the island on behalf of rounds, and tracks whether it is frozen or training ahead of one."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -41,25 +41,25 @@ class Training:
         momentum = outer.momentum if outer.optimizer == "nesterov" else 0.0
         self.rule = Overlap(Merge(rules.merge), lr=outer.lr, mu=momentum, alpha=rules.mix, share=rules.eager)
         self.accounts = Accounts(core.layout, rules.inner_steps)
-        """What is not handed over yet, by fragment."""
+        """The uncommitted work of each fragment."""
         self.frozen = True
-        """Whether the island has been frozen and not resumed since; it begins so."""
+        """Whether the island is frozen. It starts out frozen."""
         self.ahead = False
-        """Whether it trains ahead of a round: a snapshot was taken that no commit has followed, nor an abort."""
+        """Whether the island is training ahead of a round: a snapshot was taken, and no commit or abort has
+        followed."""
         self.rewritten = False
-        """Whether ``local`` of the frozen island is another than it froze with."""
+        """Whether this peer has changed ``local`` since the island froze."""
         self.took = 0.0
-        """Seconds that the last freeze or snapshot took."""
+        """The seconds that the last freeze or snapshot took."""
         self.encoded: Encoded | None = None
-        """What an island that encodes has frozen for the round; None when nothing is brought."""
+        """The contribution that an on-device encoder made for the round, or None if there is none."""
         self.lossy = core.island is not None and not core.codec.lossless and core.manifest.codec.error_feedback > 0
-        """Whether there is a residual, here or at the island."""
+        """Whether there is an error-feedback residual, here or on the island."""
         self._life = core.island.life if core.island is not None else 0
-        """The island's life that the accounts are of."""
+        """The incarnation of the island that ``accounts`` refers to."""
 
     async def begin(self, theta: Floats | None) -> None:
-        """Begin to train, from the global parameters or from ``theta``, which an earlier life of this process had come
-        to."""
+        """Start training from the saved local weights ``theta``, or from the global weights if it is None."""
         assert self._island is not None
         encoding = self._core.encoder is not None and await self._begin_encoding(self._core.encoder, theta)
         if not encoding:
@@ -76,7 +76,10 @@ class Training:
             await self._island.resume(reload=not encoding, spent=1.0, outer_step=outer_step)
 
     async def _begin_encoding(self, encoder: Encoder, theta: Floats | None) -> bool:
-        """Give an island that encodes what it keeps itself. False when it died of it: then it begins from g."""
+        """Load the starting state into the on-device encoder.
+
+        Returns False if the island died doing so. It then starts from the global weights.
+        """
         residual = None
         if self.lossy and self._core.head != GENESIS:
             residual = await self._transport.offload(self._store.load_residual, self._core.head.id)
@@ -88,8 +91,10 @@ class Training:
         return True
 
     def note_life(self) -> None:
-        """An island that encodes may have died, and begun anew from the global parameters by itself: then nothing of
-        what it had done is left. Its next life may leave the encoding to this side, which then needs a residual."""
+        """Reset the accounts if an island with an encoder died and restarted from the global weights.
+
+        The new incarnation may have no encoder, in which case the replica needs its own residual.
+        """
         if self._island is None or self._island.life == self._life:
             return
         self._life = self._island.life
@@ -98,15 +103,16 @@ class Training:
             self._core.replica.residual = np.zeros(self._layout.parameters, np.float32)
 
     def complain(self, message: str) -> None:
-        """Warn of what the island did not do; not of each commit that it cannot follow while it cannot train, which the
-        state says."""
+        """Warn of an island failure, unless the island is waiting for a resource, which the peer's state already
+        shows."""
         if not self._core.lacks:
             self._events("warning", message=message)
 
     async def enter(self, call: Call) -> tuple[Member, Snapshot]:
-        """Say what this peer brings, frozen; or, into a call for leases alone, without stopping for it.
+        """Freeze this peer's contribution and return its roster entry. A lease-only round needs no freeze.
 
-        Raises ResourceError when the island is gone.
+        Raises:
+            ResourceError: The island is dead or hung.
         """
         assert self._island is not None
         rules, weight = self._manifest.round, 0
@@ -124,7 +130,8 @@ class Training:
             await self.reload()
             snapshot, weight = await self._set_out(call), 0
         elif not (weight or call.leases) and self.accounts.snapshot(snapshot, call.fragment).steps:
-            # These steps have come to nothing. They must not make a round due again, and θ may be what is wrong.
+            # These steps changed nothing. Drop them so that they do not trigger another round, and reset the local
+            # weights, which may be the cause.
             await self.reload(residual=True)
             snapshot = await self._set_out(call)
         if not call.leases and self.frozen and self._overlaps(call):
@@ -133,7 +140,7 @@ class Training:
         target = rules.first_lease if not brought.units and not brought.leased else 2 * brought.units
         target = min(max(target, rules.first_lease // 2), rules.max_lease)
         if call.leases and brought.leased:
-            target = 0  # whoever has samples waits for the next round with its wishes
+            target = 0  # A peer that still has samples asks for more in the next regular round.
         want = max(target - brought.leased - self._flights.wanted(), 0)
         total = self.accounts.total(snapshot, call.fragment)
         self._flights.entering = Entering(Brought(snapshot, total), self.ahead, self.frozen)
@@ -145,19 +152,20 @@ class Training:
         return member, snapshot
 
     def counted(self) -> Snapshot:
-        """The island's counters as they are now."""
+        """Return the island's current counters."""
         assert self._island is not None
         now = self._island.progress()
         return Snapshot(now.steps, now.tokens, now.units, now.leased)
 
     def _stated(self, snapshot: Snapshot, fragment: int) -> tuple[int, int]:
-        """Tokens and steps that this peer states of what it has frozen of a fragment."""
+        """Return the tokens and steps that this peer declares for its frozen contribution to a fragment."""
         brought = self.accounts.snapshot(snapshot, fragment)
         age = self.accounts.age(fragment)
         return self._manifest.merging.stated(*self._manifest.stale.stated(brought.tokens, brought.steps, age))
 
     def grow_old(self, body: Body, share: float) -> int:
-        """A commit has averaged a share of this peer's contribution: the tokens that are too old now, to be dropped."""
+        """Age our progress after a commit averaged ``share`` of it, and return the tokens that are now too old to
+        keep."""
         if self._island is None or not body.chunks or body.outer_step >= self._manifest.outer_steps:
             return 0
         tokens = self.accounts.progress(self._island.progress(), body.fragment).tokens
@@ -168,14 +176,16 @@ class Training:
         return tokens
 
     def _share(self, steps: int, fragment: int) -> float:
-        """What the Δ of so many steps is to be shortened to."""
+        """Return the share to which the pseudo-gradient of ``steps`` stale steps must be scaled down."""
         if any(void.theta is not None and void.round.seal.fragment == fragment for void in self._core.flights.limbo):
-            return 1.0  # that roster may still turn out committed, and then all that was frozen for it leaves θ
+            # The in-doubt round may still commit, and then its whole contribution is removed from the local weights.
+            return 1.0
         rule = replace(self._manifest.stale, inner_steps=self.accounts.inner_steps)
         return rule.share(self.accounts.age(fragment), *self.accounts.length(steps, fragment))
 
     def _shorten(self, snapshot: Snapshot, fragment: int) -> float:
-        """Note that what was frozen is shortened, if it stands still; to what share of it."""
+        """Record and return the share to which the frozen contribution is scaled down. It is 1 unless training is
+        paused."""
         if not self.frozen:
             return 1.0
         steps = self.accounts.snapshot(snapshot, fragment).steps
@@ -185,8 +195,10 @@ class Training:
         return share
 
     async def _sendable(self, fragment: int, share: float) -> bool:
-        """Whether all of what this peer brings, shortened to that share, can be sent; an island that encodes has done
-        so then."""
+        """Scale the contribution down to ``share`` and return whether it can be encoded.
+
+        An on-device encoder also encodes it now.
+        """
         encoder = self._core.encoder
         if encoder is None:
             if share < 1:
@@ -200,7 +212,7 @@ class Training:
         return self.encoded is not None
 
     async def freeze(self) -> Snapshot:
-        """Pause the island. Raises ResourceError when it is gone, or hangs."""
+        """Pause the island. Raises ResourceError if it is dead or hung."""
         assert self._island is not None
         self.frozen, began = True, self._transport.now()
         snapshot = await self._island.freeze()
@@ -208,8 +220,11 @@ class Training:
         return snapshot
 
     async def _set_out(self, call: Call) -> Snapshot:
-        """Freeze what a round is to average. With overlap, training goes on from there: at once, or with
-        :meth:`_depart`, where it does so from another point, or what was frozen is to be shortened first."""
+        """Freeze or snapshot the weights that a round will average.
+
+        With overlap, training continues at once. If it must continue from different weights, or the contribution must
+        be scaled down first, the island is frozen here and :meth:`_depart` resumes it.
+        """
         island, fragment = self._island, call.fragment
         assert island is not None
         late = self._share(self.accounts.progress(island.progress(), fragment).steps, fragment) < 1
@@ -224,15 +239,14 @@ class Training:
         return snapshot
 
     def _overlaps(self, call: Call) -> bool:
-        """Whether this peer trains on while the round of that call is in flight."""
+        """Return whether this peer keeps training while the round of this invitation is in flight."""
         if not self._manifest.round.overlap or self._island is None or self._island.frozen is None:
             return False
-        # In the last rounds there is nothing to run ahead for.
+        # Steps taken during the last rounds would never be averaged.
         return place(call.base, call.fragment, self._layout) + 1 < self._manifest.regular_steps
 
     async def _depart(self, fragment: int) -> None:
-        """The island stands still, and θ is what a round is to average: keep a copy of that, and train on ahead of the
-        round, from where the rule says."""
+        """Copy a frozen island's weights for the round, and resume training from where the overlap rule says."""
         island, encoder = self._island, self._core.encoder
         assert island is not None
         assert island.frozen is not None
@@ -253,20 +267,20 @@ class Training:
         self.frozen, self.ahead = False, True
 
     def go_on(self, *, ahead: bool) -> None:
-        """The island trains on: it was told so by a commit. ahead: whether it does so ahead of a round, still."""
+        """Record that a commit resumed the island. ``ahead`` says whether it is still training ahead of a round."""
         self.frozen, self.ahead = False, ahead
 
     def take_rewritten(self) -> bool:
-        """Whether this peer has rewritten θ, which the island is now told to take."""
+        """Return and clear the flag that says the island must reload ``local``."""
         rewritten, self.rewritten = self.rewritten, False
         return rewritten
 
     def run_ahead(self, ahead: bool) -> None:
-        """Of the rounds in flight another is looked at now: whether the island trains ahead of that."""
+        """Record whether training overlaps the round that is now being handled."""
         self.ahead = ahead
 
     def theta(self) -> Floats | Encoded | None:
-        """What the round averages: θ at the freeze, or what the island has encoded of it."""
+        """Return what the round averages: the local weights at the freeze, or the island's encoding of them."""
         return self._local() if self._core.encoder is None else self.encoded
 
     def _local(self) -> Floats:
@@ -277,8 +291,10 @@ class Training:
         return self._island.local
 
     async def reload(self, *, residual: bool = False) -> None:
-        """The local parameters become the global ones; what had not been handed over is gone. So is the residual,
-        unless it is to be kept."""
+        """Reset the local weights to the global weights, dropping all uncommitted progress.
+
+        The error-feedback residual is cleared too, unless ``residual`` is True.
+        """
         assert self._island is not None
         if not self.frozen:
             try:
@@ -295,7 +311,7 @@ class Training:
         await self._island.resume(reload=True, spent=1.0, outer_step=self._core.head.outer_step)
 
     async def thaw(self, fragment: int) -> None:
-        """Go on training as before, if a freeze stopped it, or ahead of a round of that fragment that has come to
+        """Resume normal training after a freeze, or after training ahead of a round of ``fragment`` that averaged
         nothing."""
         assert self._island is not None
         until = self._flights.until()
@@ -315,15 +331,18 @@ class Training:
                 await self._island.resume(reload=False, spent=0.0, outer_step=self._core.head.outer_step, until=until)
 
     async def withdraw(self, call: Call) -> None:
-        """A call that was entered has come to nothing."""
+        """Resume training after an accepted invitation led to no round."""
         entering, self._flights.entering = self._flights.entering, None
         if entering is not None and entering.grounded:
             self.ahead = False
         await self.thaw(call.fragment)
 
     def may_step(self, tokens: int | None = None) -> int | None:
-        """How many inner steps an island that goes on may make: any number, but none while the run winds up and it
-        still has something to hand over. tokens: those that its own counters hold."""
+        """Return the step limit for resuming the island, or None for no limit.
+
+        The limit is 0 while the run is winding up and the island still has something to contribute. ``tokens``
+        overrides the island's own token counter.
+        """
         if not self._core.winding_up:
             return None
         assert self._island is not None
@@ -331,8 +350,10 @@ class Training:
         return 0 if self.accounts.progress(counted, self._core.fragment).tokens else None
 
     async def move(self, runs: list[Run], *, spent: float, of: Snapshot | None) -> Snapshot | None:
-        """Change the local parameters of an island that trains, by the shift in its ``frozen``; its counters as they
-        were then. None when it died of it: then it has begun anew from the global parameters."""
+        """Apply the shift in ``frozen`` to an island that is training, and return its counters at that moment.
+
+        Returns None if the island died. It has then been reset to the global weights.
+        """
         assert self._island is not None
         self.ahead = False
         until = self._flights.until()

@@ -1,4 +1,4 @@
-"""What a commit does to the island: what it has averaged is handed over, what was done since stays."""
+"""Updates the island after a commit: the averaged progress is removed, and later progress is kept."""
 
 from __future__ import annotations
 
@@ -26,11 +26,14 @@ Floats = NDArray[np.float32]
 
 @dataclass
 class Stake:
-    """What this peer has in a commit.
+    """This peer's part in a commit.
 
-    me: its place in the roster; None: it was not in it. frozen: its θ at the freeze, or what the island has encoded of
-    it; None when that is gone, or was nothing. held: its counters then. lost: the progress since the freeze is to be
-    dropped.
+    Attributes:
+        me: Its index in the roster, or None if it was not a member.
+        frozen: Its local weights at the freeze, or the island's encoding of them. None if they are gone or it
+            contributed nothing.
+        held: Its counters at the freeze.
+        lost: Whether the progress since the freeze must be dropped.
     """
 
     me: int | None
@@ -46,22 +49,23 @@ class Stake:
 
 @dataclass
 class Way:
-    """How a commit reaches the island."""
+    """Describes how a commit is passed to the island."""
 
     encoder: Encoder | None
     moving: bool
-    """Whether it trains on but for the moment in which its parameters move."""
+    """Whether the island keeps training, pausing only while its weights are shifted."""
     dropped: int
-    """Tokens that are too old now."""
+    """The tokens that are dropped because they are now too old."""
     rule: Overlap
     local: Floats | None
-    """The island's θ, for the replica to write."""
+    """The island's local weights, if the replica updates them in place."""
     shift: Floats | None
-    """Where the replica is to write how that moves, instead."""
+    """The array that receives the shift of the local weights, if the island applies it itself."""
 
 
 class HandingOver:
-    """Where there is no overlap the island is frozen until a commit is applied, else it trains on."""
+    """Passes commits to the island. Without overlap the island is frozen meanwhile, and with overlap it keeps
+    training."""
 
     def __init__(self, core: Core, training: Training) -> None:
         self._core = core
@@ -72,14 +76,16 @@ class HandingOver:
         self._flights = core.flights
         self._events = core.events
         self._untold = b"", b""
-        """The last commit of leases alone, of which an island that encodes is not told; and which it knows instead."""
+        """The last lease-only commit, which an on-device encoder is not told of, and the commit id that it knows
+        instead."""
 
     def told_of(self, head: bytes) -> bytes:
-        """The commit with chunks, or the one that it began with, that an island that encodes knows this head by."""
+        """Return the id by which an on-device encoder knows ``head``: the last commit with chunks, or its starting
+        commit."""
         return self._untold[1] if self._untold[0] == head else head
 
     async def prepare(self, body: Body, stake: Stake) -> Way:
-        """Before a commit is applied to the replica: freeze an island whose θ is about to be written."""
+        """Decide how a commit will reach the island, and freeze the island if its weights will be written directly."""
         island, training = self._island, self._training
         training.note_life()
         encoder = self._core.encoder
@@ -90,7 +96,7 @@ class HandingOver:
         dropped = training.grow_old(body, share)
         here = encoder is None and island is not None and (island.frozen is None or stake.lost or bool(dropped))
         if moving and (here or body.outer_step >= self._manifest.regular_steps):
-            moving = False  # nothing may be training on it
+            moving = False  # The island must not train while its weights are written.
             try:
                 await training.freeze()
             except ResourceError as error:
@@ -103,7 +109,8 @@ class HandingOver:
         return Way(encoder, moving, dropped, training.rule if training.ahead else CARRY, local, shift)
 
     async def finish(self, commit_id: bytes, body: Body, stake: Stake, way: Way, applied: Applied) -> dict[str, Any]:
-        """After it was applied: let the island go on, with what it has not handed over; what to log of it."""
+        """Resume the island after the replica has applied a commit, and return extra fields for the ``commit``
+        event."""
         if self._island is None:
             return {}
         if way.encoder is not None:
@@ -111,14 +118,19 @@ class HandingOver:
         return await self._go_on(self._island, body, stake, way, applied)
 
     def outlives(self, bodies: Sequence[Body]) -> bool:
-        """Whether what this peer has not handed over is young enough to outlive these commits, which miss it."""
+        """Age our uncommitted progress by commits that missed it, and return whether it is still young enough to
+        keep."""
         return not any(self._training.grow_old(body, 0.0) for body in bodies)
 
     async def leap(self, before: Floats, bodies: Sequence[Body]) -> None:
-        """The replica has gone over several commits of its chain at once, none with a contribution of this peer. What
-        it has not handed over moves along with the global parameters, as with each of them, and its island goes on.
+        """Carry our uncommitted progress over a fast-forward, and resume the island.
 
-        before: those parameters until then."""
+        The local weights move by the same amount as the global weights, as if each commit had been applied in turn.
+
+        Args:
+            before: The global weights before the fast-forward.
+            bodies: The skipped commits. None of them averaged a contribution of this peer.
+        """
         island, training, replica = self._island, self._training, self._core.replica
         assert island is not None
         now = training.counted()
@@ -147,7 +159,8 @@ class HandingOver:
     async def _go_on(self, island: Island, body: Body, stake: Stake, way: Way, applied: Applied) -> dict[str, Any]:
         training, replica, held = self._training, self._core.replica, stake.held
         more: dict[str, Any] = {}
-        # What was done since the freeze stays, and counts next time; by one rule it is lost to this fragment.
+        # Progress since the freeze counts towards the next round, except that the overwrite rule drops it for this
+        # fragment.
         overwrite, part = way.rule.merge is Merge.OVERWRITE, self._layout.fragment(body.fragment)
         paused = stake.frozen is island.local or (overwrite and self._layout.fragments == 1)
         of, total = (None, None) if paused or held is None else (held.of, held.total)
@@ -167,7 +180,7 @@ class HandingOver:
                     share = applied.share * (part.parameters / self._layout.parameters)
                     more["lost_tokens"] = round(max(moved.tokens - snapshot.tokens, 0) * share)
             more["stopped"] = moved.stopped if moved is not None else 0.0
-        elif training.frozen and not self._core.finished:  # after the last round there is nothing to train for
+        elif training.frozen and not self._core.finished:  # Training does not resume after the last round.
             now = training.counted()
             training.accounts.commit(
                 body.fragment, spent, now, of, overwrite=overwrite, total=total, leases=not body.chunks
@@ -181,14 +194,15 @@ class HandingOver:
             )  # fmt: skip
             self._flights.lower(now, spent, of)
         elif training.ahead:
-            await training.thaw(body.fragment)  # leases alone: nothing was averaged
+            await training.thaw(body.fragment)  # The commit only granted leases, so nothing was averaged.
         return more
 
     async def _tell(self, encoder: Encoder, commit_id: bytes, body: Body, stake: Stake, way: Way) -> dict[str, Any]:
-        """Let an island that encodes take over a commit."""
+        """Pass a commit to an island with an on-device encoder."""
         island, training, part = self._island, self._training, self._layout.fragment(body.fragment)
         assert island is not None
-        if not body.chunks or self._core.finished:  # leases alone; after the last round there is nothing to train for
+        if not body.chunks or self._core.finished:
+            # The commit only granted leases, or it was the last one and training is over.
             if not body.chunks:
                 self._untold = commit_id, self.told_of(body.parent)
                 await training.thaw(body.fragment)
@@ -196,7 +210,7 @@ class HandingOver:
         snapshot, rule = stake.of, way.rule
         brought = stake.frozen if isinstance(stake.frozen, Encoded) else None
         if brought is not None and brought.life != island.life:
-            brought = None  # it counts in the commit, and is no longer in the local parameters
+            brought = None  # The commit includes the contribution, but the restarted island's weights no longer do.
         mine, others = averaged(body, number_of(self._core.me, body.seal))
         share = share_of(mine, part) if brought is not None else 0.0
         overwrite, moving = rule.merge is Merge.OVERWRITE, not training.frozen
@@ -207,7 +221,7 @@ class HandingOver:
         if stake.lost or way.dropped:
             spent = 1.0
         ahead = None
-        if not moving:  # its counters stand still
+        if not moving:  # The island is frozen, so its counters do not change.
             now = training.counted()
             training.accounts.commit(body.fragment, spent, now, of, overwrite=overwrite)
             ahead = training.may_step(left(now.tokens, spent, of.tokens if of is not None else None))
@@ -242,7 +256,7 @@ class HandingOver:
 
 
 def _moved_along(theta: Floats, before: Floats, now: Floats) -> None:
-    """θ ← θ + (g_new - g_old), in place."""
+    """Add the change in the global weights, ``now - before``, to the local weights in place."""
     for at in range(0, len(theta), STRETCH):
         part = slice(at, at + STRETCH)
         theta[part] += now[part] - before[part]

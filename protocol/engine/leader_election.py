@@ -1,4 +1,4 @@
-"""Who leads: the order of candidates on this base, as one peer sees it."""
+"""Leader election: the order in which candidates coordinate the next round, as one peer sees it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .head_tracker import Heads
 
 
 class Succession:
-    """The candidates in the order in which they lead, with what this peer holds against some of them."""
+    """Orders the candidates for coordinator, and backs off from those that failed in that role."""
 
     def __init__(self, core: Core, heads: Heads) -> None:
         self._core = core
@@ -25,32 +25,33 @@ class Succession:
         self._flights = core.flights
         self._silence = core.silence
         self.voids: dict[PeerId, int] = {}
-        """Rosters of this base that each peer led, and that came to nothing."""
+        """Per peer, the rounds that it coordinated on this base and that were aborted."""
         self.reluctant = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
-        """Who stood first, lived, and did not call: others go first for a while."""
+        """Backoff for peers that were first in order and alive but sent no invitation. Others go first meanwhile."""
         self.sealless = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
-        """Who lived, and sealed nothing after this peer had entered its call, or did nothing for its roster: for a
-        while it may not call this peer, unless nobody else does."""
+        """Backoff for live coordinators that never sealed a roster that we joined, or neglected their round. We refuse
+        their invitations meanwhile, unless nobody else invites us."""
         self._held: dict[PeerId, float] = {}
-        """Seconds that this peer has spent in calls of each that were not sealed, since one's roster was committed."""
+        """Per coordinator, the seconds that we waited for seals that never came, since its last commit."""
         self.hasty = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
-        """Who sealed a roster for a round that was not due: for a while it may call this peer only when that is
+        """Backoff for coordinators that sealed a round before it was due. We join them meanwhile only when we are
         ready."""
         self.misleading = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
-        """Who said that it was in another call, of which nothing came, until this peer's own was over, or for long: no
-        call gives way to that for a while, nor waits for it."""
+        """Backoff for peers that claimed to be busy with another round that never happened, until our matchmaking ended
+        or for too long. We neither yield to their claims nor wait for them meanwhile."""
         self._busy: dict[PeerId, tuple[float, PeerId]] = {}
-        """Who says so on this base: since when, and whose call it is."""
+        """The peers that claim to be busy on this base, each with the time of its first claim and the coordinator
+        named."""
         self.callers: dict[PeerId, None] = {}
-        """Who has called on this base, and not given up."""
+        """The peers that have sent invitations on this base and have not given up."""
         self.ready_since: float | None = None
-        """Since when this peer has reported that it is ready."""
+        """The time since which this peer has reported that it is ready."""
         self._ranks: dict[PeerId, bytes] = {}
         self._ranked: tuple[list[PeerId] | None, bool, list[PeerId]] = (None, True, [])
-        """The directory's candidates as they were, whether others could reach this peer, and all of them in order."""
+        """A cache of the order: the directory's candidates, our own reachability, and the sorted result."""
 
     def ordered(self) -> list[PeerId]:
-        """All candidates, this peer included, in the order in which they lead; not for the caller to write."""
+        """Return all candidates, including this peer, in leader order. The caller must not modify the list."""
         candidates, reachable = self._directory.candidates(), self._reachable
         if candidates is not self._ranked[0] or reachable is not self._ranked[1]:
             self._ranked = (candidates, reachable, sorted([*candidates, self._me], key=self._place))
@@ -59,12 +60,15 @@ class Succession:
 
     @property
     def _reachable(self) -> bool:
-        """Whether this peer can be dialled, as far as others know: with another order than theirs, two would wait for
-        each other to call."""
+        """Whether this peer is reachable as far as others know.
+
+        Using a newer value would give us a different order from theirs, and two peers could wait for each other.
+        """
         return self._core.reachable is (self._transport.now() >= self._core.told_at)
 
     def _place(self, peer: PeerId) -> tuple[bool, bytes]:
-        """Who cannot be dialled leads only where nobody else does: others of its kind never get to it."""
+        """Return a peer's sort key. Unreachable peers come last, because other unreachable peers cannot connect to
+        them."""
         hidden = not self._reachable if peer == self._me else self._directory.hidden(peer)
         return hidden, self._rank(peer)
 
@@ -73,18 +77,18 @@ class Succession:
         if known is None:
             base = self._core.head.id
             if self._flights.several:
-                # Heads differ for a moment while calls go on, and the order must not.
+                # Heads differ briefly while rounds overlap, so rank by slot to keep the order the same everywhere.
                 at = self._flights.next(self._core.head)
                 base = (self._core.head.outer_step if at is None else at).to_bytes(32, "big")
             known = self._ranks[peer] = rank(self._manifest.run_id, base, peer)
         return known
 
     def void(self, coordinator: PeerId) -> None:
-        """What a peer led on this base has come to nothing."""
+        """Record that a round coordinated by this peer on the current base was aborted."""
         self.voids[coordinator] = self.voids.get(coordinator, 0) + 1
 
     def committed(self, coordinator: PeerId) -> None:
-        """What a peer led was committed."""
+        """Clear a coordinator's backoffs after its round was committed."""
         self.reluctant.discard(coordinator)
         self.sealless.discard(coordinator)
         self._held.pop(coordinator, None)
@@ -93,12 +97,12 @@ class Succession:
                 self.misleading.discard(peer)
 
     def next_place(self) -> None:
-        """The next round is for another place in the chain."""
+        """Discard the cached order, because the next round is for another outer-step slot."""
         self._ranks.clear()
         self._ranked = (None, True, [])
 
     def new_head(self) -> None:
-        """The base is another."""
+        """Reset the per-base state after the head has changed."""
         self.voids.clear()
         self.callers.clear()
         self._busy.clear()
@@ -113,8 +117,11 @@ class Succession:
         self._held.pop(peer, None)
 
     def held(self, coordinator: PeerId, seconds: float) -> None:
-        """This peer has been in a call that was not sealed, though who called lived. An honest one gives up now and
-        then, after 2T at most; who does so again and again would keep this peer from all rounds."""
+        """Record time spent waiting for a live coordinator that did not seal.
+
+        An honest coordinator gives up occasionally, within two failure timeouts. One that does so repeatedly would keep
+        this peer out of all rounds, so it is backed off.
+        """
         self.callers.pop(coordinator, None)
         spent = self._held[coordinator] = self._held.get(coordinator, 0.0) + seconds
         if spent > 4 * self._silence:
@@ -122,35 +129,42 @@ class Succession:
             self.sealless.add(coordinator)
 
     def sealed(self, coordinator: PeerId, *, due: bool) -> None:
-        """A peer has sealed a roster with this one. due: whether a round was."""
+        """Record that a coordinator sealed a roster with this peer, and whether the round was due."""
         if due:
             self.hasty.discard(coordinator)
         else:
             self.hasty.add(coordinator)
 
     def neglected(self, coordinator: PeerId, seconds: float) -> None:
-        """A peer has led a roster for so long, and done nothing for it. It may have stated so slow a link that this was
-        much longer than T, so what follows is in proportion."""
+        """Back off from a coordinator that did nothing for its round for ``seconds``.
+
+        The backoff is proportional, because a coordinator that declares a slow link can make a round last much longer
+        than the failure timeout.
+        """
         self.sealless.add(coordinator, least=8 * seconds)
 
     def may_call(self, peer: PeerId, *, training: bool) -> bool:
-        """Whether this peer enters a call of that one now. training: whether it has samples to go on with. The order
-        excludes nobody: who has waited long enters any call."""
+        """Return whether we accept an invitation from ``peer`` now. ``training`` says whether we still have samples.
+
+        Nobody is excluded for good: a peer that has waited long accepts any invitation.
+        """
         if peer in self.hasty and training and self.ready_since is None:
             return False
         return peer not in self.sealless or self.waited_long()
 
     def waited_long(self) -> bool:
-        """Whether this peer has been ready for so long on this base that something is wrong with who should have
-        called. While a round goes on for which there was no room, nothing is."""
+        """Return whether this peer has been ready for so long that the expected coordinator must have failed.
+
+        Time during which a round may be running without room for this peer does not count.
+        """
         if self.ready_since is None:
             return False
         since = max(self.ready_since, self._core.base_since, self._core.elsewhere_until)
         return self._transport.now() - since > 2 * self._silence
 
     def idle_before(self, coordinator: PeerId) -> list[PeerId]:
-        """Somebody calls after all have waited long: those who stand before it, live, and have not called on this base,
-        so that they do not do their office."""
+        """Return the live candidates ahead of ``coordinator`` that sent no invitation on this base despite a long
+        wait."""
         if not self.waited_long():
             return []
         found = []
@@ -163,23 +177,29 @@ class Succession:
         return found
 
     def pass_over(self, idle: list[PeerId]) -> None:
-        """These stand behind all others for a while, each time a longer one. That is this peer's own view, and excludes
-        nobody."""
+        """Move idle candidates to the end of the order for an exponentially growing time.
+
+        This changes only our own view of the order and excludes nobody.
+        """
         for peer in idle:
             if peer not in self.callers:
                 self.reluctant.add(peer)
 
     def earlier(self, a: PeerId, b: PeerId) -> bool:
-        """Whether candidate a stands before b for this base."""
+        """Return whether candidate ``a`` comes before ``b`` on this base."""
         return (self.voids.get(a, 0), *self._place(a)) < (self.voids.get(b, 0), *self._place(b))
 
     def gives_way(self, calling: Calling, *, over: bool = False) -> bool:
-        """Whether a call of this peer gives way to earlier ones, as those say who have entered them.
+        """Return whether we should yield, because invited peers report having joined a coordinator earlier in order.
 
-        Anybody can say that, and name whom it likes. So it counts only of a known peer that has not entered this call,
-        and for T on one base: an earlier candidate's own call comes here meanwhile, or its commit. over: nobody is
-        waited for any more. Then it gives way, however long that has gone on, where more are busy than are in it: it
-        would only make the smaller of two rosters.
+        Anybody can claim that and name any coordinator. A claim therefore counts only if it names a known peer that has
+        not joined us, and only for one failure timeout per base. By then that coordinator's invitation or commit should
+        have arrived.
+
+        Args:
+            calling: Our matchmaking.
+            over: Whether all answers are in. We then always yield if more peers are busy than have joined, because our
+                roster would be the smaller of two.
         """
         now = self._transport.now()
         earlier = {peer: other for peer, other in calling.busy.items() if self.earlier(other, self._me)}

@@ -1,4 +1,7 @@
-"""The member: answers calls, enters one, and waits for its seal (design: "One round", 2)."""
+"""The member's side of matchmaking: answer invitations, join one and wait for its sealed roster.
+
+See docs/protocol.md, Call and seal.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +24,14 @@ from .round_runner import Rounds
 from .round_trigger import Timing
 
 GIVEN_UP = 2
-"""Calls of one peer on one base that it may give up, however soon, before that counts against it."""
+"""How many invitations a coordinator may abandon on one base, however quickly, before each counts against it."""
 GIVES_UP = 2.5
-"""Silences after which a call that is given up has come to nothing by its caller's fault: its window is two at most,
-if no inner step of its own takes longer, and a look into better heads half a one more, at most."""
+"""Failure timeouts after which an abandoned invitation counts against its coordinator. An honest one needs at most two
+for the answers, unless its inner steps take longer, and half of one to check better heads."""
 
 
 class EnteringCalls:
-    """Others' calls."""
+    """Handles invitations from other coordinators."""
 
     def __init__(
         self,
@@ -59,13 +62,13 @@ class EnteringCalls:
         self._refuse = core.refuse
         self._wake = core.agenda.wake
         self._parked: dict[PeerId, Call] = {}
-        """Calls on a commit that is about to be applied here."""
+        """Invitations that build on a commit that this peer is about to apply."""
         self._entered: dict[tuple[PeerId, bytes], bytes] = {}
-        """Calls entered lately, by who called and nonce, with their bases: none is entered twice, or one roster could
-        be signed twice. Whoever is called knows the nonce, and may call others with it."""
+        """Maps the coordinator and nonce of recently accepted invitations to their bases. None is accepted twice, or we
+        could sign one roster twice. The key includes the coordinator because any invited peer can reuse the nonce."""
 
     def called(self, peer: PeerId, call: Call) -> None:
-        """A call has come: answer it, or note that it is to be entered."""
+        """Handle an invitation: decline it, defer it, or queue it for the main loop to accept."""
         if self._island is None or self._core.stopping:
             return
         answer = self._answer_to(peer, call) if not self._core.lacks else Answer.REFUSE
@@ -85,7 +88,7 @@ class EnteringCalls:
             self._messenger.post(peer, Refuse(call.call, self._core.head))
             return
         if self._heads.owes():
-            return  # not refused: who is at this head and answers would count for the quorum
+            return  # Send no refusal, because a peer that answers at this head would count towards the quorum.
         invitation = Invitation(peer, call)
         if (peer, call.call) in self._entered:
             return
@@ -97,7 +100,7 @@ class EnteringCalls:
         if self._engagement.whose is not None:
             mine = self._engagement.whose == self._me and self._engagement.calling is not None
             if mine and self._succession.earlier(peer, self._me):
-                # The other call is the rightful one: give up the own, and enter.
+                # The other coordinator is earlier in order, so abandon our matchmaking and join theirs.
                 self._invite(invitation)
                 assert self._engagement.calling is not None
                 self._engagement.calling.busy[peer] = peer
@@ -109,13 +112,13 @@ class EnteringCalls:
         self._wake.set()
 
     def _unpark(self, peer: PeerId, call: Call) -> None:
-        """The commit that a call stands on has not come here."""
+        """Refuse a deferred invitation whose base commit has not arrived in time."""
         if self._parked.get(peer) is call:
             del self._parked[peer]
             self._messenger.post(peer, Refuse(call.call, self._core.head))
 
     def _answer_to(self, peer: PeerId, call: Call) -> Answer:
-        """What to make of a call. Raises :class:`PeerMisbehaved` for one that nobody may make on that base."""
+        """Decide how to respond to an invitation. Raises :class:`PeerMisbehaved` if it is not allowed on its base."""
         if not call.base.round < call.round <= call.base.round + MAX_ROUND_GAP:
             return Answer.REFUSE
         if not self._flights.knows(call.base, self._core.head):
@@ -128,7 +131,10 @@ class EnteringCalls:
         return self._flights.answer(call.base, call.fragment, self._core.head)
 
     def _invite(self, invitation: Invitation) -> None:
-        """Of two calls the earlier candidate's is entered, and of one candidate's the last; the other is told."""
+        """Queue an invitation. Of two coordinators the earlier in order wins, and the other is told that we are busy.
+
+        A newer invitation from the same coordinator replaces the older one.
+        """
         held = self._engagement.invitation
         self._engagement.invite(invitation)
         if held is None or held.coordinator == invitation.coordinator:
@@ -139,10 +145,10 @@ class EnteringCalls:
         self._messenger.post(held.coordinator, Busy(held.call.call, invitation.coordinator))
 
     async def take_part(self, invitation: Invitation) -> None:
-        """Enter another's call, wait for its seal, and take part."""
+        """Accept an invitation, wait for the sealed roster and take part in the round."""
         coordinator, call = invitation.coordinator, invitation.call
         if self._answer_to(coordinator, call) is not Answer.ENTER:
-            return  # it has become a matter of the past
+            return  # The invitation is out of date.
         self._succession.pass_over(self._succession.idle_before(coordinator))
         self._engagement.enter(coordinator, call)
         self._entered[(coordinator, call.call)] = call.base.id
@@ -171,7 +177,7 @@ class EnteringCalls:
             self._engagement.be_free()
 
     async def _await_seal(self, coordinator: PeerId) -> Sealed | None:
-        """The seal; None when the coordinator gave up, fell silent, or takes too long."""
+        """Wait for the sealed roster. Return None if the coordinator gives up, falls silent or takes too long."""
         assert self._engagement.sealed is not None
         entered = self._transport.now()
         while not self._engagement.sealed.done():
@@ -197,7 +203,7 @@ class EnteringCalls:
             held = self._since(entered)
             self._succession.held(coordinator, held)
             late = held > GIVES_UP * self._silence
-            # Whoever calls and gives up without a pause would else go before all who call in earnest.
+            # Without this count, a peer that keeps inviting and giving up would stay ahead of all honest coordinators.
             assert self._engagement.awaited is not None
             here = coordinator, self._engagement.awaited.base.id
             often = sum((peer, base) == here for (peer, _), base in self._entered.items()) > GIVEN_UP
@@ -208,33 +214,36 @@ class EnteringCalls:
         return sealed
 
     def _since(self, began: float) -> float:
-        """Seconds, without those before this process was last held up itself."""
+        """Return the seconds since ``began``, or since this process last stalled if that is later."""
         return self._transport.now() - max(began, self._messenger.epoch)
 
     def _too_early(self, seal: Seal) -> bool:
-        """Whether a roster was sealed for a round that was not due, by what its members state: fewer than a quorum of
-        those who bring something have done half of the steps that make a peer ready, or have no samples left. By tokens
-        or time only the coordinator can tell."""
+        """Return whether a roster was sealed before its round was due, judging by what its members declare.
+
+        A round is early if fewer than a quorum of the contributors have taken half their inner steps or run out of
+        samples. If rounds are triggered by tokens or time, only the coordinator can tell.
+        """
         rules = self._manifest.round
         bringing = [member for member in seal.members if member.weight]
         if rules.by != "steps" or rules.quorum == 1 or not bringing or self._core.winding_up:
-            return False  # where one is enough, it can commit alone
-        # The first contribution of who has just begun holds a P-th of H; who asks for so much has next to nothing left.
+            return False  # With a quorum of one, the coordinator could commit alone anyway.
+        # A new peer's first contribution may hold only ``inner_steps / fragments`` steps. A member that asks for half a
+        # first lease or more has almost no samples left.
         steps, want = self._training.accounts.inner_steps // self._layout.fragments, max(rules.first_lease // 2, 1)
         done = sum(2 * member.steps >= steps or member.want >= want for member in bringing)
         return done < min(rules.quorum, len(bringing))
 
     def new_head(self) -> None:
-        """What was called for on the base before is void."""
+        """Forget the invitations of the previous base."""
         if not self._flights.several:
             self._entered.clear()
             invitation = self._engagement.take_invitation()
             if invitation is not None and invitation.call.base == self._core.head:
-                self._engagement.invite(invitation)  # it came while this peer was on its way here
+                self._engagement.invite(invitation)  # It arrived while this peer was applying the commit.
                 self._succession.callers[invitation.coordinator] = None
 
     def unpark(self) -> None:
-        """Look again at the calls that have waited for a commit."""
+        """Handle the deferred invitations again, now that the head has changed."""
         for peer in list(self._parked):
             try:
                 self.called(peer, self._parked.pop(peer))

@@ -1,9 +1,9 @@
-"""A peer of a run: finds the others, trains, reports, calls or is called, reduces, signs, applies.
+"""A peer of a run: it finds other peers, trains, joins or coordinates rounds, and applies commits.
 
-This is the protocol of the design under "One round", on whatever transport, store and island it is given. One task,
-:meth:`Peer._main`, makes all decisions about the own state, one at a time; message handlers only take notes and wake
-it up. What it decides about stands in modules of their own, which share a :class:`.context.Core`: each is given those
-that it needs, and those above it only as functions to call.
+It implements docs/protocol.md, A round, on any transport, store and island. A single task, :meth:`Peer._main`, makes
+all decisions about the peer's state, one at a time. Message handlers only record information and wake that task. Each
+concern has its own component, and all share a :class:`.context.Core`. A component receives the lower components that it
+needs, and reaches higher ones only through callbacks.
 """
 
 from __future__ import annotations
@@ -76,26 +76,34 @@ from .save_checkpoint import Saving
 from .save_progress import Keeping
 
 LINGER = 30.0
-"""Seconds for which a peer at the end of the run waits for others to have its head."""
+"""The seconds that a peer waits at the end of the run for the others to reach its head."""
 WRITING = 4.0
-"""Seconds that whoever is asked to leave still spends on writing to its disk."""
+"""The seconds that a peer may still spend writing to disk after it is asked to stop."""
 
 Floats = NDArray[np.float32]
 
 
 class Peer:
-    """One peer. ``run`` takes part until the run's budget is used up or :meth:`stop` is called.
+    """One peer. :meth:`run` takes part until the run has taken all its outer steps or :meth:`stop` is called.
 
-    theta0: builds the initial parameters (float32, one element a model parameter); their digest must be the
-    manifest's.
-    island: the compute; None for a peer that follows without training (an observer, an archive).
-    events: receives everything worth knowing (docs/operations.md lists the events).
-    keep_every: seconds after which what the island has trained since the last commit is saved, again and again, and at
-    an orderly end; 0: never, as in a run of several fragments. A crash then costs the inner steps since that, not all
-    since the commit.
-    on_head: awaited after every commit that was applied, with the position; for evaluation and export. The parameters
-    stay as they are until it has returned.
-    witnesses: of each round, told what this peer sends and averages in it; None: nobody is.
+    Args:
+        transport: The network and the clock.
+        signer: Signs with this peer's identity and verifies signatures.
+        manifest: The run's manifest.
+        store: The commit log and checkpoints.
+        theta0: Builds the initial weights (float32, one element per model parameter). Their digest must match the
+            manifest.
+        events: Receives the peer's events.
+        island: The compute, or None for a peer that follows without training, such as an observer or an archive.
+        name: The display name in this peer's record.
+        version: The software version in this peer's record.
+        reachable: Whether other peers can connect to this one.
+        linger: The most seconds to wait at the end of the run for others to reach the last head.
+        keep_every: The seconds between saves of uncommitted progress, which is also saved on a clean exit. A crash then
+            loses only the steps since the last save. 0 disables saving, as does a run with several fragments.
+        on_head: Awaited with the new position after every applied commit, for evaluation and export. The weights do not
+            change until it returns.
+        witnesses: Makes an audit hook for each round, which is told what this peer sends and averages.
     """
 
     def __init__(
@@ -129,7 +137,7 @@ class Peer:
         self._silence = manifest.round.silence
         self._transfer_told = float("-inf")
         self._resumed_at = float("-inf")
-        """When this process took up a state that an earlier one had left."""
+        """The time at which this process resumed from a stored state."""
         nonce = transport.nonce()
         agenda = Agenda(transport.now)
         self._wake = agenda.wake
@@ -217,7 +225,7 @@ class Peer:
             core, heads, succession, reports, timing, training, engagement, incoming, rounds, self._catching_up
         )  # fmt: skip
 
-    # --- what others may know ------------------------------------------------------------------------------------
+    # --- public state
 
     @property
     def replica(self) -> Replica:
@@ -238,36 +246,36 @@ class Peer:
 
     @property
     def finished(self) -> bool:
-        """Whether the run's budget of outer steps is used up at this head."""
+        """Whether the run has taken all its outer steps at this head."""
         return self._core.finished
 
     @property
     def fragment(self) -> int:
-        """The fragment of the next round to be called."""
+        """The fragment of the next round."""
         return self._core.fragment
 
     @property
     def contributed(self) -> int:
-        """Tokens of this peer that commits have averaged since it started."""
+        """This peer's tokens that commits have averaged since the process started."""
         return self._applying.contributed
 
     @property
     def progress(self) -> Progress:
-        """What the island has done since its last contribution to the fragment that is due."""
+        """The island's progress since its last contribution to the fragment that is due next."""
         if self.island is None:
             return Progress()
         return self._training.accounts.progress(self.island.progress(), self._core.fragment)
 
     @property
     def company(self) -> int:
-        """Other peers of the run that were heard lately."""
+        """The number of other peers of the run that were heard recently."""
         since = float("-inf")
         return sum(self.messenger.silent_for(peer, since) <= 3 * self._silence for peer in self.directory.known)
 
-    # --- life ----------------------------------------------------------------------------------------------------
+    # --- lifecycle
 
     async def run(self) -> None:
-        """Take part. Returns at the end of the run, or after :meth:`stop`. Raises AtollError when it cannot go on."""
+        """Take part until the run ends or :meth:`stop` is called. Raises AtollError if the peer cannot continue."""
         spawn = self._tasks.spawn
         try:
             await self._restoring.load(residual=self._training.lossy and self._core.encoder is None)
@@ -296,14 +304,14 @@ class Peer:
             await self._leave()
 
     def set_reachable(self, reachable: bool) -> None:
-        """Others can open connections to this peer, or cannot: its record, and what it enters rounds with, say so."""
+        """Set whether others can connect to this peer. Its record and its roster entries announce this."""
         if reachable != self._core.reachable:
             self._core.reachable = reachable
             self._core.told_at = self.transport.now() + self.directory.spreads_in
             self.directory.publish_anew()
 
     def stop(self) -> None:
-        """Leave as soon as the current decision allows; what is not committed is lost, and said so."""
+        """Ask the peer to leave as soon as its current step allows. Uncommitted progress is not averaged."""
         self._core.stopping = True
         self.store.disk.hurry(WRITING)
         self._catching_up.stop()
@@ -315,7 +323,7 @@ class Peer:
     async def _leave(self) -> None:
         self._core.set_state("leaving")
         self._hold_ups.stop()
-        await self._tasks.end()  # a round that is cut off leaves its last streams to be seen off
+        await self._tasks.end()  # This also ends the stream clean-up that an interrupted round leaves behind.
         await self._saving.leave()
         if self._tasks.failure is None:
             await self.directory.part()
@@ -327,15 +335,16 @@ class Peer:
         core, heads = self._core, self._heads
         if self.island is None:
             core.set_state("observing")
-        else:  # the first samples come with a commit
+        else:  # A new peer gets its first samples from a commit.
             core.set_state("training" if self.island.progress().leased else "waiting")
         finished_at: float | None = None
         while not core.stopping:
             if self._hold_ups.just_ended():
-                await asyncio.sleep(0)  # else a peer that wakes takes the others' silence for their death
+                # Let the stall be handled first, or the others' silence would be taken for their death.
+                await asyncio.sleep(0)
                 continue
-            # What changes by news wakes this task; what comes due by time alone is noted on the agenda. The rest, like
-            # the state that a record names, is found out late at no cost.
+            # Messages wake this task, and timed conditions register their deadlines on the agenda. Anything else, such
+            # as the state in a peer's record, can safely be noticed late.
             self._agenda.begin(self._silence)
             if self._flights:
                 if lost := self._flights.lost(core.head, self._agenda.reached):
@@ -374,17 +383,21 @@ class Peer:
         await self._rounds.ground("this peer is leaving")
         if self._keeping.every and self.island is not None and not core.finished:
             if self._keeping.saving is not None:
-                await asyncio.wait([self._keeping.saving])  # it holds fewer steps
+                # The save in progress has fewer steps, so a new one follows it.
+                await asyncio.wait([self._keeping.saving])
             await self._keeping.keep()
             if self._keeping.saving is not None:
                 await asyncio.wait([self._keeping.saving])
 
     def _everyone_knows(self) -> bool:
-        """Whether every peer that was heard lately has this head, or there is none. One that was cut off from the last
-        round is waited for: once all have left, nobody can tell it that the run is over."""
+        """Return whether every recently heard peer has reached our head.
+
+        A peer that was cut off from the last round is awaited too, because once everyone has left, nobody can tell it
+        that the run is over.
+        """
         since, messenger = self.transport.now() - self._linger, self.messenger
         if self._resumed_at > since:
-            return False  # whom the process before heard is not known, and they may be starting again, too
+            return False  # We do not know which peers the previous process heard, and they may be restarting too.
         live = [
             peer for peer, known in self.directory.known.items()
             if (messenger.heard(peer) >= since or messenger.silent_for(peer, float("-inf")) <= self._silence)
@@ -394,7 +407,7 @@ class Peer:
         return waited > self._silence / 2 and all(self._heads.claimed.get(peer) == self.head for peer in live)
 
     def _held_up(self, seconds: float) -> None:
-        """This process was suspended, or starved, so silence proves nothing: reset, and ask for heads."""
+        """Recover from a process stall: reset the failure timers, and report to all peers to learn their heads."""
         self._events("warning", message=f"this process was held up for {seconds:.1f} s; it asks for the head")
         self.messenger.forgive()
         self._core.base_since = self.transport.now()
@@ -402,20 +415,21 @@ class Peer:
         if self.island is not None:
             self.messenger.post_all(self.directory.known, self._reports.own())
 
-    # --- news ----------------------------------------------------------------------------------------------------
+    # --- incoming records and messages
 
     def _told(self, peer: PeerId, record: Record) -> None:
-        """There is a new record of a peer."""
+        """Handle a new record of a peer."""
         self._heads.told(peer, record)
         trains = self.island is not None and not self._core.lacks
         if record.reachable and not self._core.reachable and trains and self.messenger.failing(peer):
-            # It lives, and cannot dial this peer, which it may need: after its return nobody else may know the run.
+            # The peer is alive but cannot connect to us. Contact it, because after its restart we may be the only one
+            # with the run's state.
             self.messenger.post(peer, self._reports.own())
 
     def _receive(self, peer: PeerId, message: Control) -> None:
         self.directory.heard(peer)
         if peer not in self.directory.known and not self._flights.has(peer):
-            return  # there is no room for more peers, so nothing is kept of this one
+            return  # The directory is full, so nothing is stored about this peer.
         self._heads.spoke(peer)
         match message:
             case Report():
@@ -443,7 +457,8 @@ class Peer:
                 self._incoming.offer(peer, message.commit)
 
     async def _new_head(self, *, restored: bool = False) -> None:
-        """The head has changed: what belonged to the old base is void. restored: it is where this process begins."""
+        """Reset everything that belonged to the previous head. ``restored`` marks the head that this process starts
+        at."""
         core = self._core
         core.new_head()
         self._timing.next_place()
@@ -474,7 +489,7 @@ class Peer:
             )  # fmt: skip
 
     def _forget(self, peer: PeerId) -> None:
-        """A peer has been gone for long: nothing is kept of it."""
+        """Drop all state about a peer that has been gone for a long time."""
         parts = self._heads, self._succession, self._reports, self._timing, self._rounds, self._entering, self._incoming
         for part in (*parts, self.guide, self.messenger):
             part.forget(peer)
@@ -486,7 +501,7 @@ class Peer:
             self._transfer_told = now
             self._events("transfer", done=done, total=total)
 
-    # --- what this peer says and allows ----------------------------------------------------------------------------
+    # --- callbacks for the directory, the transport and the bandwidth probe
 
     def _record(self, expires: float) -> Record:
         progress = self.island.progress() if self.island is not None else Progress()
@@ -502,13 +517,14 @@ class Peer:
     def _standing(self, peer: PeerId) -> Standing:
         if not self.manifest.admits(peer):
             return Standing.STRANGER
-        # Between two rounds those of the last one count, too: names that cost nothing could take all other places.
+        # Members of the last round keep their priority between rounds, or throwaway identities could take every stream
+        # slot.
         if self._flights.has(peer) or self._ends.has(peer):
             return Standing.MEMBER
         return Standing.KNOWN if peer in self.directory.known else Standing.UNKNOWN
 
     def _room(self) -> float:
-        """Seconds for which no round will want this peer's link, as far as it knows; 0 while one may."""
+        """Return the seconds for which no round is expected to need this peer's link, or 0 if one may need it now."""
         engaged = self._engagement.whose is not None or self._engagement.invitation is not None
         if engaged or self.finished or self._flights.busy:
             return 0.0
@@ -517,7 +533,7 @@ class Peer:
         return self._reports.own().eta if self.island is not None else float("inf")
 
     def _partners(self) -> list[PeerId]:
-        """Others to measure the link with, in random order: those first who can be reached and were heard lately."""
+        """Return peers for a bandwidth probe in random order, with reachable and recently heard peers first."""
         peers = [peer for peer in self.directory.known if not self.messenger.failing(peer)]
         self.transport.random.shuffle(peers)
 

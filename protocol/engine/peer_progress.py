@@ -1,4 +1,4 @@
-"""What peers report to one another: how far each is."""
+"""The progress reports that peers exchange."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .island_control import Training
 
 
 class Reports:
-    """The last report of each peer, and this peer's own."""
+    """Stores the latest report of each peer, and builds this peer's own."""
 
     def __init__(self, core: Core, training: Training) -> None:
         self._core = core
@@ -27,10 +27,10 @@ class Reports:
         self._flights = core.flights
         self._silence = core.silence
         self.heard: dict[PeerId, tuple[Report, float]] = {}
-        """What each last reported, and when."""
+        """Each peer's latest report and the time at which it arrived."""
 
     def own(self) -> Report:
-        """What this peer reports of itself."""
+        """Build this peer's current report."""
         assert self._island is not None
         core, accounts = self._core, self._training.accounts
         self._training.note_life()
@@ -44,7 +44,7 @@ class Reports:
             peers=len(self._directory.candidates()) + 1,
         )  # fmt: skip
         if at is None:
-            # As many rounds are in flight as may be.
+            # No more rounds may be in flight.
             ready, eta = False, max(eta, self._silence)
         tokens = progress.tokens
         if core.moving:
@@ -53,7 +53,7 @@ class Reports:
         return Report(head, steps, tokens, progress.leased, ready, eta, progress.step_time, core.last_round)
 
     def live(self) -> dict[PeerId, Report]:
-        """Peers at this head whose reports are fresh; the own one included."""
+        """Return the fresh reports of the peers at our head, including our own."""
         head, now, silence = self._core.head, self._transport.now(), self._silence
         live = {
             peer: report for peer, (report, at) in self.heard.items()
@@ -65,14 +65,15 @@ class Reports:
         return live
 
     def gone_at(self, peer: PeerId, since: float) -> float:
-        """When a peer that says nothing more counts as gone, its silence counted from ``since`` at the earliest."""
+        """Return the time at which a silent peer counts as gone, counting its silence from ``since`` at the
+        earliest."""
         return max(self._messenger.heard(peer), since, self._messenger.epoch) + self._silence
 
     def hear(self, peer: PeerId, report: Report) -> None:
         self.heard[peer] = (self._flights.read(peer, report), self._transport.now())
 
     def read_again(self, peers: Iterable[PeerId]) -> None:
-        """A round with these peers has been sealed, of which their last reports may not know yet."""
+        """Correct the stored reports of peers that were just sealed into a round, which those reports may predate."""
         for peer in peers:
             if peer in self.heard:
                 report, at = self.heard[peer]

@@ -1,4 +1,4 @@
-"""Reporting: telling those who may lead how far this peer is."""
+"""Sends this peer's progress to the likely coordinators, and explains to the user why it is waiting."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from .peer_progress import Reports
 from .round_trigger import Timing
 
 REPORT_EVERY = 2.0
-"""Seconds between two reports to the first candidates."""
+"""The seconds between two reports to the first candidate."""
 TRAINS: tuple[State, ...] = ("training", "waiting", "starting")
-"""States of a peer that is in no round, by what its island does."""
+"""The states of a peer that is in no round. Which one applies depends on its island."""
 FIRST = 3
-"""Candidates that are reported to."""
+"""The number of candidates that receive reports."""
 PATIENCE = 12
-"""Silences for which a peer looks for the state that it lacks before it says what may be done; times four each time
-that it says so again."""
+"""Failure timeouts for which a peer searches for a missing state before it advises the user. The wait quadruples after
+each warning."""
 
 
 class Reporting:
-    """Sends this peer's reports."""
+    """Sends this peer's reports, and keeps its displayed state up to date."""
 
     def __init__(self, core: Core, heads: Heads, reports: Reports, succession: Succession, timing: Timing) -> None:
         self._core = core
@@ -47,20 +47,22 @@ class Reporting:
         self._events = core.events
         self._silence = core.silence
         self.soon = Wakeup()
-        """To be set when something has changed that others should know."""
+        """Set this to send a report early, after a change that others should know about."""
         self._lacking: float | None = None
-        """Since when the state is missing that it has had, or has been shown; None while it is not."""
+        """The time since which a state that this peer once had, or was shown, has been missing. None if none is."""
         self._patience = PATIENCE * core.silence
         self._idle_since: float | None = None
-        """Since when it has had no samples, whatever others have committed meanwhile; None while it has some."""
+        """The time since which this peer has had no samples, across commits. None while it has some."""
         self._told_all_at = float("-inf")
         self._warned_of = GENESIS
-        """The last head of which it has said that newcomers cannot have it from here."""
+        """The last head for which this peer warned that it cannot serve newcomers."""
 
     async def run(self) -> None:
-        """Tell the first candidate how far this peer is, every two seconds and whenever it matters; the next two, who
-        only have to know who lives when the first dies, every second time. An observer reports nothing, and only warns
-        when it is the last with a state that it cannot give."""
+        """Report progress to the first candidate periodically and after every important change.
+
+        The next two candidates get every second report, since they only need to know who is alive if the first dies. An
+        observer sends no reports. It only warns if it is the last peer with a state that it cannot serve.
+        """
         while self._island is None:
             await asyncio.sleep(self._silence)
             self._say_what_it_alone_has()
@@ -70,7 +72,7 @@ class Reporting:
         while True:
             self.soon.clear()
             if self._core.lacks and not self._core.finished:
-                # It follows the run as an observer does: nobody is to count on it, or to wait for it.
+                # Follow the run like an observer, so that nobody counts on this peer or waits for it.
                 self._say_what_is_lacking(self._transport.now())
                 self._say_that_it_waits()
                 self._say_what_it_alone_has()
@@ -89,7 +91,7 @@ class Reporting:
             if news or now >= told_at + every:
                 ordered = self._succession.ordered()
                 beat = 0 if news else beat + 1
-                # Whoever has waited long tells everyone: views of the order may differ.
+                # After a long wait, report to everyone, because peers may disagree on the leader order.
                 patient = self._core.finished or self._succession.waited_long() or self._overlooked(now)
                 count = len(ordered) if patient else 1 if beat % 2 else FIRST
                 others = [peer for peer in ordered[: count + 1] if peer != self._me]
@@ -104,9 +106,11 @@ class Reporting:
             await self.soon.wait(pause)
 
     def _overlooked(self, now: float) -> bool:
-        """Whether this peer has been ready, or without samples, for so long that it seems that nobody knows of it. Who
-        comes back from a partition may have been told by its messages then that all who could lead are out of reach,
-        and report to others, who do not lead, until somebody writes to it."""
+        """Return whether this peer has been ready, or without samples, for so long that no coordinator seems to know.
+
+        After a network partition, a peer may still consider all real candidates unreachable. It then reports to peers
+        that do not lead, until somebody contacts it.
+        """
         ready_since = self._succession.ready_since
         since = self._idle_since if ready_since is None else ready_since
         if since is None:
@@ -114,17 +118,19 @@ class Reporting:
         long = 2 * self._silence
         if ready_since is None and now - self._core.base_since > long:
             return True
-        # In a swarm of several groups most wait for their turn: what each sends must not grow with the swarm.
+        # With several groups most peers are waiting for their turn, and each one's traffic must not grow with the
+        # swarm.
         groups = math.ceil(len(self._succession.ordered()) / self._manifest.round.max_group)
         return now - since > groups * long and now - self._told_all_at >= (groups - 1) * long
 
     def _say_that_it_waits(self) -> None:
-        """The island cannot train, for nobody knows how long: a state that others expect nothing of."""
+        """Switch to the ``starting`` state while the island waits for a resource, so that others do not count on us."""
         if self._core.state in TRAINS and not (self._flights and not self._flights.several):
             self._core.set_state("starting", f"the trainer waits for {self._core.lacks}")
 
     def _say_whether_it_trains(self, report: Report) -> None:
-        """Without samples a peer stands still until a commit brings some; it must not look as if it trained."""
+        """Set the state to ``training`` or ``waiting``, with a reason. A peer without samples must not appear to
+        train."""
         if self._core.state not in TRAINS or (self._flights and not self._flights.several):
             return
         missing, since = "", self._transport.now() - self._core.base_since
@@ -141,14 +147,20 @@ class Reporting:
             self._core.set_state("waiting", missing or "for a round")
 
     def _say_what_it_alone_has(self) -> None:
-        """Who does not train makes no quorum, so the run may end with it: when all who were at its head are gone."""
+        """If no other peer has our head, check that we can serve it.
+
+        A peer that does not train makes no quorum, so the run can end with it once the others at its head are gone.
+        """
         head, since = self._core.head, self._transport.now() - self._core.base_since
         if since > self._silence and all(better(head, other) for other in self._heads.claimed.values()):
             self._say_what_it_cannot_give()
 
     def _say_what_it_cannot_give(self) -> None:
-        """Below the quorum no checkpoint will close a gap on the disk. Whether what only this peer's memory has is to
-        be given up, people must decide."""
+        """Warn once per head if a gap on our disk keeps newcomers from getting our state.
+
+        Below the quorum no new checkpoint will close the gap. Only the user can decide to give up a state that exists
+        only in this peer's memory.
+        """
         store, head = self._core.store, self._core.head
         if head == self._warned_of or store.gives(head):
             return
@@ -158,17 +170,18 @@ class Reporting:
             "another peer that has that state"
         )
         kept = store.best()
-        # A disk that has lost what it once had would make the next process wait for that.
+        # Suggest a restart only if the next process would not wait for a head that the disk has lost.
         if store.gives(kept) and not store.prefers(store.seen, kept):
             message += f". If there is none, restart this one, which then goes back to round {kept.round}"
         self._events("warning", message=message)
 
     def _here(self) -> int:
-        """How many peers could make a round, this one included, as far as it can tell; at most the quorum."""
+        """Estimate how many peers, including this one, could form a round. The count stops at the quorum."""
         quorum = self._manifest.round.quorum
         here = 1 + self._core.directory.present(quorum - 1, self._messenger.unreachable())
         if here >= quorum and self._me in self._succession.ordered()[:FIRST]:
-            # All report to this one, and who says nothing is gone. Others hear few or none, and are not alone.
+            # Everyone reports to the first candidates, so for them a silent peer is gone. Other peers get few reports
+            # even when they are not alone.
             here = min(here, len(self._reports.live()))
         return here
 
@@ -181,8 +194,11 @@ class Reporting:
         return f"{what}, which this disk has lost"
 
     def _say_what_is_lacking(self, now: float) -> None:
-        """Who has seen a head never starts from θ₀, and waits for ever where nobody has it any more; then people must
-        decide."""
+        """Advise the user when no peer has had the missing state for a long time.
+
+        A peer that has seen a head never restarts from the initial weights. If nobody has that state any more it waits
+        for ever, so the user must decide.
+        """
         if not self._heads.owes():
             self._lacking, self._patience = None, PATIENCE * self._silence
             return

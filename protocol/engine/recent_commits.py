@@ -1,4 +1,4 @@
-"""How the last rounds ended, for members that have missed it."""
+"""Remembers the latest commits, to resend them to members that missed the end of their round."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .context import Core
 
 
 class Ends:
-    """The newest commits, as many as rounds may be in flight, that this process has applied."""
+    """The newest commits that this process applied. It keeps as many as rounds may be in flight."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -21,41 +21,40 @@ class Ends:
         self._flights = core.flights
         self._silence = core.silence
         self._ended: dict[bytes, tuple[Commit, float]] = {}
-        """Each, and when it was applied, by roster."""
+        """Each commit and the time at which it was applied, by roster id."""
         self._told: dict[PeerId, float] = {}
-        """When members of these rosters that still pinged one were last sent the commit."""
+        """The time at which each member was last sent a commit in reply to a ping."""
 
     def __contains__(self, roster: bytes) -> bool:
         return roster in self._ended
 
     def __iter__(self) -> Iterator[bytes]:
-        """The rosters, oldest first."""
+        """Iterate over the roster ids, oldest first."""
         return iter(self._ended)
 
     def has(self, peer: PeerId) -> bool:
-        """Whether a peer was in one of these rosters."""
+        """Return whether a peer was a member of one of these rosters."""
         return any(member.peer == peer for commit, _ in self._ended.values() for member in commit.body.seal.members)
 
     def add(self, commit: Commit) -> None:
-        """A commit has been applied."""
+        """Record a commit that has been applied."""
         self._ended[hash_of(commit.body.seal)] = commit, self._transport.now()
         while len(self._ended) > self._flights.width:
             del self._ended[next(iter(self._ended))]
         self._told.clear()
 
     def clear(self) -> None:
-        """This peer is on another chain."""
+        """Forget all commits, because this peer switched to another chain."""
         self._ended.clear()
 
     def tell(self, peer: PeerId, roster: bytes) -> None:
-        """A member still pings the roster of the head, or one before it that was in flight beside that: it has missed
-        how that round ended, unless it is only late."""
+        """Send the commit to a member that still pings its roster, unless the ping may just be late."""
         commit, ended = self._ended[roster]
         now, pause = self._transport.now(), self._silence / 5
         since = ended if self._flights.several else self._core.base_since
         if now - max(since, self._told.get(peer, since)) <= pause:
             return
-        # A commit is large and a ping small: nobody else gets one for the asking, and nobody one after another.
+        # A commit is much larger than a ping, so only members get one, and at a limited rate.
         if any(member.peer == peer for member in commit.body.seal.members):
             self._told[peer] = now
             self._messenger.post(peer, Committed(commit))

@@ -1,4 +1,4 @@
-"""The state of the run from the own disk, or from the beginning."""
+"""Restores the run's state from this peer's disk, or builds the initial state."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ Floats = NDArray[np.float32]
 class Restoring:
     """Builds and rebuilds the replica.
 
-    theta0: the initial parameters (float32, one element a model parameter).
+    Args:
+        theta0: Builds the initial weights (float32, one element per model parameter).
     """
 
     def __init__(self, core: Core, heads: Heads, theta0: Callable[[], Floats]) -> None:
@@ -42,12 +43,17 @@ class Restoring:
         self._events = core.events
         self._recoveries = 0
         self._on_disk = GENESIS.id, b""
-        """The digest of the state that was last computed from disk, and of which head."""
+        """The id of the head whose state was last rebuilt from disk, and the digest of that state."""
 
     async def load(self, *, residual: bool) -> None:
-        """Fill the replica, with a residual or without one: from disk as far as it goes, else from θ₀.
+        """Create the replica from the newest state on disk, or else from the initial weights.
 
-        Raises StateError when θ₀ is not what the manifest says."""
+        Args:
+            residual: Whether the replica keeps an error-feedback residual.
+
+        Raises:
+            StateError: The initial weights do not match the manifest.
+        """
         self._guide.restore()
         loaded = await self._transport.offload(self._store.load)
         state = loaded.state if loaded is not None else None
@@ -66,7 +72,8 @@ class Restoring:
                 left[:] = kept
         owed = self._store.seen
         if self._store.prefers(owed, head):
-            # Its disk has lost what it had once applied. Others have it: from θ₀ it would only make a fork.
+            # The disk has lost a state that this peer once had. Fetch it from others, because continuing from an older
+            # one would fork the run.
             self._heads.owe(owed)
             what = f"the state of round {owed.round}" if owed != LOST else "the state, and which it was"
             self._events("warning", message=f"the disk has lost {what}; it is fetched")
@@ -74,7 +81,7 @@ class Restoring:
             self._events("resumed", round=head.round, outer_step=head.outer_step, height=head.height)
 
     async def replay(self, replica: Replica, entries: Sequence[LogEntry]) -> None:
-        """Apply logged commits to a replica, as far as they are whole; what is missing then comes from peers."""
+        """Apply logged commits to a replica, stopping at the first damaged one. Peers supply the rest later."""
         for entry in entries:
             commit = await self._transport.offload(self._store.commit, entry.id)
             try:
@@ -94,9 +101,10 @@ class Restoring:
                 return
 
     async def rebuild(self, head: Head) -> Replica | None:
-        """The state at a head as the disk has it, beside the one in memory, or as far towards it as the disk leads.
+        """Build a separate replica at ``head`` from the disk, or as close to it as the log allows.
 
-        None when there is no way to it, or its checkpoint is damaged."""
+        Returns None if the disk has no path to that head or its checkpoint is damaged.
+        """
         loaded = await self._transport.offload(self._store.load, head.id)
         if loaded is None:
             return None
@@ -107,10 +115,14 @@ class Restoring:
         return replica
 
     async def extend(self, replica: Replica, commit_id: bytes, commit: Commit, chunks: list[bytes]) -> None:
-        """Take a fetched commit into such a replica, and into the log. What is logged is replayed at every start, and
-        given to others: so it is logged only when it is known to fit the state that it stands on.
+        """Validate a fetched commit, log it, and apply it to a replica made by :meth:`rebuild`.
 
-        Raises PeerMisbehaved for a false commit."""
+        Logged commits are replayed at every start and served to others, so a commit is logged only once it is known to
+        match its parent's state.
+
+        Raises:
+            PeerMisbehaved: The commit is not valid.
+        """
         body, offload = commit.body, self._transport.offload
         check_child(body, replica.position, self._manifest, self._layout)
         checked = await offload(check_all, body, chunks, self._layout, self._codec, self._manifest.merging)
@@ -125,13 +137,13 @@ class Restoring:
         await offload(replica.apply, body, commit_id, chunks, checked=checked)
 
     async def rank_of(self, state: GlobalState, position: Position) -> int:
-        """The rank in force there, off the event loop."""
+        """Compute the low-rank factors' rank at a position, off the event loop."""
         if not self._manifest.codec.window:
             return 0
         return await self._transport.offload(rank_in_force, self._manifest, self._layout, state, position)
 
     def fresh(self) -> GlobalState:
-        """θ₀. Raises StateError when it is not what the manifest says. CPU-heavy."""
+        """Build the initial state. CPU-heavy. Raises StateError if its digest does not match the manifest."""
         state = GlobalState.fresh(self._layout, self._theta0())
         if state.digest().hex() != self._manifest.state.theta0:
             raise StateError(
@@ -141,10 +153,14 @@ class Restoring:
         return state
 
     async def recover(self, attested: bytes) -> bool:
-        """This peer's state is not what the swarm attests: compute it from disk again, where every byte is checked.
+        """Rebuild our state from disk, with every byte verified, after a commit attested a different digest.
 
-        True when the disk has the attested state, which is taken over; the memory was wrong then. Else nothing changes.
-        Once for each head: anybody can sign commits that attest something else.
+        The rebuild is not repeated for other digests on the same head, because anybody can sign commits that attest
+        them.
+
+        Returns:
+            True if the disk has the attested state, which then replaces the corrupt one in memory. Otherwise nothing
+            changes.
         """
         head, digest = self._on_disk
         if head == self._core.head.id and digest not in (b"", attested):

@@ -1,4 +1,4 @@
-"""The rounds that this peer is in: from the seal to the commit, or back to training."""
+"""Runs the rounds that this peer is a member of, from the sealed roster to the commit or abort."""
 
 from __future__ import annotations
 
@@ -41,19 +41,20 @@ Floats = NDArray[np.float32]
 RoundMessage = Ping | Reassign | Ballot | Voided
 
 MAX_BAN = 6
-"""Two to this power: commits for which a reducer that failed again and again gets no part."""
+"""A reducer that fails repeatedly gets no partition for at most ``2 ** MAX_BAN`` commits."""
 EARLY_LIMIT = 256
-"""Messages kept for rosters that this peer has not been told of yet."""
+"""The most messages that are buffered for rosters that this peer does not know yet."""
 EARLY_EACH = 8
-"""Of them, those of one peer."""
+"""The most such messages from one peer."""
 EARLY_FOR = 4
-"""Times T for which they are kept: the seal is on its way, or never comes."""
+"""Failure timeouts for which such messages are buffered. By then the seal has arrived or never will."""
 
 
 class Rounds:
-    """Launches rounds, brings them what is meant for them, and lands them.
+    """Starts rounds, routes messages and streams to them, and applies their results.
 
-    landed: called when a round is over.
+    Args:
+        landed: Called whenever a round has finished.
     """
 
     def __init__(
@@ -102,14 +103,15 @@ class Rounds:
         self._wake = core.agenda.wake
         self._began = asyncio.Event()
         self._early: deque[tuple[float, PeerId, RoundMessage]] = deque(maxlen=EARLY_LIMIT)
-        """Each with when it came."""
+        """Buffered messages for unknown rosters, each with its arrival time and sender."""
         self._unfit: dict[PeerId, None] = {}
-        """Who failed to reduce its part in a roster of this base."""
+        """The peers that failed as reducers in a round on this base."""
         self._strikes: dict[PeerId, tuple[int, int]] = {}
-        """Who failed at it before this peer's own eyes: how often, and the height until which it gets no part."""
+        """Per reducer that we saw fail ourselves, the number of failures and the height until which it gets no
+        partition."""
 
     def _next_place(self) -> None:
-        """A round has been launched, or came to nothing: the next one is for another place."""
+        """Move on to the next outer-step slot after a round has started or been aborted."""
         if not self._flights.several:
             return
         self._timing.next_place()
@@ -117,7 +119,7 @@ class Rounds:
         self._reporting.soon.set()
 
     def receive(self, peer: PeerId, message: RoundMessage) -> None:
-        """A message for a roster, which may be in flight, over, or not sealed here yet."""
+        """Route a message to its round, which may be running, finished or not yet sealed here."""
         if (flight := self._flights.of(message.roster)) is not None:
             flight.round.receive(peer, message)
             return
@@ -131,7 +133,7 @@ class Rounds:
         self._keep_early(self._transport.now(), peer, message)
 
     def _keep_early(self, came: float, peer: PeerId, message: RoundMessage) -> None:
-        """Keep a message until its roster is sealed here, for as long as the seal may take to come."""
+        """Buffer a message until its sealed roster arrives, for a limited time."""
         now = self._transport.now()
         while self._early and now - self._early[0][0] > EARLY_FOR * self._silence:
             self._early.popleft()
@@ -147,7 +149,8 @@ class Rounds:
             self._early.append((came, peer, message))
 
     async def serve(self, stream: Stream) -> None:
-        """A member opened a reduce stream; its first frame carries the roster, news that may come before the seal."""
+        """Serve an incoming reduce stream. Its first frame carries the roster, and may arrive before the coordinator's
+        seal."""
         peer = stream.peer
         if not self._manifest.admits(peer):
             self._refuse(peer, "the manifest does not admit this peer")
@@ -168,13 +171,13 @@ class Rounds:
                     while (flight := self._flights.of(roster_id)) is None:
                         await self._began.wait()
             except TimeoutError:
-                return  # one that ended here, or never began
+                return  # The round has already ended here, or never started.
             await flight.round.serve(stream, hello)
         except (PeerMisbehaved, PeerSlow) as error:
             self._refuse(peer, str(error), error.fault)
 
     def _check_hello(self, peer: PeerId, hello: Hello, roster_id: bytes) -> None:
-        """Raise :class:`PeerMisbehaved` unless this is a roster that both are in and its coordinator signed."""
+        """Raise :class:`PeerMisbehaved` unless both peers are in the roster and its coordinator signed it."""
         seal = hello.seal
         members = {member.peer for member in seal.members}
         if peer not in members or self._me not in members:
@@ -186,21 +189,24 @@ class Rounds:
         check_seal(seal, self._manifest, self._layout)
 
     def _obsolete(self, roster_id: bytes) -> bool:
-        # Only what was verified counts here: anybody can claim a head, and must not stop a round with it.
+        # Only verified heads count. Anybody can claim a head, and a claim must not stop a round.
         flight, plan = self._flights.of(roster_id), self._heads.plan
         if flight is None:
             return True
         seal, head = flight.round.seal, self._core.head
         if seal.parts and len(flight.round.peers) > 1:
-            # What it will come to weighs more than the head; one that is only higher is no reason to end it.
+            # This round's commit will outweigh our head, so a head that is merely higher is no reason to abort.
             head = msgspec.structs.replace(head, weight=head.weight + 1)
         if plan is not None and self._guide.surpasses(plan.head, plan.anchored, head):
             return True
         return self._incoming.overtakes(seal.base, seal.fragment, flight)
 
     async def run(self, sealed: Sealed, snapshot: Snapshot) -> None:
-        """From the seal to the commit, or back to training. Where rounds may be in flight beside one another, this ends
-        with the seal, and the main task looks at the round again when it is over."""
+        """Run a round from its sealed roster until it is applied or aborted.
+
+        If several rounds may be in flight, this returns as soon as the round has started, and the main loop finishes it
+        later.
+        """
         flight = self._launch(sealed, snapshot)
         if self._flights.several:
             flight.task = self._spawn(self._fly(flight))
@@ -275,14 +281,19 @@ class Rounds:
             self._engagement.calling.changed.set()
 
     async def land_beside(self) -> None:
-        """Land rounds while the answers to a call, or its seal, are waited for: what was frozen for it stays."""
+        """Finish other rounds in flight during matchmaking. The contribution frozen for the new round is not
+        affected."""
         if self._flights.several:
             while (flight := self._flights.landing(self._core.head)) is not None:
                 await self.land(flight)
 
     async def land(self, flight: Flight, chunks: list[bytes] | None = None) -> None:
-        """A round is over: apply its commit, which stands on the head, or go on training as if it had never been.
-        chunks: of the commit, if not all of them came in the round."""
+        """Finish a round: apply its commit, which must build on our head, or resume training after an abort.
+
+        Args:
+            flight: The round.
+            chunks: The commit's chunks, if they were fetched outside the round.
+        """
         current, island = flight.round, self._island
         assert island is not None
         if self._flights.several:
@@ -313,7 +324,7 @@ class Rounds:
                 self._core.set_state("training")
 
     def _frozen_of(self, flight: Flight) -> Floats | Encoded | None:
-        """What a round has averaged of this peer."""
+        """Return this peer's frozen contribution to a round."""
         assert self._island is not None
         if isinstance(flight.round.theta, Encoded):
             return flight.round.theta
@@ -322,26 +333,26 @@ class Rounds:
         return self._island.frozen if flight.ahead else self._island.local
 
     async def _come_to_nothing(self, flight: Flight) -> None:
-        """A round has ended void here; others may commit it yet."""
+        """Handle a round that was aborted here. It stays in doubt, because others may still commit it."""
         current, seal = flight.round, flight.round.seal
         self._flights.remove(flight)
         self._events("void", round=seal.round, roster=current.roster_id.hex(), reason=str(flight.void))
         coordinator = PeerId(seal.coordinator)
         self._succession.void(coordinator)
-        # A copy, for the others may commit it yet, and then exactly this Δ has been taken over.
+        # Copy the frozen weights. If the round commits after all, exactly this pseudo-gradient has been averaged.
         theta = current.theta if not flight.grounded else None
         if theta is not None and not isinstance(theta, Encoded):
             theta = await self._transport.offload(_copied, theta, self._layout.fragment(seal.fragment))
         committed = self._incoming.rosters()
         others = [limbo for limbo in self._flights.limbo if limbo.round.place != current.place]
-        # A roster for leases brought nothing: it must not push out one that did.
+        # A round without a contribution or votes, such as a lease-only one, must not displace one that has them.
         kept = [
             limbo for limbo in self._flights.limbo
             if limbo.round.place == current.place and (limbo.theta is not None or limbo.round.ballots())
         ][-1:]  # fmt: skip
         self._flights.limbo = [*others, *kept, Limbo(current, theta, flight.brought)]
         for older in kept:
-            # Memory for one copy, unless this very one turned out to have been committed.
+            # Keep only one copy of the weights, unless the older round is known to have committed.
             if theta is not None and older.round.roster_id not in committed:
                 older.theta = None
         self._unfit |= current.failed_reducers
@@ -353,23 +364,23 @@ class Rounds:
             self._incoming.merge(ballot)
 
     async def ground(self, reason: str, flights: Sequence[Flight] | None = None) -> None:
-        """End rounds in flight (all of them) that cannot be committed here any more, and go on training."""
+        """Cancel the given rounds, or all rounds in flight, and resume training."""
         for flight in list(self._flights) if flights is None else flights:
             flight.end(reason)
             if flight.task is not None:
                 if flight.round.has_commit:
-                    flight.task.cancel()  # it waits for chunks
+                    flight.task.cancel()  # The task is only waiting for chunks.
                 await asyncio.wait([flight.task])
             flight.commit, flight.void = None, flight.void or RoundVoid(reason)
             await self.land(flight)
 
     def unfit(self) -> list[PeerId]:
-        """Who gets no part to reduce in the next roster."""
+        """Return the peers that get no partition to reduce in the next roster."""
         height = self._core.head.height
         return [*self._unfit, *(peer for peer, (_, until) in self._strikes.items() if height < until)]
 
     def new_head(self) -> None:
-        """The base is another."""
+        """Forget the reducer failures of the previous base."""
         self._unfit.clear()
 
     def forget(self, peer: PeerId) -> None:
@@ -377,7 +388,8 @@ class Rounds:
 
 
 def _copied(theta: Floats, part: ChunkLayout) -> Floats:
-    """A copy of a fragment's elements, in their places; memory elsewhere is not touched."""
+    """Copy a fragment's elements into a full-size array. The other elements are never touched, so they use no
+    memory."""
     copy = np.empty_like(theta)
     for stretch in part.stretches():
         copy[stretch] = theta[stretch]

@@ -1,4 +1,4 @@
-"""When to call: whether a round is due, for whom to wait, and whose turn it is."""
+"""Decides when a round is due, which peers to wait for, and whether this peer should coordinate it."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ from .leader_election import Succession
 from .peer_progress import Reports
 
 ALONE = 3
-"""Silences for which a peer that hears nobody makes no commit alone."""
+"""Failure timeouts that a peer waits, hearing nobody, before it makes a single-peer commit."""
 LOOKING = 7
-"""The same while others claim a better head that it has found no reason to doubt: as long as a commit may take after a
-fault. A claim must not keep it from going on for ever."""
+"""The same wait while others claim a better head that has not been disproved. It matches the longest that a commit may
+take after a fault, and is finite so that a mere claim cannot block a peer for ever."""
 MEETING = PUBLISH_EVERY + 2 * READ_EVERY[1]
-"""Seconds more for which a peer that has no state begins no run while others say that there is one: until those that it
-cannot dial, behind NAT, have read of it and dialled it."""
+"""Extra seconds that a peer without state waits before it restarts a run that others say exists. This gives peers
+behind NAT time to read its record and connect to it."""
 
 
 class Due(Enum):
-    """What a coordinator calls its candidates for."""
+    """The kind of round to start: a regular one, or one that only grants leases."""
 
     ROUND = "round"
     LEASES = "leases"
 
 
 class Timing:
-    """Decides, from what all report, whether this peer is to call now."""
+    """Decides from the peers' reports whether this peer should start a round now."""
 
     def __init__(self, core: Core, heads: Heads, succession: Succession, reports: Reports, training: Training) -> None:
         self._core = core
@@ -57,69 +57,74 @@ class Timing:
         self._wake = core.agenda.wake
         self._reached = core.agenda.reached
         self.quorum_since: float | None = None
-        """Since when a quorum has been ready on this base."""
+        """The time since which a quorum has been ready on this base."""
         self.alone_since = core.transport.now()
-        """Since when nobody else has been live here."""
+        """The time since which no other peer has been live at our head."""
         self._elsewhere_since: float | None = None
-        """Since when others, and not this peer, have been known to have a head."""
+        """The time since which others have been known to have a head while this peer has none."""
         self.rests_until = float("-inf")
-        """A call that came to nothing is not repeated at once: neither the others nor the log must drown in calls."""
+        """The earliest time of our next invitation. The pause after a failed one protects the other peers and the
+        log."""
         self.deaf = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
-        """Who did not answer a call of this peer: it is not waited for."""
+        """Backoff for peers that did not answer our invitation. They are not awaited meanwhile."""
         self._fruitless = 0
-        """Own calls on this base that came to nothing."""
+        """The number of our invitations on this base that led to no commit."""
         self._patience: dict[PeerId, tuple[int, float]] = {}
-        """Calls for leases on behalf of a peer since it last contributed, and when the next may be."""
+        """Per peer, the lease rounds started for it since it last contributed, and the earliest time of the next."""
 
     def note_readiness(self, report: Report) -> None:
-        """A report, the own or another's, may mean that a call is due."""
-        # Once a quorum is ready, what the others still need decides about grace.
+        """Wake the main loop if a report, ours or another peer's, may make a round due."""
+        # Once a quorum is ready, the others' remaining time decides when the grace period ends.
         waiting = self.quorum_since is not None or report.ready or not (report.leased or report.tokens)
         if (waiting or self._by_tokens) and report.head == self._core.head:
             self._wake.set()
 
     def _leads(self, live: dict[PeerId, Report]) -> bool:
-        """Whether every candidate ahead of this peer is silent, or elsewhere, for long enough."""
+        """Return whether we should coordinate, because all candidates ahead of us have been silent or elsewhere too
+        long."""
         now = self._transport.now()
         for peer in self._succession.ordered():
             if peer == self._me:
                 return True
             if peer in self._heads.doubts:
-                continue  # it says that it is elsewhere, and that could not be verified
+                continue  # The peer claims another head that could not be verified.
             known = self._directory.known.get(peer)
             since = max(self._core.base_since, known.since if known is not None else 0.0, self._messenger.epoch)
             here = self._heads.is_here(peer) and not self._reached(self._reports.gone_at(peer, since))
             if here or not (self._messenger.failing(peer) or self._reached(since + self._silence)):
-                # The order must exclude nobody: if who is ahead does not call in all that time, this peer does.
+                # The order must not block anyone: if a live candidate ahead of us stays idle this long, we take over.
                 ready = self.quorum_since if self.quorum_since is not None else now
                 ready = max(ready, self._core.elsewhere_until)
                 return self._reached(ready + 3 * self._silence + self._grace(live))
         return True
 
     def _grace(self, live: dict[PeerId, Report]) -> float:
-        """Seconds for which a coordinator waits for the late: a share of what the inner steps take."""
+        """Return the grace period in seconds: how long a coordinator waits for late peers, as a share of a round's
+        steps."""
         times = sorted([report.step_time for report in live.values() if report.step_time > 0])
         if not times:
             return 0.0
-        # The lower median, and at most a few times the own pace: nobody stretches it by what it says of itself.
+        # Use the lower median, capped at four times our own step time, so that no peer can stretch it by lying.
         own = live[self._me].step_time
         pace = times[(len(times) - 1) // 2]
         steps = self._training.accounts.inner_steps / self._layout.fragments
         return self._rules.grace * steps * (min(pace, 4 * own) if own else pace)
 
     def due(self) -> Due | None:
-        """What this peer is to call now, if anything."""
+        """Return the kind of round that this peer should start now, or None."""
         head, flights = self._core.head, self._flights
         gap = self._core.last_round - head.round
         if flights and (flights.next(head) is None or gap >= MAX_ROUND_GAP // 2):
-            return None  # until some have landed
+            return None  # Wait until a round in flight has finished.
         live = self._reports.live()
         due = self._of_all(live)
         return due if due is not None and self._leads(live) else None
 
     def looks_for_the_run(self) -> bool:
-        """Whether this peer has no head, and has lately read that others have: to begin the run again, by its own call
-        or in another's, would be a fork from its start."""
+        """Return whether this peer has no head and recently learned that others have one.
+
+        It must then neither start nor join a round, which would fork the run at its beginning.
+        """
         if self._core.head != GENESIS or not self._directory.runs():
             self._elsewhere_since = None
             return False
@@ -128,20 +133,23 @@ class Timing:
         return not self._reached(self._elsewhere_since + LOOKING * self._silence + MEETING)
 
     def _of_all(self, everyone: dict[PeerId, Report]) -> Due | None:
-        """What is to be called now, by whoever leads: a round when a quorum of the live is ready and grace is over;
-        leases alone when somebody has no samples and the next round is not near."""
+        """Return the kind of round that the coordinator, whoever that is, should start now.
+
+        A regular round is due when a quorum of live peers is ready and the grace period is over. A lease-only round is
+        due when a peer has no samples and no regular round is imminent.
+        """
         rules, now = self._rules, self._transport.now()
         head, flights = self._core.head, self._flights
         if self.looks_for_the_run():
             return None
-        # Who does not answer calls makes no quorum, whatever it reports.
+        # A peer that ignores invitations does not count towards the quorum, whatever it reports.
         live = everyone
         if deaf := self.deaf.members():
             live = {peer: report for peer, report in everyone.items() if peer not in deaf}
         if len(live) > 1:
             self.in_company()
         else:
-            # Where others say that they are elsewhere, the way to them comes first: alone it would only make a fork.
+            # If others claim a better head, give catching up more time, because a commit made alone would be a fork.
             patience = LOOKING if self._heads.ahead or self._heads.looking is not None else ALONE
             if not self._reached(self.alone_since + patience * self._silence):
                 return None
@@ -154,13 +162,13 @@ class Timing:
             wait = self._schedule.wait(trainers, outer_step=head.outer_step, elapsed=elapsed)
         if wait > 0:
             self.quorum_since = None
-            if rules.by != "steps":  # of steps it is told
+            if rules.by != "steps":  # With steps, a report announces readiness, so no timer is needed.
                 self._reached(now + max(wait, self._silence / 50))
             without = [
                 peer for peer, report in live.items()
                 if not report.leased and self.may_call_for(peer, now)
             ]  # fmt: skip
-            # It costs next to nothing, but whoever says that it has no samples must not cause one after another.
+            # Lease rounds are cheap, but a peer that claims to have no samples must not trigger them back to back.
             near = wait <= 2 * self._silence or not self._reached(self._core.base_since + self._silence / 2)
             near = near or len(flights) > 0
             return Due.LEASES if without and not near else None
@@ -169,7 +177,7 @@ class Timing:
         if not trainers and flights:
             return None
         if not trainers:
-            # Nobody has samples yet. Give those who are just starting a moment.
+            # Nobody has samples yet. Wait briefly for peers that are just starting.
             return Due.ROUND if self._reached(self.quorum_since + self._silence / 5) else None
         over = self.quorum_since + self._grace(everyone)
         late = [
@@ -177,55 +185,55 @@ class Timing:
             if (report.leased or report.tokens) and not report.ready and (report.eta or over - now) <= over - now
         ]  # fmt: skip
         for peer in late:
-            if peer in self._reports.heard:  # the own is never late by silence
+            if peer in self._reports.heard:  # Our own report is not in ``heard``, and never expires.
                 self._reached(self._reports.gone_at(peer, self._reports.heard[peer][1]))
         return Due.ROUND if self._reached(over) or not late else None
 
     async def stand_back(self, error: ResourceError) -> None:
-        """The island is gone or hangs: let others lead while it comes back."""
+        """Let other peers coordinate while our dead or hung island restarts."""
         self._events("warning", message=f"the island did not freeze: {error}")
         self._succession.void(self._me)
         self.rests_until = self._transport.now() + self._silence
-        await self._training.thaw(self._core.fragment)  # the wish is kept, and is the next child's
+        await self._training.thaw(self._core.fragment)  # The island remembers this request for its next incarnation.
 
     def rest(self, now: float) -> None:
-        """This peer calls: the next call, should this one come to nothing, is not to follow at once."""
-        # A random part breaks ties between two that give way to each other.
-        # Each fruitless call makes it rest longer: where views differ, many may call at once, again and again.
+        """Set the pause before our next invitation, in case the current one fails."""
+        # The random part breaks ties between two peers that yield to each other. The pause doubles after each failure,
+        # because peers with different views may otherwise keep inviting at the same time.
         rest = self._silence * 2 ** min(self._fruitless, 5)
         self.rests_until = now + rest * (0.1 + 0.1 * self._transport.random.random())
         self._fruitless += 1
 
     def call_at_once(self) -> None:
-        """What was called for has come about: the next call need not wait."""
+        """Cancel the pause, because our invitation led to a round."""
         self.rests_until = float("-inf")
 
     def in_company(self) -> None:
-        """Others are here now."""
+        """Record that other peers are present now."""
         self.alone_since = self._transport.now()
 
     def held_up(self) -> None:
-        """This process did not run for a while: nothing that is counted in time has gone on meanwhile."""
+        """Restart all timers after a process stall, because this peer observed nothing during it."""
         self.quorum_since = None
         self.in_company()
         if self._elsewhere_since is not None:
             self._elsewhere_since = self._transport.now()
 
     def may_call_for(self, peer: PeerId, now: float) -> bool:
-        """Whether a peer that says that it has no samples may be called for their sake, and not for what it brings."""
+        """Return whether a peer that reports no samples may be invited now just to get a lease."""
         return self._reached(self._patience.get(peer, (0, now))[1])
 
     def called_for(self, peer: PeerId, now: float) -> None:
-        """A peer that has no samples is called for their sake."""
+        """Record that a peer was invited just to get a lease, which doubles the wait before the next time."""
         count = self._patience.get(peer, (0, 0.0))[0] + 1
         self._patience[peer] = (count, now + self._silence * 2 ** min(count, 10))
 
     def contributed(self, peer: PeerId) -> None:
-        """A peer has brought something to a commit."""
+        """Reset a peer's lease backoff, because it contributed to a commit."""
         self._patience.pop(peer, None)
 
     def next_place(self) -> None:
-        """The next round is for another place in the chain."""
+        """Reset the timers, because the next round is for another outer-step slot."""
         self.quorum_since = None
         self._fruitless = 0
 

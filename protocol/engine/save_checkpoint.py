@@ -1,4 +1,4 @@
-"""The state on disk: checkpoints of the run, and the residual that belongs to this peer's head."""
+"""Saves checkpoints of the run's state, and the error-feedback residual of this peer's head."""
 
 from __future__ import annotations
 
@@ -12,16 +12,18 @@ from .context import Core
 from .island_update import HandingOver
 
 REST = 9
-"""After a checkpoint that training waited for, so many times as long passes before the next: else a peer whose disk is
-slower than the run would be behind for ever."""
+"""If training had to wait for a checkpoint, the next one is delayed by this multiple of its duration. Otherwise a peer
+with a slow disk would never keep up with the run."""
 HELD = 4
-"""Times ``state.checkpoint_every`` outer steps: what is older is kept for no client, since any could fill the disk."""
+"""Data older than this many checkpoint intervals is not kept for downloading peers, who could otherwise fill the
+disk."""
 
 
 class Saving:
-    """Writes checkpoints beside everything else.
+    """Writes checkpoints in the background.
 
-    in_use: what others are downloading, from an outer step on, to be kept a little longer.
+    Args:
+        in_use: Returns what other peers are downloading, from a given outer step on. That data is kept a little longer.
     """
 
     def __init__(self, core: Core, handing: HandingOver, *, in_use: Callable[[int], InUse]) -> None:
@@ -36,14 +38,17 @@ class Saving:
         self._rests_until = 0.0
 
     def begin(self) -> None:
-        """Write a checkpoint of the head; none soon after one that has held training up, but for the run's last."""
+        """Start writing a checkpoint of the head.
+
+        It is skipped if a recent checkpoint delayed training, unless it is the last one of the run.
+        """
         self._began = self._transport.now()
         if self._began < self._rests_until and not self._core.finished:
             return
         self._task = asyncio.get_running_loop().create_task(self._checkpoint())
 
     async def done(self) -> None:
-        """Wait until no checkpoint is being written: the state is about to change."""
+        """Wait for the checkpoint in progress. Call this before the state changes."""
         if self._task is None:
             return
         since = self._transport.now()
@@ -58,7 +63,7 @@ class Saving:
             ))  # fmt: skip
 
     async def leave(self) -> None:
-        """Wait for a checkpoint that is being written, whatever comes of it."""
+        """Wait for the checkpoint in progress at shutdown, ignoring its errors."""
         if self._task is not None:
             await asyncio.gather(self._task, return_exceptions=True)
 
@@ -68,18 +73,18 @@ class Saving:
             await self._core.replica.digest(self._transport)
             position, state = self._core.replica.position, self._core.replica.state
             await offload(self._store.save_checkpoint, position, state)
-            # Asked only now: writing may have taken minutes, and whoever has come meanwhile counts as well.
+            # Ask only now, because writing can take minutes and downloads that started meanwhile count too.
             in_use = self._in_use(position.head.outer_step - HELD * self._core.manifest.state.checkpoint_every)
             await offload(self._store.tidy, position.head, in_use.checkpoints, in_use.since)
         except REFUSED as error:
             self._events("warning", message=f"no checkpoint was written: {error}")
             return
-        # It is valid with this head only: a crash before the next commit finds it, a later one begins without.
+        # The residual is valid for this head only. A restart before the next commit uses it, and a later one starts
+        # without.
         await self.save_residual()
 
     async def save_residual(self) -> None:
-        """Write the residual of the head to the disk, from here or from an island that keeps it, if it has one, and if
-        there is a round to come."""
+        """Save the residual of the head, from the replica or the on-device encoder, unless the run has finished."""
         if self._core.finished:
             return
         commit_id, residual, encoder = self._core.head.id, self._core.replica.residual, self._core.encoder

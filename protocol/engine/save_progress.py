@@ -1,4 +1,4 @@
-"""Uncommitted progress on disk: what a crash of the own process must not cost."""
+"""Saves uncommitted progress to disk, so that a crash of this process does not lose it."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ Floats = NDArray[np.float32]
 
 
 class Keeping:
-    """Saves what the island has trained since the last commit, and takes it up again.
+    """Periodically saves what the island has trained since the last commit, and restores it after a restart.
 
-    every: seconds between two times; 0: never.
+    Args:
+        every: The seconds between two saves. 0 disables saving.
     """
 
     def __init__(self, core: Core, training: Training, timing: Timing, *, every: float) -> None:
@@ -36,18 +37,17 @@ class Keeping:
         self._events = core.events
         self._nonce = core.nonce
         self._spawn = core.tasks.spawn
-        # With several fragments each commit is a new head, and would void what was saved for the others.
+        # With several fragments, each commit changes the head and would invalidate what was saved for the others.
         self.every = every if core.layout.fragments == 1 else 0.0
         self.at = float("inf")
-        """When to save next."""
+        """The time of the next save."""
         self._warned = False
         self.saving: asyncio.Task[None] | None = None
         self.carried = False
-        """Whether θ and leases may come from an earlier life of this process, whose last roster others may commit."""
+        """Whether the weights and leases may come from an earlier process, whose last round others may still commit."""
 
     async def restore(self) -> Floats | None:
-        """Take up the inner steps that an earlier life of this process had made from this head and saved: θ, if it
-        was."""
+        """Restore the progress that an earlier process saved at this head, and return its local weights, or None."""
         assert self._island is not None
         kept = await self._transport.offload(self._store.load_progress, self._core.head.id) if self.every else None
         if kept is None:
@@ -63,18 +63,21 @@ class Keeping:
         return theta
 
     def new_head(self) -> None:
-        """What was saved belongs to the head before."""
+        """Schedule the next save, because the saved progress belongs to the previous head."""
         if self.every and self._island is not None:
             self.at = self._core.base_since + self._pause()
 
     def _pause(self) -> float:
-        """Seconds until the next time. A call that comes while the island freezes waits for that, and then for another
-        freeze: where one takes T/2, that is too late for the caller, so it must be rare."""
+        """Return the seconds until the next save.
+
+        An invitation that arrives during a save waits for two freezes. If one freeze takes half the failure timeout,
+        our answer comes too late for the coordinator, so saves must then be rare.
+        """
         took = self._training.took
         return self.every if 2 * took < self._core.silence else max(self.every, 50 * took)
 
     async def keep(self) -> None:
-        """Save what the island has trained since the last commit: training pauses for a copy, not for the disk."""
+        """Save the progress since the last commit. Training pauses for a copy in memory, but not for the disk."""
         island, began = self._island, self._transport.now()
         assert island is not None
         self.at = began + self._pause()
@@ -106,14 +109,16 @@ class Keeping:
             self._warned = False
 
     def _warn(self, error: Exception) -> None:
-        """Once, until saving works again: it is tried every few seconds."""
+        """Warn of a failed save, only once until saving works again, since it is retried every few seconds."""
         if not self._warned:
             self._events("warning", message=f"the inner steps since the last commit were not saved: {error}")
         self._warned = True
 
     def was_handed_over(self, body: Body) -> bool:
-        """Whether a commit averages what an earlier life of this process brought: that is part of what was saved, or
-        trained on the samples that were still leased then."""
+        """Return whether a commit averaged a contribution of an earlier process of this peer.
+
+        That contribution is part of the restored progress, or used samples from the restored leases.
+        """
         if not self.carried:
             return False
         count, mine = len(body.seal.members), self._me
