@@ -86,7 +86,7 @@ class Reassignment(RoundState, ABC):
                 self.faulty[self.peers[part.reducer]] = None
                 if part.reducer not in self._distrusted:  # A distrusted reducer has already been reported.
                     fault = Fault.SLOW if self._alive(part.reducer) else Fault.GONE
-                    self._refused(part.reducer, f"its part {part.first}+{part.count} stands still, or nearly", fault)
+                    self._refused(part.reducer, f"its part {part.first}+{part.count} has stalled or is too slow", fault)
         members = self.seal.members
         able = [
             m for m in range(len(members))
@@ -175,7 +175,9 @@ class Reassignment(RoundState, ABC):
             raise PeerMisbehaved("a reassignment outside the fragment")
         if len(self._work) + len(message.parts) > MAX_WORK * len(self.peers):
             # Each partition costs a task and a stream to a peer of the leader's choice.
-            raise PeerMisbehaved(f"a reassignment of {len(message.parts)} parts, with {len(self._work)} in work")
+            raise PeerMisbehaved(
+                f"a reassignment of {len(message.parts)} parts, with {len(self._work)} already assigned"
+            )
         reducers = self._in_work(message.parts) + Counter(part.reducer for part in message.parts)
         if max(reducers.values(), default=0) > MAX_REDUCED:
             raise PeerMisbehaved(f"a reassignment that gives one reducer more than {MAX_REDUCED} parts")

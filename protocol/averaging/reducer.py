@@ -172,7 +172,7 @@ class Reducer:
     async def _add_whole(self, member: int, index: int, payload: BytesLike, noted: Callable[[], object] | None) -> None:
         async with self._locks.setdefault(index, asyncio.Lock()):
             if member in self._out or index < self._low:
-                raise PeerMisbehaved(f"chunk {index} came after it was averaged without it")
+                raise PeerMisbehaved(f"a contribution to chunk {index} arrived after the chunk was averaged")
             if member in self._next and self._next[member] != index:
                 if noted is not None:
                     noted()
@@ -245,7 +245,7 @@ class Reducer:
                     elif now > self._cutoff:
                         self._leave_out(member, f"no chunk {index} before the round's cut-off")
                     elif late and self._waited[member] > self._share:
-                        self._leave_out(member, f"no chunk {index} in time for the rest to come")
+                        self._leave_out(member, f"no chunk {index} early enough to finish the part in time")
                     elif paced:
                         # Wake exactly at the limit, or members that take turns being slow would each gain extra time.
                         stands = self._slack + self._travel - self._stood
@@ -323,7 +323,7 @@ class Reducer:
             PeerSlow: The member already has a live stream. Only the new stream is refused.
         """
         if (hello.first, hello.count) != (self.part.first, self.part.count):
-            raise PeerMisbehaved(f"part {hello.first}+{hello.count} is not mine", stream.peer)
+            raise PeerMisbehaved(f"part {hello.first}+{hello.count} belongs to another reducer", stream.peer)
         if not self.part.first <= hello.have <= self._end:
             raise PeerMisbehaved(f"chunk {hello.have} is outside the part", stream.peer)
         if member in self._barred:
@@ -381,7 +381,7 @@ class Reducer:
                     raise PeerMisbehaved(f"the end after chunk {upto - 1} of a part up to {self._end - 1}", stream.peer)
                 return
             if kind != CONTRIBUTION or member not in self._next:
-                raise PeerMisbehaved(f"frame of kind {kind} from a member that owes none", stream.peer)
+                raise PeerMisbehaved(f"frame of kind {kind} from a member that has nothing to contribute", stream.peer)
             if index != self._next[member] or index >= self._end:
                 raise PeerMisbehaved(f"chunk {index} where {self._next[member]} was due", stream.peer)
             count += 1
@@ -411,7 +411,7 @@ class Reducer:
     def _check_present(self, member: int, stream: Stream) -> None:
         """Raise StreamClosed if a newer stream replaced this one. The member resends unadded chunks on the new one."""
         if self._connected.get(member) is not stream:
-            raise StreamClosed("another stream has taken its place")
+            raise StreamClosed("a newer stream has replaced this one")
 
     async def _write(self, stream: Stream, have: int, written: asyncio.Event) -> None:
         sent = Sent()

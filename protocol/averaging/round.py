@@ -274,7 +274,7 @@ class Round(Reassignment, Voting):
         reducer = self._serving.get(key)
         if reducer is None:
             # The member may be following a different leader.
-            raise PeerSlow(f"part {hello.first}+{hello.count} is not this peer's, for all that it was told")
+            raise PeerSlow(f"part {hello.first}+{hello.count} is not assigned to this peer, as far as it knows")
         self._open(stream)
         try:
             await reducer.accept(member, stream, hello, self.roster_id)

@@ -255,7 +255,7 @@ class Voting(RoundState):
             proposer = self.peers.index(proposal.by)
             others = set(proposal.votes) - {self.me, reducer}
             if others - {proposer} and len(others) >= majority(len(self.peers)) - 1:
-                self._two_stories(reducer, f"another average of chunk {index} than the others have from it")
+                self._two_stories(reducer, f"another average of chunk {index} than it sent to the other members")
                 break
             if not proposal.refused and self.around.transport.now() - began > self.silence / 2:
                 proposal.refused = True

@@ -142,7 +142,7 @@ class Applying:
                 await self._spurn(commit_id, commit, "it attests a state that is not its parent's")
             return None
         if body.seal.rank != (rank := self._core.replica.rank):
-            await self._spurn(commit_id, commit, f"its rank is {body.seal.rank}, and {rank} is in force")
+            await self._spurn(commit_id, commit, f"its rank is {body.seal.rank}, expected {rank}")
             return None
         return checked
 
@@ -164,8 +164,8 @@ class Applying:
         know."""
         for number, times in outsized_in(body, averages).items():
             reason = (
-                f"round {body.round}: the norm of a tensor of its contribution is {times:.3g} times the largest of the "
-                f"others'; it counts as {TIMES:.0f} times. Where no harm is meant, its training has diverged"
+                f"round {body.round}: the norm of a tensor in its contribution is {times:.3g} times the largest of "
+                f"the others, and is capped at {TIMES:.0f} times. Unless this is an attack, its training has diverged"
             )
             peer = PeerId(body.seal.members[number].peer)
             if peer == self._me:
@@ -215,7 +215,7 @@ class Applying:
                 chunks = await self._fetcher.chunks(body, donors, self._flights.recent)
         except (TransportError, TimeoutError) as error:
             # Any peer at that head has the chunks, so ordinary catching up will get them.
-            self._events("warning", message=f"round {body.round}: a chunk of the commit is not to be had: {error}")
+            self._events("warning", message=f"round {body.round}: could not fetch a chunk of the commit: {error}")
             if fault_of(error) is not Fault.LOCAL and not (isinstance(error, Declined) and error.retry):
                 self._incoming.miss(commit_id, commit)
             return
@@ -234,7 +234,7 @@ class Applying:
         frozen = limbo.theta if limbo is not None else None
         lost = averages(body, me) and frozen is None
         if lost:
-            self._events("warning", message="progress since a void round that was committed after all is dropped")
+            self._events("warning", message="progress since an aborted round that was committed after all is dropped")
         elif self._keeping.was_handed_over(body) and self._island is not None:
             self._events("warning", message="the inner steps that were saved have been averaged; they are dropped")
             self._island.revoke()  # Some of the leased samples are in that average too.

@@ -109,13 +109,13 @@ class Engagement:
         try:
             check_seal(seal, self._manifest, self._layout)
             if (seal.round, seal.leases, seal.fragment) != (call.round, call.leases, call.fragment):
-                raise PeerMisbehaved("a seal that is not what was called for")
+                raise PeerMisbehaved("a seal that does not match the invitation")
             if len({part.reducer for part in seal.parts}) < len(seal.parts):
                 # Each partition needs a stream from every member, so honest members could exceed the reducer's stream
                 # quota.
                 raise PeerMisbehaved("a seal that gives one reducer several parts")
             if seal.rank != self._core.replica.rank:
-                raise PeerMisbehaved(f"a seal with rank {seal.rank} where {self._core.replica.rank} is in force")
+                raise PeerMisbehaved(f"a seal with rank {seal.rank}, expected {self._core.replica.rank}")
         except PeerMisbehaved as error:
             self._refuse(coordinator, str(error))
             self._succession.sealless.add(coordinator)

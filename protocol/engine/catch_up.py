@@ -318,7 +318,7 @@ class CatchingUp:
                 await self._take(step, chunks)
                 if self._incoming.spurned(step.position.head.id):
                     self._disbelieve(_having(plan, step.position.head))
-                    raise PeerMisbehaved(f"the commit of round {step.commit.body.round} is false")
+                    raise PeerMisbehaved(f"the commit of round {step.commit.body.round} is invalid")
                 if self._core.head.id != step.position.head.id:
                     return  # The commit was not applied, so the prefetched one does not build on our head.
 
@@ -351,7 +351,7 @@ class CatchingUp:
             await self._bring(start.donors, self._fetcher.download(start, self._store))
         replica = await self._restoring.rebuild(plan.base)
         if replica is None or replica.position.head != plan.base:
-            raise StateError(f"the state of round {plan.base.round} could not be loaded; it is fetched again")
+            raise StateError(f"the state of round {plan.base.round} could not be loaded; fetching it again")
         async with aclosing(self._fetched(plan, plan.steps)) as fetched:
             async for step, chunks in fetched:
                 await self._extend(replica, plan, step, chunks)
@@ -373,7 +373,7 @@ class CatchingUp:
             if plan.head.id in await self._transport.offload(self._store.restorable):
                 await self._transport.offload(self._store.see, plan.head)
         except REFUSED as error:
-            self._events("warning", message=f"the head was not written down: {error}")
+            self._events("warning", message=f"the head was not saved: {error}")
         chain = [self._core.head, *plan.path, *(entry.head for entry in self._store.chain(self._core.head.id, 0))]
         lost = await self._transport.offload(
             lost_between, before, chain, self._store.commit, self._core.me, self._layout
@@ -445,9 +445,9 @@ class CatchingUp:
             StateError: Always, to end this attempt.
         """
         if (held := self._store.checkpoints.get(base.id)) is not None:
-            reason = "a commit after it attests another state than the one it was taken for"
+            reason = "a later commit attests another state for this checkpoint"
             await self._transport.offload(self._store.checkpoints.drop, held, reason)
-        raise StateError(f"the state of round {base.round} is another on the better chain; it is fetched again")
+        raise StateError(f"the state of round {base.round} differs on the better chain; fetching it again")
 
 
 def _having(plan: Plan, head: Head) -> list[PeerId]:

@@ -83,7 +83,7 @@ class Coordinating:
             case Enter():
                 most = 0 if calling.leases else self._manifest.round.weight_cap
                 if message.member.peer != peer or message.member.weight > most:
-                    self._refuse(peer, f"it enters with weight {message.member.weight}, allowed are {most}")
+                    self._refuse(peer, f"it joins with weight {message.member.weight}, but the limit is {most}")
                     self._messenger.post(peer, Release(message.call))
                     calling.answer(peer)
                 else:

@@ -86,7 +86,7 @@ class Training:
         try:
             await encoder.begin(self._core.replica.params, commit_id=self._core.head.id, residual=residual, theta=theta)
         except ResourceError as error:
-            self._events("warning", message=f"the island did not take over what was saved: {error}")
+            self._events("warning", message=f"the island could not load the saved state: {error}")
             return False
         return True
 
@@ -125,7 +125,7 @@ class Training:
             weight = self._stated(snapshot, call.fragment)[0]
         share = self._shorten(snapshot, call.fragment) if weight else 1.0
         if weight and not await self._sendable(call.fragment, share):
-            reason = "the local parameters are not finite, or huge; they are dropped, with their tokens"
+            reason = "the local weights are not finite or too large; they are dropped together with their tokens"
             self._events("warning", message=reason)
             await self.reload()
             snapshot, weight = await self._set_out(call), 0

@@ -237,7 +237,7 @@ class HandingOver:
         training.go_on(ahead=False)
         if not known:
             message = (
-                "there was no memory to keep what this commit has averaged apart from what was trained since; the "
+                "there was not enough memory to separate the averaged progress from later training; the "
                 "inner steps since the last commit are lost"
             )
             self._events("warning", message=message)

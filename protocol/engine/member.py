@@ -162,7 +162,7 @@ class EnteringCalls:
             if sealed is not None:
                 mine = next((m for m in sealed.seal.members if m.peer == self._me), None)
                 if mine != entered[0] or sealed.seal.base != call.base:
-                    self._refuse(coordinator, "it sealed a roster that does not say what this peer entered with")
+                    self._refuse(coordinator, "it sealed a roster that misstates this peer's entry")
                 else:
                     self._succession.sealed(coordinator, due=not self._too_early(sealed.seal))
                     snapshot, entered = entered[1], None
@@ -210,7 +210,9 @@ class EnteringCalls:
             if self._engagement.given_up and (late or often):
                 self._succession.void(coordinator)
             if self._engagement.given_up and late:
-                self._events("void", round=self._core.last_round + 1, roster="", reason="its caller gave it up late")
+                self._events(
+                    "void", round=self._core.last_round + 1, roster="", reason="its coordinator abandoned it late"
+                )
         return sealed
 
     def _since(self, began: float) -> float:

@@ -408,7 +408,7 @@ class Peer:
 
     def _held_up(self, seconds: float) -> None:
         """Recover from a process stall: reset the failure timers, and report to all peers to learn their heads."""
-        self._events("warning", message=f"this process was held up for {seconds:.1f} s; it asks for the head")
+        self._events("warning", message=f"this process was held up for {seconds:.1f} s; asking for the current head")
         self.messenger.forgive()
         self._core.base_since = self.transport.now()
         self._timing.held_up()

@@ -140,7 +140,7 @@ class Reporting:
             if missing:
                 self._say_what_it_cannot_give()
             if self._heads.owes():
-                missing = f"for {self._lacked()}, from somebody who has it"
+                missing = f"for {self._lacked()}, from a peer that has it"
         if report.leased:
             self._core.set_state("training", missing)
         elif since > self._silence:
@@ -166,7 +166,7 @@ class Reporting:
             return
         self._warned_of = head
         message = (
-            f"this peer cannot give newcomers the state of round {head.round}, for its disk lacks commits: start "
+            f"this peer cannot give newcomers the state of round {head.round} because its disk lacks commits; start "
             "another peer that has that state"
         )
         kept = store.best()
@@ -211,11 +211,11 @@ class Reporting:
         )
         anew = "stop all peers, delete the folder store/ in the state folder of each, and start them"
         if self._heads.owed == GENESIS:
-            anew = "restart the peers that say this"
+            anew = "restart the peers that show this warning"
         self._events(
             "warning",
-            message=f"nobody has {self._lacked()}: none of the {heard} peers that this one hears, "
-            f"for {now - self._lacking:.0f} s. It takes part in nothing until somebody who has that state, or a "
-            "better one, is there: start every peer that may have it. If all have lost it, the run can only begin "
+            message=f"nobody has {self._lacked()}: none of the {heard} peers in contact has offered it "
+            f"for {now - self._lacking:.0f} s. This peer joins no round until a peer with that state or a "
+            "better one appears, so start every peer that may have it. If all have lost it, the run must begin "
             f"again: {anew}",
         )

@@ -75,8 +75,8 @@ class Restoring:
             # The disk has lost a state that this peer once had. Fetch it from others, because continuing from an older
             # one would fork the run.
             self._heads.owe(owed)
-            what = f"the state of round {owed.round}" if owed != LOST else "the state, and which it was"
-            self._events("warning", message=f"the disk has lost {what}; it is fetched")
+            what = f"the state of round {owed.round}" if owed != LOST else "the state and the record of its head"
+            self._events("warning", message=f"the disk has lost {what}; fetching it from other peers")
         if head != GENESIS:
             self._events("resumed", round=head.round, outer_step=head.outer_step, height=head.height)
 
@@ -129,7 +129,7 @@ class Restoring:
         if body.state != await replica.digest(self._transport):
             raise PeerMisbehaved("it attests a state that is not its parent's")
         if body.seal.rank != replica.rank:
-            raise PeerMisbehaved(f"its rank is {body.seal.rank}, and {replica.rank} is in force")
+            raise PeerMisbehaved(f"its rank is {body.seal.rank}, expected {replica.rank}")
         try:
             await offload(self._store.append, commit, chunks)
         except REFUSED as error:
@@ -173,7 +173,7 @@ class Restoring:
             return False
         self._recoveries += 1
         if self._recoveries > 3:
-            raise StateError("the state in memory was wrong again; check this machine's memory, then start anew")
-        self._events("warning", message="the state in memory was wrong; it was taken from disk again")
+            raise StateError("the state in memory was wrong again; check this machine's RAM, then restart the node")
+        self._events("warning", message="the state in memory was wrong; it was reloaded from disk")
         mine.adopt(scratch.state, scratch.position, scratch.rank)
         return True

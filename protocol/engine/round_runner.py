@@ -181,7 +181,7 @@ class Rounds:
         seal = hello.seal
         members = {member.peer for member in seal.members}
         if peer not in members or self._me not in members:
-            raise PeerMisbehaved("a reduce stream for a roster that not both are in")
+            raise PeerMisbehaved("a reduce stream for a roster that does not list both peers")
         if self._flights.of(roster_id) is not None:
             return
         if not self._signer.verify(PeerId(seal.coordinator), seal_bytes(roster_id), hello.signature):

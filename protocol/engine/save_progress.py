@@ -56,7 +56,7 @@ class Keeping:
         try:
             self._island.restore(told)
         except ValueError as error:
-            self._events("warning", message=f"the inner steps that were saved cannot be taken up: {error}")
+            self._events("warning", message=f"the saved inner steps cannot be restored: {error}")
             return None
         self._events("restored", round=self._core.head.round, outer_step=self._core.head.outer_step)
         self.carried = True

@@ -228,7 +228,7 @@ def test_where_all_have_lost_the_state_they_say_what_is_to_be_done_and_it_helps(
     assert lacks == {"p0", "p1", "p2"}
     told = [(name, f["message"]) for name, event, f in events if event == "warning" and "store/" in f["message"]]
     assert sorted(name for name, _ in told) == ["p0", "p1", "p2"]
-    assert all("the 2 peers that this one hears" in message for _, message in told), told
+    assert all("the 2 peers in contact" in message for _, message in told), told
 
 
 def test_who_has_gone_over_to_the_others_makes_no_commit_alone_before_it_has_met_them() -> None:

@@ -405,7 +405,7 @@ def test_what_a_device_and_its_host_have_no_room_for_is_lost_and_the_reason_told
             await asyncio.sleep(0.05)
 
     swarm.network.run(main(), limit=600)
-    assert told()[0].startswith("there was no memory to keep what this commit has averaged")
+    assert told()[0].startswith("there was not enough memory to separate")
 
 
 def test_what_is_too_old_is_dropped_on_the_device_while_training_goes_on() -> None:

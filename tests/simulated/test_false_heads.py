@@ -149,7 +149,7 @@ def test_nobody_waits_for_the_state_of_a_chain_that_has_proved_false() -> None:
 
     swarm.network.run(main())
     assert swarm.violations == []
-    assert {name for _, name, fields in swarm.named("warning") if "is false" in fields["message"]} >= set(HONEST)
+    assert {name for _, name, fields in swarm.named("warning") if "is invalid" in fields["message"]} >= set(HONEST)
 
 
 def test_nor_for_one_that_has_proved_false_on_the_way_to_a_later_head() -> None:
@@ -250,4 +250,4 @@ def test_a_newcomer_that_was_given_a_false_state_gets_the_true_one_from_the_othe
     swarm.network.run(main(), limit=400)
     assert swarm.violations == []
     told = [fields["message"] for _, name, fields in swarm.named("warning") if name == "late"]
-    assert any("is another on the better chain" in message for message in told), told
+    assert any("differs on the better chain" in message for message in told), told

@@ -259,7 +259,7 @@ def test_a_leader_that_cuts_the_fragment_into_ever_more_parts() -> None:
     assert all(swarm.life(name).done for name in ("p0", "p1"))
     assert swarm.violations == []
     assert 2 < most[0] <= 16
-    assert any("in work" in fields["reason"] for _, name, fields in swarm.named("refused") if name == "p1")
+    assert any("already assigned" in fields["reason"] for _, name, fields in swarm.named("refused") if name == "p1")
 
 
 def test_a_peer_enters_a_call_once() -> None:

@@ -193,7 +193,7 @@ def test_a_weight_a_hundred_times_the_honest_one(tmp_path: Path, monkeypatch: py
     refused = [(name, fields) for _, name, fields in swarm.named("refused") if name in HONEST]
     assert {fields["peer"] for _, fields in refused} == {swarm.ids[HOSTILE]}
     # Whoever coordinates refuses the entry; when that is the hostile peer, everyone refuses its seal.
-    assert all(f"allowed are {cap}" in f["reason"] or f"above the cap {cap}" in f["reason"] for _, f in refused)
+    assert all(f"the limit is {cap}" in f["reason"] or f"above the cap {cap}" in f["reason"] for _, f in refused)
     assert len(swarm.commits) >= 6
 
 
