@@ -96,14 +96,17 @@ async def both(first: Coroutine[Any, Any, None], second: Coroutine[Any, Any, Non
     tasks = [loop.create_task(first), loop.create_task(second)]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
-        failures = [task.exception() for task in tasks if task.done() and not task.cancelled()]
+        for task in tasks:
+            if task.done() and not task.cancelled():
+                task.result()
     finally:
         for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    for failure in failures:
-        if failure is not None:
-            raise failure
+        try:
+            await asyncio.gather(*tasks, return_exceptions=True)
+        finally:
+            # A failed task refers to this frame through its traceback. The cycle would keep both directions' buffers.
+            del tasks, task
 
 
 @dataclass
@@ -189,6 +192,7 @@ async def exchange(
             if ahead is not None:
                 ahead.cancel()
                 await asyncio.gather(ahead, return_exceptions=True)
+                ahead = None  # Break the cycle through the task's traceback.
         await stream.send(FRAME_HEADER.pack(END, count) + sent.digest())
         progress.written = True
 

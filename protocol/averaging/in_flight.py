@@ -303,7 +303,14 @@ class Flights:
     def new_head(self, head: Head) -> None:
         """Drop the in-doubt rounds whose slot the new head has passed. Those for later slots may still commit."""
         later = head.outer_step if self.several else float("inf")
-        self.limbo = [limbo for limbo in self.limbo if limbo.round.place >= later]
+        self.keep_in_doubt([limbo for limbo in self.limbo if limbo.round.place >= later])
+
+    def keep_in_doubt(self, kept: list[Limbo]) -> None:
+        """Replace the list of in-doubt rounds, and free the memory of those that are no longer in it."""
+        for limbo in self.limbo:
+            if limbo not in kept:
+                limbo.round.release()
+        self.limbo = kept
 
     # --- invitations
 

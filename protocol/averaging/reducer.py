@@ -206,8 +206,9 @@ class Reducer:
         return np.zeros(size, np.float32)
 
     def close(self) -> None:
-        """Close all streams because the round is over. Calling it again has no effect."""
+        """Close all streams and free the averages, because the round is over. Calling it again has no effect."""
         self._closed = True
+        self._averages.clear()
         for stream in self._connected.values():
             task = asyncio.get_running_loop().create_task(stream.close())
             self._adding[task] = None
@@ -220,6 +221,14 @@ class Reducer:
         Args:
             own: This member's contribution, or None. It passes through the codec like everyone else's.
         """
+        try:
+            await self._reduce(own)
+        finally:
+            self._sums.clear()
+            self._spare.clear()
+            self._encoded = bytearray()
+
+    async def _reduce(self, own: Contribution | None) -> None:
         encoded = bytearray() if own is None else chunk_buffer(self._codec, self._layout)
         self._encoded = chunk_buffer(self._averages_codec, self._layout)
         for index in range(self._low, self._end):
@@ -417,6 +426,7 @@ class Reducer:
         sent = Sent()
         for index in range(have, self._end):
             while index not in self._averages:
+                self._check_open()
                 await self._averaged.wait(self._silence / 3)
                 self._check_open()
                 if index not in self._averages:

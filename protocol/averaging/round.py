@@ -118,11 +118,27 @@ class Round(Reassignment, Voting):
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for reducer in self._serving.values():
+        if self._serving:
             # After a commit, other members may still be reading their averages. After an abort nobody needs them.
-            asyncio.get_running_loop().call_later(self.silence if committed else 0.0, reducer.close)
+            asyncio.get_running_loop().call_later(self.silence if committed else 0.0, self._close_reducers)
         if not self.outcome.done():
             self.outcome.cancel()
+
+    def _close_reducers(self) -> None:
+        for reducer in self._serving.values():
+            reducer.close()
+        self._serving.clear()
+
+    def release(self) -> None:
+        """Free the chunks and the contribution of a round that has been applied, or can no longer be committed.
+
+        Tasks and tracebacks refer back to the round, so without this its buffers would stay in memory until the next
+        full garbage collection.
+        """
+        self.held.clear()
+        self.theta = self._sends = None
+        self._work.clear()
+        self._exchanges.clear()
 
     async def _see_off(self, tasks: list[asyncio.Task[None]]) -> None:
         try:

@@ -305,6 +305,8 @@ class CatchingUp:
             if ahead is not None:
                 ahead.cancel()
                 await asyncio.gather(ahead, return_exceptions=True)
+                # A failed task's traceback refers to this frame and its callers, which may hold a whole replica.
+                ahead = None
 
     async def _walk(self, plan: Plan, steps: list[Step]) -> None:
         """Fetch and apply commits in order while they build on our head.

@@ -275,7 +275,8 @@ class Rounds:
         try:
             flight.commit = await flight.round.run()
         except RoundVoid as void:
-            flight.void = void
+            # The traceback would tie the round and this frame into a reference cycle.
+            flight.void = void.with_traceback(None)
         self._wake.set()
         if self._engagement.calling is not None:
             self._engagement.calling.changed.set()
@@ -319,6 +320,8 @@ class Rounds:
                 waited = self._transport.now() - current.started
                 self._succession.neglected(PeerId(current.seal.coordinator), waited)
             self._core.rates.round(current.account(), self._transport.now())
+            if self._flights.limbo_of(current.roster_id) is None:
+                current.release()
             self._landed()
             if not self._core.stopping and (not self._flights.several or self._core.state == "averaging"):
                 self._core.set_state("training")
@@ -350,7 +353,7 @@ class Rounds:
             limbo for limbo in self._flights.limbo
             if limbo.round.place == current.place and (limbo.theta is not None or limbo.round.ballots())
         ][-1:]  # fmt: skip
-        self._flights.limbo = [*others, *kept, Limbo(current, theta, flight.brought)]
+        self._flights.keep_in_doubt([*others, *kept, Limbo(current, theta, flight.brought)])
         for older in kept:
             # Keep only one copy of the weights, unless the older round is known to have committed.
             if theta is not None and older.round.roster_id not in committed:
