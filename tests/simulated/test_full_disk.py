@@ -293,3 +293,34 @@ def test_no_client_fills_a_disk_that_has_room_for_its_peer() -> None:
     assert [fields for _, name, fields in swarm.named("warning") if name == "a"] == []
     newest = swarm.life("a").peer.store.checkpoint_heads()[-1]
     assert newest.height >= swarm.life("a").peer.head.height - 3
+
+
+@pytest.mark.parametrize("damage", ["flipped", "removed"])
+@pytest.mark.parametrize("files", ["run.json", "head", "log/", "checkpoints/", ""])
+def test_a_peer_restarts_on_a_full_disk_with_damaged_files(files, damage):
+    """Repairing the state folder takes room that the disk does not have. ``files`` is a prefix of file names."""
+    swarm = Swarm(manifest(budget={"rounds": 10**6}))
+    for index in range(3):
+        swarm.add(f"p{index}")
+    disk = swarm.disks["p1"]
+
+    async def main():
+        await asyncio.sleep(15)
+        swarm.crash("p1")
+        names = [name for name in disk.files if name.startswith(files) and disk.files[name]]
+        assert names
+        for name in names:
+            data = disk.files.pop(name)
+            if damage == "flipped":
+                disk.files[name] = bytes([data[0] ^ 1]) + bytes(data[1:])
+        spoil(swarm, "p1", errno.ENOSPC)
+        swarm.restart("p1")
+        await asyncio.sleep(8)
+        assert swarm.life("p1").running
+        disk.capacity = None
+        await asyncio.sleep(20)
+        return contributed(swarm, "p1", 23)
+
+    assert swarm.network.run(main()) > 0
+    assert "run.json" in disk.files
+    assert swarm.violations == []
