@@ -192,8 +192,11 @@ class Timing:
         # Lease rounds are cheap, but peers that claim to have no samples must not trigger them back to back.
         if self._flights or not self._reached(since + self._silence / 10):
             return False
-        # An imminent round grants leases too. But a hung trainer reports the same short wait for ever, so that excuse
-        # lasts for one failure timeout only.
+        if len(self._directory.candidates()) >= self._rules.max_group:
+            # Not everyone fits in one group, so a lease round may compete with a round that this peer cannot see.
+            return wait > 2 * self._silence and self._reached(since + self._silence / 2)
+        # An imminent round grants leases too. But a hung trainer reports the same short wait for ever, so we rely
+        # on it for one failure timeout only.
         return wait > self._silence / 5 or self._reached(since + self._silence)
 
     async def stand_back(self, error: ResourceError) -> None:
