@@ -82,6 +82,7 @@ class Store:
         self.run_id = run_id
         self.layout = layout
         self._warn = warn or (lambda message: None)
+        self._is_run_file_missing = False
         self._guard_run()
         self.seen = self._read_head()
         """The best head whose state could ever be had from here; :data:`LOST` when that is damaged. Who has seen one
@@ -135,7 +136,12 @@ class Store:
                         "choose another folder with --state"
                     )
                 return
-        self.disk.write(RUN_FILE, [_run_file(mine)])
+        try:
+            self.disk.write(RUN_FILE, [_run_file(mine)])
+        except DiskFull as error:
+            # A peer keeps running when its disk fills up, so it must be able to restart on that disk too.
+            self._is_run_file_missing = True
+            self._warn(f"{RUN_FILE} was not written: {error}")
 
     def _read_head(self) -> Head:
         if self.disk.size(HEAD_FILE) < 0:
@@ -154,6 +160,10 @@ class Store:
     def _write_head(self, head: Head) -> None:
         data = encode(head)
         self.disk.write(HEAD_FILE, [data, blake3(data).digest()])
+        if self._is_run_file_missing:
+            with contextlib.suppress(DiskFull):
+                self.disk.write(RUN_FILE, [_run_file(self.run_id.hex())])
+                self._is_run_file_missing = False
 
     # -- the log
 

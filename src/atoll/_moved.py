@@ -179,6 +179,11 @@ MODULES = {
 NAMES: dict[str, dict[str, str]] = {
     "node.session": {"manifest_of": "protocol.sync.server"},
     "protocol.fragments": {"Accounts": "protocol.averaging.accounts", "early": "protocol.averaging.accounts"},
+    "protocol.reduce": dict.fromkeys(["Reducer", "WINDOW"], "protocol.averaging.reducer"),
+    "protocol.round": {
+        **dict.fromkeys(["MAX_PROPOSALS", "HERALDS", "Proposal"], "protocol.averaging.voting"),
+        **dict.fromkeys(["MAX_WORK", "MAX_REDUCED", "next_generation"], "protocol.averaging.reassignment"),
+    },
 }
 """For an old module name, the names that have left it: ``"module"``, or ``"module:NewName"`` after a rename."""
 

@@ -306,7 +306,7 @@ def test_a_weight_a_hundred_times_the_honest_one(swarm: tuple[asyncio.Runner, Re
             stop()
         assert {fields["peer"] for fields in named()} == {swarm.ids[HOSTILE]}
         # As a member it is not taken in; should it coordinate meanwhile, its seal is refused.
-        assert re.search(f"allowed are {cap}|above the cap {cap}", named()[0]["reason"])
+        assert re.search(f"the limit is {cap}|above the cap {cap}", named()[0]["reason"])
         assert swarm.violations == []
 
     swarm[0].run(play(swarm[1]))
