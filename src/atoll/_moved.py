@@ -202,6 +202,11 @@ NAMES: dict[str, dict[str, str]] = {
     "protocol.fragments": {"Accounts": "protocol.averaging.accounts", "early": "protocol.averaging.accounts"},
     "protocol.simlink": dict.fromkeys(("Nic", "Pipe", "SimStream", "Wire", "WireObserver"), "protocol.sim.stream"),
     "protocol.simulation": dict.fromkeys(("P", "R", "SimDht"), "protocol.sim.host"),
+    "protocol.reduce": dict.fromkeys(["Reducer", "WINDOW"], "protocol.averaging.reducer"),
+    "protocol.round": {
+        **dict.fromkeys(["MAX_PROPOSALS", "HERALDS", "Proposal"], "protocol.averaging.voting"),
+        **dict.fromkeys(["MAX_WORK", "MAX_REDUCED", "next_generation"], "protocol.averaging.reassignment"),
+    },
 }
 """For an old module name, the names that have left it: ``"module"``, or ``"module:NewName"`` after a rename."""
 

@@ -1,0 +1,313 @@
+"""Voting: the members propose, check and sign a commit body until a majority has signed the same one."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+
+import numpy as np
+from numpy.typing import NDArray
+
+from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid, TransportError
+from atoll.protocol.rules.averaged_chunk import check_all, unpack
+from atoll.protocol.rules.commits import check_body, check_child, majority, make_body, new_votes
+from atoll.protocol.wire.control_messages import Ballot, Committed
+from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Seal, Vote, hash_of, vote_bytes
+from atoll.protocol.wire.transport import PeerId
+
+from .device_encoder import Encoded
+from .round_state import CHUNK_RETRY, RoundState, Surroundings
+
+MAX_PROPOSALS = 2
+"""The most bodies accepted from one member for one roster: one as leader, and one more after a reassignment."""
+HERALDS = 3
+"""How many members, taken in leader order, broadcast the commit to all peers."""
+
+
+@dataclass
+class Proposal:
+    """A proposed commit body and the votes seen for it."""
+
+    body: Body
+    by: PeerId
+    """The peer that sent it first."""
+    refused: bool = False
+    """Whether this peer currently refuses to sign it."""
+    votes: dict[int, bytes] = field(default_factory=dict)
+
+
+class Voting(RoundState):
+    """The part of :class:`.round.Round` that turns the averaged chunks into a commit."""
+
+    def __init__(
+        self, around: Surroundings, seal: Seal, signature: bytes, roster_id: bytes,
+        theta: NDArray[np.float32] | Encoded | None,
+    ) -> None:  # fmt: skip
+        super().__init__(around, seal, signature, roster_id, theta)
+        self._single = around.manifest.round.in_flight == 1
+        self.proposals: dict[bytes, Proposal] = {}
+        self.signed: bytes | None = None
+        self._signed_at = float("inf")
+        self._led = self._unled = False
+        """Whether the coordinator has proposed or voted, and whether the wait for that timed out."""
+        self._turn_at: float | None = None
+        """The time at which all commits before this round's had been applied."""
+
+    def learn(self, ballot: Ballot, sender: PeerId | None = None) -> None:
+        """Record a proposed body and its votes. Raises :class:`PeerMisbehaved` if the body or a vote is invalid."""
+        commit_id = hash_of(ballot.body)
+        proposal = self.proposals.get(commit_id)
+        if proposal is None:
+            check_body(ballot.body, self.around.manifest, self.around.layout)
+            if hash_of(ballot.body.seal) != self.roster_id:
+                raise PeerMisbehaved("a ballot with another roster's body")
+            by = sender or self.around.transport.peer_id
+            # With several rounds in flight, the head can change under a proposal, so more bodies are allowed.
+            most = MAX_PROPOSALS if self._single else 2 * MAX_PROPOSALS
+            if sum(proposal.by == by for proposal in self.proposals.values()) >= most:
+                raise PeerMisbehaved(f"more than {most} bodies for one roster from one member", by)
+            proposal = self.proposals[commit_id] = Proposal(ballot.body, by)
+            if not self._over:
+                self._spawn(self._consider(commit_id, proposal))
+        proposal.votes |= new_votes(ballot.body, commit_id, ballot.votes, proposal.votes, self.around.signer)
+        unheard = self.signed == commit_id and all(vote.member != self.me for vote in ballot.votes)
+        if unheard and sender is not None and sender == self.peers[self.leader()]:
+            # The leader has not received our vote, because a stream broke or a daemon died. Send it again.
+            vote = Vote(self.me, proposal.votes[self.me])
+            self.around.messenger.post(sender, Ballot(self.roster_id, ballot.body, [vote]))
+        self._count(proposal)
+
+    def _count(self, proposal: Proposal) -> None:
+        if len(proposal.votes) < majority(len(self.peers)) or self.outcome.done():
+            return
+        votes = [Vote(member, proposal.votes[member]) for member in sorted(proposal.votes)]
+        self.committed(Commit(proposal.body, votes))
+
+    def committed(self, commit: Commit) -> None:
+        """End the round with a verified commit, whether it was completed here or received from a peer."""
+        if not self.outcome.done():
+            self.outcome.set_result(commit)
+            # Every member counts votes, so a few broadcasters are enough. A member that misses the commit gets it in
+            # reply to its pings.
+            if self.me in self._order[:HERALDS]:
+                self.around.messenger.post_all(self.around.everyone(), Committed(commit))
+
+    def ballots(self) -> list[Ballot]:
+        """Return the ballots with votes seen for this roster. A peer shows them when it joins the next round."""
+        return [
+            Ballot(self.roster_id, proposal.body, [Vote(m, s) for m, s in sorted(proposal.votes.items())])
+            for proposal in self.proposals.values()
+            if proposal.votes
+        ]
+
+    def averaged(self, commit: Commit) -> list[bytes]:
+        """Return the averaged chunks of a commit of this roster. All of them must be held."""
+        return [self.held[entry.hash] for entry in commit.body.chunks]
+
+    # --- proposing
+
+    async def _propose(self) -> None:
+        """Broadcast a proposal: a body that already has votes if there is one, or else one built from our chunks."""
+        around = self.around
+        position = around.replica.position
+        seen = [
+            proposal for proposal in self.proposals.values()
+            if proposal.votes and not proposal.refused and self._stands(proposal.body)
+        ]  # fmt: skip
+        if self.signed is not None and self._stands(self.proposals[self.signed].body):
+            proposal = self.proposals[self.signed]
+        elif seen:
+            proposal = max(seen, key=lambda p: (len(p.votes), hash_of(p.body)))
+        else:
+            entries: list[ChunkEntry] = []
+            for digest in self.chunks:
+                assert digest is not None
+                pieces = self._merging.pieces(len(entries))
+                entries.append(ChunkEntry(digest, unpack(self.held[digest], pieces).contributors))
+            state = await around.replica.digest(around.transport)
+            if around.replica.position != position:
+                return  # Another commit was applied meanwhile. The next proposal builds on it.
+            body = make_body(
+                self.seal, self.roster_id, position, state, entries, around.manifest, around.layout
+            )  # fmt: skip
+            self.learn(Ballot(self.roster_id, body, []))
+            proposal = self.proposals[hash_of(body)]
+        votes = [Vote(member, signature) for member, signature in sorted(proposal.votes.items())]
+        around.messenger.post_all(self.peers, Ballot(self.roster_id, proposal.body, votes))
+
+    def _expects_proposal(self) -> bool:
+        """Return whether this member holds all averages and is waiting for an acceptable proposal."""
+        return None not in self.chunks and self._in_turn() and all(p.refused for p in self.proposals.values())
+
+    def _patience(self, before: int) -> float:
+        """Return the seconds to wait for the leader's proposal before proposing.
+
+        The wait is one failure timeout for each of the ``before`` members ahead of us, plus twice the time that the
+        all-reduce took.
+        """
+        return self.silence * before + 2 * (self._whole_since - self.started)
+
+    def _voters(self) -> set[int]:
+        return {member for proposal in self.proposals.values() for member in proposal.votes}
+
+    def _idle(self) -> set[int]:
+        """Return the members whose votes are overdue.
+
+        Votes are due two failure timeouts after our own, plus four times the duration of the all-reduce.
+        """
+        patience = 2 * self.silence + 4 * (self._whole_since - self.started)
+        if self.around.transport.now() - max(self._signed_at, self.around.messenger.epoch) <= patience:
+            return set()
+        return set(range(len(self.peers))) - self._voters() - {self.me}
+
+    def neglected(self) -> bool:
+        """Return whether the coordinator of this finished round was alive but neither proposed nor voted in time."""
+        coordinator = self._order[0]
+        if coordinator == self.me or coordinator in self._voters():
+            return False
+        if self._silent(coordinator) > self.silence or self.around.messenger.epoch > self.started:
+            return False  # The coordinator is gone, or this process was stalled.
+        if coordinator in self._idle():
+            return True
+        # With several rounds in flight, a round can end before its turn to vote has come.
+        ended = self.around.transport.now() >= self.ends - self.silence / 5
+        had_time = self._turn_at is not None and self.ends - self._turn_at > 2 * self.silence
+        return not self._led and (self._unled or (ended and had_time))
+
+    def _give_up_if_hopeless(self) -> None:
+        """Abort early if silent members, split votes or members that gave up make a majority impossible."""
+        if self.outcome.done():
+            return
+        count, needed = len(self.peers), majority(len(self.peers))
+        floor, messenger = self.started, self.around.messenger
+        lost = set(self._gone)
+        if self.around.transport.now() - floor > 2 * self.silence:
+            lost |= {
+                member for member in range(count)
+                if member != self.me and messenger.silent_for(self.peers[member], floor) > 2 * self.silence
+            }  # fmt: skip
+        lost |= self._idle()
+        voted = self._voters()
+        free = count - len(voted | lost)
+        best = max((len(proposal.votes) for proposal in self.proposals.values()), default=0)
+        if best + free < needed:
+            self.outcome.set_exception(
+                RoundVoid(f"{len(lost)} of {count} members are gone or do not sign, {needed} are needed")
+            )
+
+    # --- signing
+
+    def _in_turn(self) -> bool:
+        """Return whether all commits before this round's have been applied. Only voting waits for this."""
+        return self._single or self.around.replica.position.head.outer_step == self.place
+
+    def _stands(self, body: Body) -> bool:
+        """Return whether ``body`` builds on this peer's head."""
+        return self._single or body.parent == self.around.replica.position.head.id
+
+    async def _until_it_stands(self, body: Body) -> bool:
+        """Wait until ``body`` builds on this peer's head. Return False if it never will."""
+        while not self._stands(body):
+            if self.around.replica.position.head.outer_step > self.place or self.outcome.done():
+                return False
+            await self._changed.wait(self.silence * CHUNK_RETRY)
+        return True
+
+    async def _consider(self, commit_id: bytes, proposal: Proposal) -> None:
+        """Sign a proposed body once this peer has verified its parent, its state digest and all its chunks."""
+        around = self.around
+        body = proposal.body
+        try:
+            if not await self._until_it_stands(body):
+                proposal.refused = True
+                return
+            check_child(body, around.replica.position, around.manifest, around.layout)
+            if body.state != await around.replica.digest(around.transport):
+                raise PeerMisbehaved("a body that attests another state than this peer's", self.seal.coordinator)
+            await self._compare(body, proposal)
+            await self._gather(body, proposal)
+            await self._compare(body, proposal)
+        except PeerMisbehaved as error:
+            # Blame the sender. Whoever built the body, the sender forwarded it or voted for it without checking.
+            proposal.refused = True
+            self._refused(self.peers.index(proposal.by), str(error))
+            return
+        late = around.transport.now() >= self.ends
+        if self.signed is not None or self.outcome.done() or around.obsolete() or late or not self._stands(body):
+            return
+        # A peer signs once per roster. A restarted process cannot sign again, because its nonce is not in the roster.
+        self.signed, self._signed_at = commit_id, around.transport.now()
+        signature = around.signer.sign(vote_bytes(commit_id))
+        around.messenger.post_all(self.peers, Ballot(self.roster_id, body, [Vote(self.me, signature)]))
+        proposal.votes[self.me] = signature
+        self._count(proposal)
+
+    async def _compare(self, body: Body, proposal: Proposal) -> None:
+        """Wait while ``body`` names a different average than the one that we received from the reducer.
+
+        Without a reassignment each chunk has exactly one average, so either the proposer lies or the reducer
+        equivocated. The reducer is blamed if other members, who sign only what they received, have voted for the body
+        and our vote would decide. Otherwise the body stays unsigned unless a reassignment arrives.
+        """
+        began = self.around.transport.now()
+        while (index := self._foreign(body)) is not None:
+            reducer = next(part.reducer for part in self.seal.parts if part.first <= index < part.first + part.count)
+            proposer = self.peers.index(proposal.by)
+            others = set(proposal.votes) - {self.me, reducer}
+            if others - {proposer} and len(others) >= majority(len(self.peers)) - 1:
+                self._two_stories(reducer, f"another average of chunk {index} than it sent to the other members")
+                break
+            if not proposal.refused and self.around.transport.now() - began > self.silence / 2:
+                proposal.refused = True
+                reason = f"chunk {index} is not proposed as its reducer sent it, and one of the two lies:"
+                self._refused(proposer, f"{reason} this peer, or {self.peers[reducer]}")
+                if proposer == self.leader() or others - {proposer}:
+                    self._two_stories(reducer, f"{reason} this reducer, or {proposal.by}")
+            await self._changed.wait(self.silence * CHUNK_RETRY)
+        proposal.refused = False
+
+    def _two_stories(self, reducer: int, reason: str) -> None:
+        if self.peers[reducer] not in self.failed_reducers:
+            self.failed_reducers[self.peers[reducer]] = None
+            self._refused(reducer, reason)
+
+    def _foreign(self, body: Body) -> int | None:
+        """Return the first chunk whose hash in ``body`` differs from the only average that its reducer sent us."""
+        if self._generation > 0:
+            return None
+        pairs = enumerate(zip(self.chunks, body.chunks, strict=True))
+        return next((index for index, (held, entry) in pairs if held is not None and held != entry.hash), None)
+
+    async def _gather(self, body: Body, proposal: Proposal | None) -> None:
+        """Obtain and validate every chunk of ``body``. Missing chunks are fetched from members, signers first.
+
+        Raises:
+            PeerMisbehaved: A chunk is not valid.
+        """
+        around, began = self.around, self.around.transport.now()
+        while missing := [i for i, entry in enumerate(body.chunks) if entry.hash not in self.held]:
+            # Do not fetch chunks that their reducers are about to send anyway.
+            coming = all(self.chunks[i] is None for i in missing) and all(
+                self._alive(part.reducer) and part.reducer not in self._distrusted for part in self._parts()
+            )
+            if coming and around.transport.now() - began < self.silence / 2:
+                await self._changed.wait(self.silence * CHUNK_RETRY)
+                continue
+            voters = list(proposal.votes) if proposal is not None else []
+            ordered = [*voters, *(m for m in range(len(self.peers)) if m not in voters)]
+            donors = [self.peers[m] for m in ordered if m != self.me and self._alive(m)]
+            try:
+                for entry, data in zip(body.chunks, await around.fetch(body, donors, self.held.get), strict=True):
+                    self.held[entry.hash] = data
+            except TransportError:
+                await self._changed.wait(self.silence * CHUNK_RETRY)
+        chunks = [self.held[entry.hash] for entry in body.chunks]
+        await around.transport.offload(
+            check_all, body, chunks, around.layout, around.replica.codec, around.manifest.merging
+        )  # fmt: skip
+
+    async def _complete(self, commit: Commit) -> None:
+        """Obtain all chunks of a commit, within the round's deadline plus one failure timeout."""
+        limit = max(self.ends - self.around.transport.now(), 0) + self.silence
+        async with asyncio.timeout(limit):
+            await self._gather(commit.body, self.proposals.get(hash_of(commit.body)))
