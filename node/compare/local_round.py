@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, cast
 
-from atoll.protocol.averaging.all_reduce import Reducer
+from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.rules.averaged_chunk import hash_chunk
 from atoll.protocol.rules.commits import bitmap

@@ -1,0 +1,153 @@
+"""The state that the phases of one round share: the roster, the chunks, the tasks and member liveness."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from atoll.protocol.base.aio import Wakeup
+from atoll.protocol.base.errors import Fault
+from atoll.protocol.base.refusal_log import Events
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.membership.messenger import Messenger
+from atoll.protocol.rules.leader_order import rank
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.round_slots import place_of
+from atoll.protocol.wire.identity import Signer
+from atoll.protocol.wire.messages import Body, Commit, Part, Seal
+from atoll.protocol.wire.transport import PeerId, Transport
+
+from .contribution import Witness
+from .device_encoder import Encoded
+from .replica import Replica
+
+CHUNK_RETRY = 0.2
+"""The pause between two attempts to reach a reducer or a serving peer, as a share of the failure timeout."""
+
+
+@dataclass
+class Surroundings:
+    """The services of a peer that a round uses."""
+
+    transport: Transport
+    messenger: Messenger
+    signer: Signer
+    manifest: Manifest
+    layout: ChunkLayout
+    replica: Replica
+    events: Events
+    fetch: Callable[[Body, list[PeerId], Callable[[bytes], bytes | None]], Awaitable[list[bytes]]]
+    """Fetches a body's averaged chunks from several peers, skipping those already held. Raises TransportError."""
+    everyone: Callable[[], Iterable[PeerId]]
+    obsolete: Callable[[], bool]
+    """Returns whether a better head than the round's base is known, in which case this peer does not sign."""
+    afterwards: Callable[[Coroutine[Any, Any, None]], object] = asyncio.ensure_future
+    """Runs the clean-up that remains after a commit, which takes a few seconds at most."""
+    carried: Callable[[], tuple[int, int]] | None = None
+    """Returns the bytes sent and received by all of this peer's rounds. None if only one round runs at a time."""
+    witness: Witness | None = None
+    """An audit hook that is told what this peer sends and averages in this round."""
+
+
+class RoundState:
+    """Shared state of a round. See :class:`.round.Round` for the arguments."""
+
+    def __init__(
+        self, around: Surroundings, seal: Seal, signature: bytes, roster_id: bytes,
+        theta: NDArray[np.float32] | Encoded | None,
+    ) -> None:  # fmt: skip
+        self.around = around
+        self.seal = seal
+        self.signature = signature
+        self.roster_id = roster_id
+        self.peers = [PeerId(member.peer) for member in seal.members]
+        self.me = self.peers.index(around.transport.peer_id)
+        coordinator = self.peers.index(PeerId(seal.coordinator))
+        rest = sorted(
+            (m for m in range(len(self.peers)) if m != coordinator),
+            key=lambda m: (not seal.members[m].reachable, rank(seal.run, seal.base.id, self.peers[m])),
+        )
+        self._order = [coordinator, *rest]
+        """The leader order: the coordinator, then the reachable members by rank, then the others by rank."""
+        self.theta = theta if seal.members[self.me].weight else None
+        self._chunks = around.layout.wire(seal.fragment, seal.rank)
+        """The layout of the fragment's chunks on the wire."""
+        self._merging = around.manifest.merging.of(seal.fragment)
+        self.silence = around.manifest.round.silence
+        self.started = around.transport.now()
+        self.ends = self.started + seal.deadline
+        self.place = place_of(seal, around.layout)
+        """The round's outer-step slot: the outer step of the head that its commit must build on."""
+        self.outcome: asyncio.Future[Commit] = asyncio.get_running_loop().create_future()
+        self.held: dict[bytes, bytes] = {}
+        """Averaged chunks by hash. Two reducers may have averaged the same chunk."""
+        self.chunks: list[bytes | None] = [None] * sum(part.count for part in seal.parts)
+        """Per chunk, the hash of the version that this peer would propose."""
+        self._whole_since = self.started
+        """The time at which the last missing chunk arrived."""
+        self._generation = 0
+        self._work: dict[tuple[int, int], asyncio.Task[None]] = {}
+        self._reducer_of: dict[tuple[int, int], int] = {}
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._over = False
+        """Whether the round is ending or has ended. Votes are then still counted, but no new work starts."""
+        self._distrusted: set[int] = set()
+        """Reducers that violated the protocol towards this peer."""
+        self.failed_reducers: dict[PeerId, None] = {}
+        """Members whose partitions were reassigned, or that sent different averages to different members."""
+        self._gone: set[int] = set()
+        self._changed = Wakeup()
+
+    @property
+    def reducing(self) -> bool:
+        """Whether any averaged chunk is still missing."""
+        return None in self.chunks
+
+    @property
+    def has_commit(self) -> bool:
+        """Whether a commit of this roster is known, even if its chunks have not all arrived."""
+        outcome = self.outcome
+        return outcome.done() and not outcome.cancelled() and outcome.exception() is None
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(self._reaped)
+        return task
+
+    def _reaped(self, task: asyncio.Task[None]) -> None:
+        self._tasks.pop(task, None)
+        if not task.cancelled() and (error := task.exception()) is not None and not self.outcome.done():
+            self.outcome.set_exception(error)
+
+    def _refused(self, member: int, reason: str, fault: Fault = Fault.HOSTILE) -> None:
+        if fault is Fault.LOCAL:
+            self.around.events(
+                "warning", message=f"round {self.seal.round} goes on without {self.peers[member]}: {reason}"
+            )
+            return
+        self.around.events(
+            "refused", peer=self.peers[member], reason=reason, fault=fault.value, round=self.seal.round
+        )  # fmt: skip
+
+    def _silent(self, member: int) -> float:
+        """Return the seconds since a member was last heard, counting from the seal at the earliest."""
+        if member == self.me:
+            return 0.0
+        return self.around.messenger.silent_for(self.peers[member], self.started)
+
+    def _alive(self, member: int) -> bool:
+        return member not in self._gone and self._silent(member) <= self.silence
+
+    def leader(self) -> int:
+        """Return the current leader: the first live member in the leader order."""
+        return next(member for member in self._order if self._alive(member))
+
+    def _parts(self) -> Iterable[Part]:
+        for first, count in self._work:
+            yield Part(self._reducer_of[(first, count)], first, count)
