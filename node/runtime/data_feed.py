@@ -239,9 +239,9 @@ class _Downloads:
             except NetworkError as error:
                 if not attempts_left:
                     raise DataError(
-                        f"the run {self._session.manifest.name} trains on the organiser's files, and no peer shares "
-                        f"them ({error}); get a copy and name it with --data PATH, or ask the organiser to start the "
-                        "bootstrap peer with --share-data"
+                        f"the run {self._session.manifest.name} trains on the organiser's files, you have not named a "
+                        f"copy, and no peer shares them ({error}); give your copy with --data PATH, or ask the "
+                        "organiser to start the bootstrap peer with --share-data"
                     ) from None
             await asyncio.sleep(RETRY_DELAY)
         return None

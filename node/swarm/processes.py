@@ -28,8 +28,8 @@ PATIENCE = 8.0
 
 
 def child_environment(threads: int) -> dict[str, str]:
-    """The environment of a child: no ATOLL_ variables (they are meant for us), libraries limited to ``threads``."""
-    env = {key: value for key, value in os.environ.items() if not key.startswith("ATOLL_")}
+    """Return a child's environment, with libraries limited to ``threads`` and no ATOLL_ variable but the cache."""
+    env = {key: value for key, value in os.environ.items() if not key.startswith("ATOLL_") or key == "ATOLL_CACHE"}
     for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMBA_NUM_THREADS"):
         env[name] = str(threads)
     env["PYTHONUNBUFFERED"] = "1"

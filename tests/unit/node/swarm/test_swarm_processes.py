@@ -181,3 +181,9 @@ def test_nohup_holds_for_a_swarm() -> None:
             assert not interrupts.wait(0)
     finally:
         signal.signal(signal.SIGHUP, before)
+
+
+def test_children_use_the_same_cache_as_the_swarm(monkeypatch):
+    monkeypatch.setenv("ATOLL_CACHE", "/some/cache")
+    monkeypatch.setenv("ATOLL_STATE", "/some/state")
+    assert [name for name in child_environment(1) if name.startswith("ATOLL_")] == ["ATOLL_CACHE"]
