@@ -88,7 +88,7 @@ def bootstrap(
     data: Annotated[
         list[Path] | None,
         typer.Argument(
-            metavar="[PATH]...",
+            metavar="PATH",
             help="With --share-data: where the data is. \\[default: the paths in the manifest]",
             show_default=False,
         ),

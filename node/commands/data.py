@@ -49,7 +49,7 @@ data_app = typer.Typer(
 @data_app.command()
 def show(
     paths: Annotated[
-        list[str], typer.Argument(metavar="PATH...", help="Folders, files or hf://OWNER/NAME.", show_default=False)
+        list[str], typer.Argument(metavar="PATH", help="Folders, files or hf://OWNER/NAME.", show_default=False)
     ],
     val_data: ValDataOption = None,
     text_field: TextFieldOption = None,

@@ -79,7 +79,7 @@ async def run_observer(options: ObserverOptions) -> int:
             client_mode=False, seed=options.seed, timeout=options.timeout, data=options.data, echo=echo,
             val_data=options.val_data,
         ) as session:  # fmt: skip
-            return await _logged(session, _observe(session, options))
+            return await _logged(session, _fetch_and_observe(session, options))
     finally:
         echo.close()
 
@@ -390,10 +390,14 @@ class _Exporter:
             self._session.event("warning", message="the disk is slow: the newest checkpoint for people is not written")
 
 
-async def _observe(session: Session, options: ObserverOptions) -> None:
+async def _fetch_and_observe(session: Session, options: ObserverOptions) -> None:
     async with open_feed(session, RunAddress.parse(options.address).peer_ids, options.data_cache) as feed:
         if feed is not None:
             await feed.prepare_validation()
+    await _observe(session, options)
+
+
+async def _observe(session: Session, options: ObserverOptions) -> None:
     await aside(prepare)
     evaluator = await aside(partial(_evaluator, session, options))
     started(session, "observer", options.device)

@@ -159,7 +159,7 @@ def test_the_reason_of_a_failure_is_found_in_the_output(tmp_path: Path, env: dic
 def test_children_do_not_inherit_the_settings_meant_for_the_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ATOLL_STATE", "/somewhere")
     env = child_environment(3)
-    assert not any(key.startswith("ATOLL_") for key in env)
+    assert [key for key in env if key.startswith("ATOLL_")] == ["ATOLL_CACHE"]
     assert env["OMP_NUM_THREADS"] == "3"
 
 
@@ -181,9 +181,3 @@ def test_nohup_holds_for_a_swarm() -> None:
             assert not interrupts.wait(0)
     finally:
         signal.signal(signal.SIGHUP, before)
-
-
-def test_children_use_the_same_cache_as_the_swarm(monkeypatch):
-    monkeypatch.setenv("ATOLL_CACHE", "/some/cache")
-    monkeypatch.setenv("ATOLL_STATE", "/some/state")
-    assert [name for name in child_environment(1) if name.startswith("ATOLL_")] == ["ATOLL_CACHE"]
