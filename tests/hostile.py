@@ -33,7 +33,8 @@ from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.frames import FrameStream
 from atoll.protocol.rules.averaged_chunk import pack
 from atoll.protocol.rules.commits import bitmap, members_in
-from atoll.protocol.sim.links import HEADER, Piece, SimStream
+from atoll.protocol.sim.links import HEADER, Piece
+from atoll.protocol.sim.stream import SimStream
 from atoll.protocol.wire.control_messages import Call
 from atoll.protocol.wire.messages import Commit, Member, Part, Seal, decode, encode, hash_of, seal_bytes
 from atoll.protocol.wire.transport import Stream

@@ -190,4 +190,4 @@ def test_a_seal_with_another_rank_than_the_one_in_force_is_refused(monkeypatch: 
     blamed = [fields for _, name, fields in swarm.named("refused") if name != "p0"]
     assert blamed
     assert {(fields["peer"], fields["fault"]) for fields in blamed} == {("sim-p0", "hostile")}
-    assert any("in force" in fields["reason"] for fields in blamed)
+    assert any("rank" in fields["reason"] for fields in blamed)

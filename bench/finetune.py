@@ -1,0 +1,195 @@
+"""Compares fine-tuning with atoll against plain transformers and peft loops: ``python -m bench.finetune PART``.
+
+``loss``   Two node processes train LoRA adapters, and one of them is killed and restarted halfway. A plain peft loop
+           then trains on as many tokens of the same data, with the same batch, rate and schedule.
+``full``   Two node processes train all weights of a model for a few rounds.
+``speed``  atoll's inner step and a plain loop take turns on the same batches. Only atoll's time includes data loading.
+
+``loss`` and ``full`` also compare the logits of the exported model with those of the model that nodes train. The text
+is the Python language reference that comes with the standard library. The models are downloaded from Hugging Face.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import signal
+import statistics
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from atoll.__main__ import run as atoll
+from atoll.node.data.loader import open_samples
+from atoll.node.models.catalog import spec_of
+from atoll.node.monitor.events import EVENT_FILE, read_events
+from atoll.node.organiser.manifest_draft import Tables
+from atoll.node.organiser.saved_weights import read_weights
+from atoll.node.swarm.launch import start_bootstrap, start_node
+from atoll.node.swarm.processes import Family, Interrupts, child_environment
+from atoll.node.training.learner import Learner
+from atoll.node.training.optim import rate
+from atoll.protocol.rules.manifest import Manifest
+
+from ._common import Row, end_on_sigterm, machine
+
+LORA = ["--model", "HuggingFaceTB/SmolLM2-135M", "--lora", "8"]
+FULL = ["--model", "distilbert/distilgpt2"]
+SCORED_SEQUENCES = 24
+
+
+class Run:
+    """A signed run in ``folder``, and the plain loop that it is compared with."""
+
+    def __init__(self, folder: Path, options: list[str]) -> None:
+        from pydoc_data.topics import topics
+
+        folder.mkdir()
+        self.folder, self.data, file = folder, folder / "text.jsonl", folder / "manifest.toml"
+        self.data.write_text("".join(json.dumps({"text": text}) + "\n" for text in topics.values()))
+        command("manifest", "new", "-o", file, "--data", self.data, "--context", 128, "--batch", 2, *options)
+        command("manifest", "sign", file, "--key", folder / "owner.key")
+        self.manifest = Manifest.load(file)
+        self.tables = Tables.of(self.manifest.model_dump())
+        self.spec = spec_of(self.tables.model)
+        self.samples = open_samples(self.tables.data, self.spec)
+        self.held_out = torch.from_numpy(self.samples.validation()[0].tokens[:SCORED_SEQUENCES])
+
+    def units(self, step: int) -> Any:
+        return np.arange(step * self.tables.inner.batch, (step + 1) * self.tables.inner.batch)
+
+    def plain_loop(self) -> tuple[Any, Callable[[torch.Tensor, float], None]]:
+        """Return a model built without atoll, and a function that takes one step on a batch at a point of the run."""
+        from peft import LoraConfig, get_peft_model
+        from transformers import AutoModelForCausalLM
+
+        torch.manual_seed(0)
+        table, inner = self.manifest.model, self.tables.inner
+        model = AutoModelForCausalLM.from_pretrained(table["name"], dtype=torch.float32)
+        if rank := int(table.get("lora_rank", 0)):
+            model = get_peft_model(model, LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear"))
+        trained = [parameter for parameter in model.train().parameters() if parameter.requires_grad]
+        optimizer = torch.optim.AdamW(trained, betas=(inner.beta1, inner.beta2), weight_decay=0, fused=True)
+
+        def step(tokens: torch.Tensor, progress: float) -> None:
+            optimizer.param_groups[0]["lr"] = inner.adamw_lr * rate(inner, progress)
+            loss_of(model, tokens).backward()
+            torch.nn.utils.clip_grad_norm_(trained, inner.grad_clip)
+            optimizer.step()
+            optimizer.zero_grad()
+
+        return model, step
+
+    def score(self, model: Any) -> float:
+        with torch.inference_mode():
+            return statistics.fmean(float(loss_of(model.eval(), batch)) for batch in self.held_out.split(4))
+
+    def train(self, kill_at: int | None) -> Row:
+        """Run two nodes to the end, killing and restarting one after outer step ``kill_at``, and export the model."""
+        from transformers import AutoModelForCausalLM
+
+        environment, options = child_environment(1), ["--threads", "1", "--device", "cpu", "--data", str(self.data)]
+        with Interrupts() as interrupts, Family() as family:
+            address = start_bootstrap(family, self.folder, environment, interrupts)
+            nodes = [start_node(family, self.folder, index, address, environment, options) for index in range(2)]
+            while any(node.code is None for node in nodes):
+                if interrupts.wait(1.0):
+                    raise KeyboardInterrupt
+                if kill_at is not None and max(self.digests(1), default=0) >= kill_at:
+                    os.kill(self.events(1, "start")[-1]["pid"], signal.SIGKILL)
+                    interrupts.wait(1.0)
+                    family.children.pop(nodes[1].name)
+                    nodes[1], kill_at = start_node(family, self.folder, 1, address, environment, options), None
+        first, second, found = self.digests(0), self.digests(1), read_weights(self.folder)
+        command("export", self.folder, "-o", self.folder / "model", "--merge")
+        exported = AutoModelForCausalLM.from_pretrained(self.folder / "model")
+        network, tokens = self.spec.build(torch.from_numpy(found.params)), self.held_out[:2, :-1]
+        network.eval()
+        with torch.inference_mode():
+            logits = network(tokens)
+            difference = float((exported(tokens).logits - logits).abs().max())
+        return {
+            "exit_codes": [node.code for node in nodes],
+            "starts": [len(self.events(index, "start")) for index in range(2)],
+            "outer_steps": found.metadata.outer_step,
+            "digests_equal": first == second,
+            "tokens": found.metadata.tokens,
+            "atoll_loss": self.score(exported),
+            "largest_logit": float(logits.abs().max()),
+            "largest_logit_difference": difference,
+        }
+
+    def events(self, index: int, kind: str) -> list[dict[str, Any]]:
+        return [event for event in read_events(self.folder / f"node-{index}" / EVENT_FILE) if event["event"] == kind]
+
+    def digests(self, index: int) -> dict[int, str]:
+        return {event["outer_step"]: event["digest"] for event in self.events(index, "digest")}
+
+
+def command(*words: object) -> None:
+    if code := atoll([str(word) for word in words]):
+        raise SystemExit(code)
+
+
+def loss_of(model: Any, tokens: torch.Tensor) -> Any:
+    logits = model(input_ids=tokens[:, :-1], use_cache=False).logits
+    return torch.nn.functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
+
+
+def measure_loss(folder: Path) -> Row:
+    run = Run(folder / "run", [*LORA, "--inner-steps", "6", "--rounds", "6"])
+    row = run.train(kill_at=3)
+    model, step = run.plain_loop()
+    row["initial_loss"] = run.score(model)
+    model.train()
+    steps = row["tokens"] // (run.tables.inner.batch * run.tables.model.context)
+    for number in range(steps):
+        step(torch.from_numpy(run.samples.batch(run.units(number)).tokens), number / steps)
+    row["peft_loss"] = run.score(model)
+    return row | {"loss_ratio": row["atoll_loss"] / row["peft_loss"]}
+
+
+def measure_full(folder: Path) -> Row:
+    run = Run(folder / "run", [*FULL, "--inner-steps", "4", "--rounds", "3"])
+    return run.train(kill_at=None) | {"initial_loss": run.score(run.plain_loop()[0])}
+
+
+def measure_speed(folder: Path, turns: int = 12) -> Row:
+    row: Row = {"threads": torch.get_num_threads()}
+    for name, options in (("lora", LORA), ("full", FULL)):
+        run = Run(folder / name, options)
+        learner = Learner(run.tables.model, run.tables.inner, 50, 1, run.samples, run.spec.initial(), device="cpu")
+        _, step = run.plain_loop()
+        ours, theirs = [], []
+        for number in range(turns + 1):
+            tokens = torch.from_numpy(run.samples.batch(run.units(number)).tokens)
+            began = time.perf_counter()
+            learner.step(run.units(number), 0, number, lambda: None)  # As in a node, the step can be interrupted.
+            middle = time.perf_counter()
+            step(tokens, number / 50)
+            if number:  # The first turn allocates the optimizers' state.
+                ours.append(middle - began)
+                theirs.append(time.perf_counter() - middle)
+        row[f"{name}_tokens_per_s"] = learner.tokens_per_step / statistics.median(ours)
+        row[f"{name}_speed_ratio"] = statistics.median(b / a for a, b in zip(ours, theirs, strict=True))
+    return row
+
+
+def main() -> None:
+    parts: dict[str, Callable[[Path], Row]] = {"loss": measure_loss, "full": measure_full, "speed": measure_speed}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("part", choices=parts)
+    part = parser.parse_args().part
+    end_on_sigterm()
+    with tempfile.TemporaryDirectory(prefix="atoll-finetune-") as folder:
+        print(json.dumps({"machine": machine()} | parts[part](Path(folder)), indent=2))
+
+
+if __name__ == "__main__":
+    main()
