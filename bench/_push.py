@@ -76,11 +76,7 @@ class Pusher:
         await stream.receive()
 
     async def _push_bare(self, peer: Any, size: int) -> None:
-        from atoll.protocol.base.errors import NetworkDown
-
-        daemon = self._transport._daemon
-        if daemon is None:
-            raise NetworkDown("the own p2p daemon is restarting")
+        daemon = self._transport._supervisor.current()
         pipe = await daemon.open(peer, self._transport._protocol(BARE), _PATIENCE)
         try:
             await pipe.write(memoryview(size.to_bytes(_COUNT, "big")))
