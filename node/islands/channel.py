@@ -9,6 +9,9 @@ from typing import Any, Literal
 
 import msgspec
 
+from atoll.protocol.base import errors
+from atoll.protocol.base.errors import AtollError, ResourceError
+
 
 class Coding(msgspec.Struct, frozen=True):
     """What a child needs that encodes on its device (:class:`atoll.node.islands.device_replica.DeviceReplica`)."""
@@ -273,3 +276,11 @@ to_parent = msgspec.json.Decoder(ToParent)
 def line(message: ToChild | ToParent) -> bytes:
     """One message as a line."""
     return msgspec.json.encode(message) + b"\n"
+
+
+def error_named(name: str, message: str) -> AtollError:
+    """Return the error that a child process has reported by the name of its type."""
+    kind = getattr(errors, name, None)
+    if isinstance(kind, type) and issubclass(kind, AtollError):
+        return kind(message)
+    return ResourceError(f"the trainer failed with {name}: {message}")

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,10 +24,10 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.manifest import Manifest
 
 from .channel import Coding, Commit, Encode, Encoded, Hold, Moved, Piece, Place, Read
+from .leases import Leases, Orders, Tally
+from .shared_memory import SharedMemory
+from .supervisor import Supervisor
 from .watchdog import answer_within
-
-if TYPE_CHECKING:
-    from .process_island import TrainerProcess
 
 Floats = NDArray[np.float32]
 SUPPORTED = ("int8", "int4", "sparse", "float16", "float32")
@@ -81,12 +81,25 @@ def layout_of(parameters: int, fragments: int, coding: Coding) -> ChunkLayout:
     return make_layout(parameters, coding.chunk, coding.layers, fragments, coding.packing)
 
 
+class _Trainer(Protocol):
+    """The parts of a :class:`.process_island.TrainerProcess` that its encoder shares."""
+
+    life: int
+    local: Floats
+    folder: Path | None
+    _memory: SharedMemory
+    _supervisor: Supervisor
+    _leases: Leases
+    _tally: Tally
+    _orders: Orders
+
+
 class TrainerEncoder(protocol.Encoder):
     """Encoding by a :class:`.process_island.TrainerProcess`, as long as its children do it."""
 
-    def __init__(self, trainer: TrainerProcess) -> None:
+    def __init__(self, trainer: _Trainer) -> None:
         self._trainer = trainer
-        setup = trainer._setup
+        setup = trainer._supervisor.setup
         assert setup.coding is not None
         self._codec = get_codec(setup.coding.codec)
         self._layout = layout_of(setup.parameters, setup.fragments, setup.coding)
@@ -111,19 +124,19 @@ class TrainerEncoder(protocol.Encoder):
 
     async def encode(self, fragment: int, share: float = 1.0) -> protocol.Encoded | None:
         trainer = self._trainer
-        freeze, life = trainer._froze
+        freeze, life = trainer._orders.last_freeze
         if life != trainer.life:
             raise ResourceError("the trainer has died since it was frozen")
         limit = ENCODE_TIMEOUT + self._layout.fragment(fragment).parameters / SLOWEST
-        answer = await self._serve(Encode(trainer._number(), freeze, fragment, share), limit)
+        answer = await self._serve(Encode(trainer._orders.next_number(), freeze, fragment, share), limit)
         assert isinstance(answer, Encoded)
         if answer.failed:
             error = ResourceError(f"the trainer could not encode on its device: {answer.failed}")
             self._failures += 1
             if answer.crowded or self._failures >= MAX_FAILURES:
                 # Else the peer would have nothing to bring, round after round.
-                trainer._to_host = True
-                await trainer._end_child(error)
+                trainer._supervisor.needs_host_encoding = True
+                await trainer._supervisor.stop_child(error)
             raise error
         self._failures = 0
         if not answer.sound:
@@ -146,7 +159,7 @@ class TrainerEncoder(protocol.Encoder):
 
     def hold(self, wanted: Sequence[protocol.Encoded]) -> None:
         life = self._trainer.life
-        self._trainer._tell(Hold([one.freeze for one in wanted if one.life == life]))
+        self._trainer._supervisor.send(Hold([one.freeze for one in wanted if one.life == life]))
 
     async def commit(
         self, outcome: protocol.Outcome, params: Floats, *, spent: float, of: Snapshot | None, outer_step: int,
@@ -155,29 +168,31 @@ class TrainerEncoder(protocol.Encoder):
         trainer, source = self._trainer, outcome.source
         # Before anything else: whoever begins a new life from here on begins it there.
         await self._write(params, self._layout.fragment(outcome.fragment).stretches())
-        trainer._outer_step = outer_step
-        order = trainer._spend(trainer._number(), spent, of)
-        until = trainer._counters().steps + ahead if ahead is not None else None
-        trainer._limit(until, trainer._counters().steps)
-        trainer._training = True
+        trainer._orders.outer_step = outer_step
+        order = trainer._tally.spend(trainer._orders.next_number(), spent, of)
+        until = trainer._tally.read().steps + ahead if ahead is not None else None
+        trainer._orders.limit(until, trainer._tally.read().steps)
+        trainer._orders.is_training = True
         message = Commit(
             order.number, outcome.fragment, list(outcome.mine), list(outcome.others),
             source.freeze if source is not None else None, outcome.lost, outcome.dropped, outcome.rule.merge.value,
             outcome.rule.alpha, outcome.commit_id.hex(), spent, order.of, outer_step, until,
         )  # fmt: skip
         try:
-            answer = await trainer._ask(message, self._layout.fragment(outcome.fragment).parameters / SLOWEST)
+            answer = await trainer._supervisor.ask(
+                message, self._layout.fragment(outcome.fragment).parameters / SLOWEST
+            )
         except ResourceError:
-            trainer._training = False
+            trainer._orders.is_training = False
             raise
         assert isinstance(answer, Moved)
         if not answer.known:
-            trainer._limit(None, 0)
-        moved = Snapshot(answer.steps, answer.tokens, answer.units, trainer._leased(), answer.stopped)
+            trainer._orders.limit(None, 0)
+        moved = Snapshot(answer.steps, answer.tokens, answer.units, trainer._leases.remaining(), answer.stopped)
         return moved, answer.known
 
     async def residual(self, commit_id: bytes) -> Floats | None:
-        coding = self._trainer._setup.coding
+        coding = self._trainer._supervisor.setup.coding
         if coding is None or coding.decay is None:
             return None
         folder = self._trainer.folder
@@ -192,13 +207,13 @@ class TrainerEncoder(protocol.Encoder):
             raise disk_error(folder or Path(tempfile.gettempdir()), error) from None
 
     async def theta(self) -> Floats:
-        values = np.empty(self._trainer._setup.parameters, np.float32)
+        values = np.empty(self._trainer._supervisor.setup.parameters, np.float32)
 
         def take(start: int, piece: Floats) -> None:
             values[start : start + len(piece)] = piece
 
         await self._read("theta", None, take)  # into memory: training stands still for it
-        if self._trainer._froze[1] != self._trainer.life:
+        if self._trainer._orders.last_freeze[1] != self._trainer.life:
             # The next child has θ only once it is told to go on.
             raise ResourceError("the trainer has died since it was frozen")
         return values
@@ -229,10 +244,10 @@ class TrainerEncoder(protocol.Encoder):
         """Send, and wait for the answer. Raises :class:`ResourceError` when there is no child, it dies, or it does not
         answer in time; what was to be encoded is then not to be had, and it is ended."""
         trainer = self._trainer
-        if trainer._failure is not None:
-            raise ResourceError(f"there is no trainer: {trainer._failure}")
+        if trainer._supervisor.failure is not None:
+            raise ResourceError(f"there is no trainer: {trainer._supervisor.failure}")
         waiting = self._waiting[order.number] = asyncio.get_running_loop().create_future()
-        trainer._tell(order)
+        trainer._supervisor.send(order)
         try:
             return await answer_within(waiting, limit)
         except TimeoutError:
@@ -240,15 +255,15 @@ class TrainerEncoder(protocol.Encoder):
             error = ResourceError(f"the trainer did not {what} within {limit:.0f} s")
             del self._waiting[order.number]  # nobody waits for it any more
             if isinstance(order, Encode):
-                await trainer._end_child(error, limit, limit)
+                await trainer._supervisor.stop_child(error, limit, limit)
             raise error from None
         finally:
             self._waiting.pop(order.number, None)
 
     async def _place(self, what: Literal["params", "theta", "residual"], values: Floats, commit_id: bytes) -> None:
         await self._write(values, [slice(0, len(values))])
-        order = Place(self._trainer._number(), what, commit_id.hex())
-        await self._trainer._ask(order, len(values) / SLOWEST)
+        order = Place(self._trainer._orders.next_number(), what, commit_id.hex())
+        await self._trainer._supervisor.ask(order, len(values) / SLOWEST)
 
     async def _write(self, values: Floats, parts: Sequence[slice]) -> None:
         """Into what the next child would begin with."""
@@ -258,7 +273,7 @@ class TrainerEncoder(protocol.Encoder):
             for part in parts:
                 local[part] = values[part]
 
-        async with self._trainer._writing:
+        async with self._trainer._supervisor.write_lock:
             await asyncio.to_thread(work)
 
     async def _read(
@@ -268,11 +283,11 @@ class TrainerEncoder(protocol.Encoder):
         when the vector is, or becomes meanwhile, that of another head. Raises :class:`ResourceError` when the child
         cannot give it."""
         trainer, window = self._trainer, self._trainer._memory.window
-        parameters = trainer._setup.parameters
+        parameters = trainer._supervisor.setup.parameters
         async with self._window:
             for start in range(0, parameters, len(window)):
                 stop = min(start + len(window), parameters)
-                piece = await self._serve(Read(trainer._number(), what, start, stop), READ_TIMEOUT)
+                piece = await self._serve(Read(trainer._orders.next_number(), what, start, stop), READ_TIMEOUT)
                 assert isinstance(piece, Piece)
                 if piece.failed:
                     raise ResourceError(f"the trainer could not read what goes to the disk: {piece.failed}")

@@ -22,7 +22,7 @@ from atoll.node.islands import child as worker_module
 from atoll.node.islands import codecs_torch
 from atoll.node.islands import device_encoder as encoding
 from atoll.node.islands import pinned_memory as pinned
-from atoll.node.islands import process_island as trainer_module
+from atoll.node.islands import supervisor as trainer_module
 from atoll.node.islands.channel import Failed, Reading, Ready, line, to_parent
 from atoll.node.islands.device_encoder import TrainerEncoder, coding_of, layout_of
 from atoll.node.islands.device_replica import DeviceReplica
@@ -71,7 +71,7 @@ class Bench:
         self.island, self.events, self.manifest = island, events, manifest
         assert island.encoder is not None
         self.encoder: TrainerEncoder = island.encoder
-        setup = island._setup
+        setup = island._supervisor.setup
         assert setup.coding is not None
         layout = layout_of(setup.parameters, setup.fragments, setup.coding)
         state = GlobalState.fresh(layout, theta0(0, tensor_specs(CONFIG)))
@@ -347,16 +347,16 @@ def test_a_child_that_keeps_failing_to_encode_leaves_it_to_the_host(device: str)
         await bench.begin()
         await bench.trained()
         await island.freeze()
-        froze, pid, life = island._froze, island.pid, island.life
+        froze, pid, life = island._orders.last_freeze, island.pid, island.life
         for _ in range(2):
-            island._froze = (999, life)
+            island._orders.last_freeze = (999, life)
             with pytest.raises(ResourceError, match="could not encode on its device: LookupError"):
                 await bench.encoder.encode(0)
-            island._froze = froze
+            island._orders.last_freeze = froze
             theta = await bench.encoder.theta()
             encoded = bench.check(await bench.encoder.encode(0), theta)
         assert (island.pid, island.life, island.failed) == (pid, life, None)
-        island._froze = (999, life)
+        island._orders.last_freeze = (999, life)
         for _ in range(2):
             with pytest.raises(ResourceError, match="could not encode on its device: LookupError"):
                 await bench.encoder.encode(0)
@@ -444,7 +444,7 @@ def test_with_a_source_that_is_gone_goes_the_limit_of_what_was_to_be_handed_over
         before = island.progress().steps
         _, known = await bench.commit(outcome, 0.1, ahead=0)
         assert not known
-        assert island._until is None
+        assert island._orders.until is None
         await until(lambda: island.progress().steps > before + 5)
 
     run(body, device)
@@ -522,7 +522,7 @@ def test_a_device_with_other_bits_or_without_room_is_told_at_the_start(
         )
 
     island = asyncio.run(trainer())
-    setup = island._setup
+    setup = island._supervisor.setup
     ready, shares = child()
     assert ready.encodes
     assert not shares

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from atoll.node.islands import process_island as module
+from atoll.node.islands import supervisor as module
 from atoll.node.islands import watchdog
 from atoll.node.islands.child import DIES_FIRST, NICENESS
 from atoll.node.islands.process_island import TrainerProcess
@@ -167,7 +167,7 @@ def test_a_step_that_takes_long_does_not_hold_up_a_freeze() -> None:
         island.revoke()
         await until(lambda: island._memory.read().ran == 0)
         await island.resume(reload=True, spent=0, outer_step=0)
-        assert not island._seen(island._counters()).ought
+        assert not island._supervisor._seen(island._tally.read()).ought
         assert (island._memory.read().begun, island._memory.read().stepping) == (0, 0)
         # The next one goes on after the freeze.
         island.lease([Span(200, 16)])
@@ -271,7 +271,7 @@ def test_it_trains_on_from_a_snapshot_and_is_moved_without_a_pause(monkeypatch: 
         # If it has begun, nobody knows what it has left.
         stop(island.pid or 0)
         counters = island._memory.read()
-        counters.moved = island._asked + 1
+        counters.moved = island._supervisor._asked + 1
         island._memory.write(counters)
         with pytest.raises(ResourceError, match="while its parameters were being moved"):
             await island.move(runs, spent=1, outer_step=3, of=snapshot)
@@ -600,7 +600,7 @@ def test_a_child_that_hangs_is_noticed_though_nobody_asks_it_anything(monkeypatc
             stopped = time.monotonic()
             await until(lambda: island.failed is not None)
             # Its last step may have been slow on a busy machine.
-            assert time.monotonic() - stopped < island._watchdog.limit + 5
+            assert time.monotonic() - stopped < island._supervisor._watchdog.limit + 5
             before = island.progress().steps
             assert before > 30
             await until(lambda count=count, before=before: (  # type: ignore[misc]

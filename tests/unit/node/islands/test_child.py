@@ -16,8 +16,8 @@ from atoll.node import data
 from atoll.node.islands import shared_memory as sharedmem
 from atoll.node.islands.channel import Grant
 from atoll.node.islands.child import Worker, lacks_room
-from atoll.node.islands.process_island import IN_VAIN, TrainerProcess
 from atoll.node.islands.shared_memory import Counters
+from atoll.node.islands.supervisor import IN_VAIN, Supervisor
 from atoll.node.models.config import DataConfig
 from atoll.node.training.microbatch import out_of_memory
 from atoll.protocol.base.errors import ResourceError
@@ -124,14 +124,14 @@ def test_a_text_that_does_not_fit_is_not_read(monkeypatch: pytest.MonkeyPatch, t
 
 
 def test_who_trains_in_vain_is_told_once_and_again_when_it_comes_back() -> None:
-    trainer, said = TrainerProcess.__new__(TrainerProcess), list[str]()
-    trainer._log, trainer._in_vain = lambda event, fields: said.append(fields["message"]), False
+    trainer, said = Supervisor.__new__(Supervisor), list[str]()
+    trainer._log, trainer._has_warned = lambda event, fields: said.append(fields["message"]), False
     for steps in (0, 1, 0, IN_VAIN, IN_VAIN + 5, 3 * IN_VAIN):
-        trainer._look_for_updates(steps)
+        trainer._warn_of_skipped_steps(steps)
     assert len(said) == 1
     assert f"the last {IN_VAIN} inner steps have changed nothing" in said[0]
     for steps in (0, IN_VAIN):
-        trainer._look_for_updates(steps)
+        trainer._warn_of_skipped_steps(steps)
     assert len(said) == 2
 
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from atoll.node.islands import process_island as module
+from atoll.node.islands import supervisor as module
 from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
 from atoll.node.training.microbatch import FIRST_TRY, LAST_TRY, NEVER, PASSED, MicroBatch, longer, out_of_memory
@@ -43,32 +43,32 @@ class Lives:
             MODEL, DataConfig(), InnerConfig.from_table({"batch": 64}), 10, 10, device="cpu",
             log=lambda event, fields: self.said.append(fields.get("message", "")),
         )  # fmt: skip
-        island._ready.set_result(None)
+        island._supervisor._ready.set_result(None)
         if trained:
             counters = island._memory.read()
             counters.stepping = 1.0
             island._memory.write(counters)
 
         async def life() -> tuple[AtollError, bool]:
-            self.sizes.append(island._setup.micro_batch or 64)
-            self.patience.append(island._setup.patience)
+            self.sizes.append(island._supervisor.setup.micro_batch or 64)
+            self.patience.append(island._supervisor.setup.patience)
             counters = island._memory.read()
             counters.trying = int(self.sizes[-1] <= self.fits)
             counters.micro_batch = self.smallest or self.sizes[-1] * (1 + counters.trying)
             counters.begun = float(self.steps)
             island._memory.write(counters)
-            island._killed = self.killed
-            island._closing = self.enough(self)
+            island._supervisor._killed = self.killed
+            island._supervisor._closing = self.enough(self)
             return FULL, True
 
         async def sleep(seconds: float) -> None:
             self.delays.append(seconds)
 
-        monkeypatch.setattr(island, "_one_life", life)
+        monkeypatch.setattr(island._supervisor, "_run_child", life)
         with monkeypatch.context() as patch:
             patch.setattr(module.asyncio, "sleep", sleep)
-            await island._lives()
-        self.gave_up = island._end.done()
+            await island._supervisor._restart_loop()
+        self.gave_up = island._supervisor._end.done()
         island._memory.close()
 
 
@@ -123,23 +123,23 @@ def test_while_there_is_no_memory_it_does_not_look_like_training(monkeypatch: py
         counters = island._memory.read()
         counters.stepping, counters.step_time, counters.micro_batch = 1.0, 0.5, 1
         island._memory.write(counters)
-        island._ready.set_result(None)
+        island._supervisor._ready.set_result(None)
         island.lease([Span(0, 40)])
-        island._training = True
+        island._orders.is_training = True
         assert not island.lacks
         assert island.progress().fields["tokens_per_s"] == 4 * 32 / 0.5
 
         async def life() -> tuple[AtollError, bool]:
-            island._failure = FULL
+            island._supervisor.failure = FULL
             return FULL, True
 
         async def sleep(seconds: float) -> None:
-            island._closing = True
+            island._supervisor._closing = True
 
-        monkeypatch.setattr(island, "_one_life", life)
+        monkeypatch.setattr(island._supervisor, "_run_child", life)
         with monkeypatch.context() as patch:
             patch.setattr(module.asyncio, "sleep", sleep)
-            await island._lives()
+            await island._supervisor._restart_loop()
 
         def waits() -> bool:
             progress = island.progress()
@@ -147,7 +147,7 @@ def test_while_there_is_no_memory_it_does_not_look_like_training(monkeypatch: py
             return bool(island.lacks)
 
         assert waits()
-        island._failure = None
+        island._supervisor.failure = None
         assert waits(), "there is a child, which has yet to show that it can train"
         island.revoke()
         assert not waits(), "it has nothing to train on, and gets that in a round"
