@@ -1,1 +1,1 @@
-"""One volunteer: command line, daemon, trainer, models and data."""
+"""The node that a volunteer runs: the command line, daemon, trainer, models and data."""

@@ -1,6 +1,6 @@
-"""What the supervisor and the trainer child tell one another: JSON lines over a socket pair.
+"""The messages between the parent and the trainer child, sent as JSON lines over a socket pair.
 
-Progress does not travel here: it is read from the shared counters (:mod:`atoll.node.islands.shared_memory`).
+Progress is not sent as a message. The parent reads it from the counters in :mod:`.shared_memory`.
 """
 
 from __future__ import annotations
@@ -14,26 +14,26 @@ from atoll.protocol.base.errors import AtollError, ResourceError
 
 
 class Coding(msgspec.Struct, frozen=True):
-    """What a child needs that encodes on its device (:class:`atoll.node.islands.device_replica.DeviceReplica`)."""
+    """The settings of a child that encodes on its device (see :class:`.device_replica.DeviceReplica`)."""
 
     must: bool
-    """Whether on any device; else on CUDA only."""
+    """Whether to encode on any device. Otherwise the child encodes only on CUDA."""
     codec: str
     decay: float | None
-    """β of the error feedback; None where there is no residual."""
+    """The decay of the error-feedback residual, or None if there is no residual."""
     chunk: int
     layers: list[list[int]]
     packing: Literal["balanced", "strided"]
 
 
 class Setup(msgspec.Struct, tag="setup", frozen=True):
-    """Parent → child, first: everything the child needs to know."""
+    """Parent → child: the first message, with the child's whole configuration."""
 
     fd: int
-    """Descriptor of the shared memory in the child."""
+    """The file descriptor of the shared memory in the child."""
     parameters: int
     frozen: bool
-    """Whether the shared memory has room for what a round averages while training goes on."""
+    """Whether the shared memory has room for a snapshot, which a round averages while training continues."""
     model: dict[str, Any]
     data: dict[str, Any]
     inner: dict[str, Any]
@@ -44,11 +44,11 @@ class Setup(msgspec.Struct, tag="setup", frozen=True):
     threads: int | None
     micro_batch: int | None
     patience: float
-    """Seconds before the child tries twice as many sequences at once."""
+    """Seconds before the child tries to double its micro-batch."""
     coding: Coding | None = None
-    """None: contributions are encoded on the host."""
+    """How to encode on the device, or None if the host encodes."""
     encoded: int = 0
-    """Bytes of the shared memory for encoded contributions."""
+    """The number of bytes of shared memory for encoded contributions."""
     cache: str | None = None
     """The data cache in the state folder."""
     is_fed: bool = False
@@ -56,69 +56,73 @@ class Setup(msgspec.Struct, tag="setup", frozen=True):
 
 
 class Grant(msgspec.Struct, tag="lease", frozen=True):
-    """Parent → child: sample units ``[start, count]`` that may be used after those granted before."""
+    """Parent → child: append sample units, as ``[start, count]`` pairs, to the lease."""
 
     spans: list[tuple[int, int]]
 
 
 class Revoke(msgspec.Struct, tag="revoke", frozen=True):
-    """Parent → child: drop what is leased; generation ``epoch`` begins."""
+    """Parent → child: drop all leased units and start lease generation ``epoch``."""
 
     epoch: int
 
 
 class Freeze(msgspec.Struct, tag="freeze", frozen=True):
-    """Parent → child: store θ, pause, answer :class:`Frozen`."""
+    """Parent → child: write the local weights to the shared memory, pause, and answer with :class:`Frozen`."""
 
     number: int
-    """Counts what is asked for; the answer repeats it."""
+    """The order's sequence number, which the answer repeats."""
     ahead: int | None = None
-    """Instead: copy θ into the shared memory's ``frozen`` and train on, for at most so many steps."""
+    """If set, copy the weights to the shared ``frozen`` array instead, and train for at most this many more steps."""
     parts: list[tuple[int, int]] | None = None
-    """Start and stop of what is to be copied; None: all of it."""
+    """The start and stop of each range to copy, or None for all weights."""
     until: int | None = None
-    """Number of steps at which to pause in any case, for the sake of a round that is in flight already."""
+    """A step count at which to pause regardless of ``ahead``, because another round is already in flight."""
     store: bool = False
-    """Whether to store θ as well."""
+    """Whether a snapshot also writes the weights to the main shared array."""
 
 
 class Move(msgspec.Struct, tag="move", frozen=True):
-    """Parent → child: change θ by the shift in ``frozen``, train on, answer :class:`Moved`. Counters:
-    see :func:`atoll.protocol.diloco.overlap.left`."""
+    """Parent → child: add the shift in ``frozen`` to the local weights, keep training, and answer with :class:`Moved`.
+
+    The counters are reduced as :func:`atoll.protocol.diloco.overlap.left` describes.
+    """
 
     number: int
     runs: list[tuple[int, int, float]]
-    """Start, stop and ``keep`` of each stretch of parameters."""
+    """The start and stop of each range, and the factor ``keep`` by which its weights are scaled first."""
     spent: float
     of: tuple[int, int, int] | None
-    """Steps, tokens and units of the snapshot that ``spent`` is a share of."""
+    """The steps, tokens and units of the snapshot of which ``spent`` is a share."""
     outer_step: int
     until: int | None = None
-    """Number of steps at which to pause, on the counters as they are before this."""
+    """The step count at which to pause, measured before this order reduces the counters."""
 
 
 class Resume(msgspec.Struct, tag="resume", frozen=True):
-    """Parent → child: lower the counters (see :class:`Move`) and train on."""
+    """Parent → child: reduce the counters as for :class:`Move`, and continue training."""
 
     number: int
     reload: bool
     outer_step: int
     until: int | None
-    """Pause again at this number of steps, the counters being lowered."""
+    """The step count at which to pause, measured after this order reduces the counters."""
     spent: float = 0.0
     of: tuple[int, int, int] | None = None
 
 
 class Commit(msgspec.Struct, tag="commit", frozen=True):
-    """Parent → child that encodes: a commit; the new g lies in the shared memory. Take it over, train on, answer
-    :class:`Moved`. See :meth:`atoll.protocol.averaging.device_encoder.Encoder.commit`."""
+    """Parent → encoding child: apply a commit, keep training, and answer with :class:`Moved`.
+
+    The new global weights are in the shared memory. See :meth:`atoll.protocol.averaging.device_encoder.Encoder.commit`.
+    """
 
     number: int
     fragment: int
     mine: list[int]
     others: list[int]
     source: int | None
-    """Number of the freeze whose x was averaged."""
+    """The number of the freeze whose contribution was averaged."""
     lost: bool
     dropped: bool
     merge: str
@@ -129,40 +133,44 @@ class Commit(msgspec.Struct, tag="commit", frozen=True):
     of: tuple[int, int, int] | None
     outer_step: int
     until: int | None
-    """As in :class:`Resume`. Without limit where the source is not at hand: then nothing is left to hand over."""
+    """As in :class:`Resume`. The limit is lifted if the child no longer has ``source``, since nothing is left to
+    contribute."""
 
 
 class Hold(msgspec.Struct, tag="hold", frozen=True):
-    """Parent → child that encodes: of all that was frozen keep these, by number, until the next commit."""
+    """Parent → encoding child: keep the weights of these freezes until the next commit, and drop all others."""
 
     numbers: list[int]
 
 
 class Place(msgspec.Struct, tag="place", frozen=True):
-    """Parent → child that encodes, before it trains: what the shared memory holds is θ and g (``params``, with e = 0),
-    or ``theta``, or ``residual`` alone. Answered by :class:`Placed`."""
+    """Parent → encoding child: load a vector from the shared memory before training, and answer with :class:`Placed`.
+
+    ``params`` sets the local and global weights and zeroes the residual. ``theta`` sets only the local weights, and
+    ``residual`` only the error-feedback residual.
+    """
 
     number: int
     what: Literal["params", "theta", "residual"]
     head: str
-    """The commit that e belongs to."""
+    """The commit that the residual belongs to."""
 
 
 class Encode(msgspec.Struct, tag="encode", frozen=True):
-    """Parent → child that encodes: write a fragment's payloads into the shared memory. Answered by :class:`Encoded`,
-    while it trains."""
+    """Parent → encoding child: encode a fragment into the shared memory without pausing training, and answer with
+    :class:`Encoded`."""
 
     number: int
     freeze: int
-    """Number of the freeze."""
+    """The number of the freeze whose weights are encoded."""
     fragment: int
     share: float
-    """What Δ is shortened to before."""
+    """The factor by which the pseudo-gradient is scaled before encoding."""
 
 
 class Read(msgspec.Struct, tag="read", frozen=True):
-    """Parent → child that encodes: write elements into the shared memory's window. Answered by :class:`Piece`, while it
-    trains."""
+    """Parent → encoding child: copy part of a vector to the shared window without pausing training, and answer with
+    :class:`Piece`."""
 
     number: int
     what: Literal["theta", "residual"]
@@ -171,27 +179,27 @@ class Read(msgspec.Struct, tag="read", frozen=True):
 
 
 class Reading(msgspec.Struct, tag="reading", frozen=True):
-    """Child → parent: torch is imported, and so many bytes of text are to be read."""
+    """Child → parent: torch is imported, and the child is about to read this many bytes of text."""
 
     bytes: int
 
 
 class Ready(msgspec.Struct, tag="ready", frozen=True):
-    """Child → parent: torch is imported, the data are loaded and checked, the device is there."""
+    """Child → parent: the data is loaded and verified, and the device is open."""
 
     device: str
     name: str
-    """The device as its maker calls it."""
+    """The device's product name."""
     threads: int
     precision: str
     micro_batch: int
     encodes: bool = False
     note: str = ""
-    """Why it does not encode, though it was asked to."""
+    """Why the child does not encode although it was asked to."""
     pageable: str = ""
-    """Why the shared memory is not page-locked, though that would pay."""
+    """Why the shared memory could not be page-locked for faster copies."""
     passed_over: str = ""
-    """Why it trains on the CPU, though there seems to be a GPU."""
+    """Why the child trains on the CPU although a GPU seems to be present."""
 
 
 class Frozen(msgspec.Struct, tag="frozen", frozen=True):
@@ -203,9 +211,9 @@ class Frozen(msgspec.Struct, tag="frozen", frozen=True):
     units: int
     drawn: int
     epoch: int
-    """Generation of leases that ``drawn`` is of."""
+    """The lease generation that ``drawn`` refers to."""
     stopped: float
-    """Seconds for which training stood still to take the copy."""
+    """Seconds for which training paused to make the copy."""
 
 
 class Moved(msgspec.Struct, tag="moved", frozen=True):
@@ -216,10 +224,10 @@ class Moved(msgspec.Struct, tag="moved", frozen=True):
     tokens: int
     units: int
     stopped: float
-    """Seconds for which training has stood still at its limit and for this, see
-    :meth:`atoll.protocol.averaging.island.Island.move`."""
+    """Seconds for which training paused at its step limit and for this order (see
+    :meth:`atoll.protocol.averaging.island.Island.move`)."""
     known: bool = True
-    """Of a commit: whether what was averaged was still there."""
+    """For a :class:`Commit`, whether the child still had the weights that were averaged."""
 
 
 class Placed(msgspec.Struct, tag="placed", frozen=True):
@@ -233,13 +241,13 @@ class Encoded(msgspec.Struct, tag="encoded", frozen=True):
 
     number: int
     sound: bool
-    """Whether x can be sent."""
+    """Whether the codec accepts every value of the contribution."""
     moved: int
-    """Bytes that crossed from the device to the host."""
+    """The number of bytes copied from the device to the host."""
     failed: str = ""
     """Why nothing was encoded."""
     crowded: bool = False
-    """Whether it was for want of memory, which leaving it to the host makes good."""
+    """Whether the device ran out of memory, which encoding on the host would avoid."""
 
 
 class Piece(msgspec.Struct, tag="piece", frozen=True):
@@ -249,23 +257,23 @@ class Piece(msgspec.Struct, tag="piece", frozen=True):
     head: str
     """The commit that the residual belongs to."""
     failed: str = ""
-    """Why nothing was read: the window holds what it held before."""
+    """Why nothing was read. The window is then unchanged."""
 
 
 class Failed(msgspec.Struct, tag="failed", frozen=True):
-    """Child → parent: the child ends for this reason."""
+    """Child → parent: the child is exiting because of this error."""
 
     kind: str
-    """Name of an :class:`~atoll.protocol.base.errors.AtollError`, or of the unexpected exception."""
+    """The class name of the :class:`~atoll.protocol.base.errors.AtollError` or unexpected exception."""
     message: str
     memory: bool = False
     """Whether memory ran out: the next child starts with a smaller micro-batch."""
     crowded: bool = False
-    """Whether it was the device's memory, which the next child has more of if it leaves encoding to the host."""
+    """Whether the next child would have more device memory if it left encoding to the host."""
 
 
 Service = Encode | Read
-"""What the child does beside training."""
+"""The requests that the child serves in a second thread while it trains."""
 ToChild = Setup | Grant | Revoke | Freeze | Move | Resume | Commit | Hold | Place | Service
 ToParent = Reading | Ready | Frozen | Moved | Placed | Encoded | Piece | Failed
 
@@ -274,7 +282,7 @@ to_parent = msgspec.json.Decoder(ToParent)
 
 
 def line(message: ToChild | ToParent) -> bytes:
-    """One message as a line."""
+    """Return a message encoded as one JSON line."""
     return msgspec.json.encode(message) + b"\n"
 
 

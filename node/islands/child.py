@@ -1,10 +1,8 @@
-"""The trainer child: ``python -m atoll.node.islands.child FD``, started by :mod:`atoll.node.islands.process_island` and
-by nobody else.
+"""The trainer child, which owns the device. :mod:`.supervisor` starts it as ``python -m atoll.node.islands.child FD``.
 
-It owns the device. One thread reads the control channel, so that the end of the parent ends the child at once even
-in the middle of a long step; the main thread trains and looks at the messages between steps, and between the parts of
-one that takes long. Where contributions are encoded here, a third thread does that, and reads what goes to the disk,
-beside training.
+One thread reads the control channel, so the child exits as soon as the parent does, even during a long step. The main
+thread trains, and handles orders between steps and between the parts of a long step. If the child encodes
+contributions, a third thread does that and reads state for checkpoints while training continues.
 """
 
 from __future__ import annotations
@@ -63,9 +61,9 @@ if TYPE_CHECKING:
     from .shared_memory import Counters
 
 SMOOTHING = 0.1
-"""Weight of the newest step in the averages of step time and loss."""
+"""The weight of the newest step in the moving averages of the step time and the loss."""
 NICENESS = 5
-"""A trainer that fills every core must not starve its own supervisor, whose silence counts as death."""
+"""The child's niceness. A busy trainer must not starve its parent, which other peers would then consider dead."""
 DIES_FIRST = 1000
 """The highest ``oom_score_adj``."""
 
@@ -73,7 +71,7 @@ DIES_FIRST = 1000
 def main() -> None:
     """Serve the control channel on the inherited descriptor until it closes."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        # Its parent's business, which still asks for what was trained: a service manager signals all of its processes.
+        # The parent handles these signals and still needs the trained weights. A service manager signals every process.
         signal.signal(number, signal.SIG_IGN)
     die_with_parent()
     die_first()
@@ -90,7 +88,7 @@ def main() -> None:
             threading.Thread(target=worker.serve, args=(services,), daemon=True).start()
         worker.run()
     except AtollError as error:
-        # what a trainer runs out of while it trains is memory; of what takes it, it can do without encoding
+        # A ResourceError during training means that memory ran out. Encoding on the host would free some.
         memory = isinstance(error, ResourceError) and worker is not None
         crowded = memory and worker is not None and worker.replica is not None
         _send(control, Failed(type(error).__name__, str(error), memory, crowded))
@@ -102,13 +100,13 @@ def main() -> None:
         _send(control, Failed("ResourceError" if memory else "RuntimeError", str(error), memory, crowded))
         if not memory:
             raise
-    # skip the interpreter's teardown: the listening thread is inside a system call
+    # Skip the interpreter's teardown, because the listening thread is inside a system call.
     sys.stderr.flush()
     os._exit(1)
 
 
 class Worker:
-    """The child's state: a learner, what is leased, and whether it may train."""
+    """The child's state: the learner, the leased sample units, and whether training is allowed."""
 
     def __init__(self, setup: Setup, control: socket.socket, inbox: queue.SimpleQueue[ToChild]) -> None:
         self.control, self.inbox = control, inbox
@@ -135,20 +133,20 @@ class Worker:
         place = choose_device(setup.device)
         use(place)
         if place.type == "cpu":
-            be_nice()  # before torch starts its threads, which are as nice as the one that does
+            be_nice()  # This must come first, because torch's threads inherit the niceness.
         source = DataConfig.from_table(setup.data)
         _send(control, Reading(size := data.size(source)))
         self.memory = SharedMemory(setup.fd, setup.parameters, frozen=setup.frozen, encoded=setup.encoded)
         if lacking := lacks_room(size, partial(data.size, source, exact=True)):
             if self.memory.read().stepping:
-                raise MemoryError  # there was room for an earlier child: it is waited for
+                raise MemoryError  # An earlier child had enough memory, so the parent waits for it to return.
             raise ResourceError(lacking)
         samples = open_samples(source, spec, Path(setup.cache) if setup.cache else None, is_fed=setup.is_fed)
         self.frozen = torch.from_numpy(self.memory.frozen) if self.memory.frozen is not None else None
         self.replica: DeviceReplica | None = None
-        """Where contributions are encoded here: what that takes."""
+        """The state needed for encoding on the device, or None if the host encodes."""
         self.loaded = False
-        """Whether θ has been taken from the shared memory."""
+        """Whether the weights have been loaded from the shared memory."""
         self.stepped = False
 
         def learner(apart: bool) -> Learner:
@@ -175,7 +173,7 @@ class Worker:
                 memory += DeviceReplica.allocate(setup.parameters, place, coding.decay)
                 self.learner = learner(True)
                 self.replica = DeviceReplica(self.learner.flat, layout, coding.codec, coding.decay, memory)
-            except RuntimeError as error:  # of which running out of memory is a kind
+            except RuntimeError as error:  # This includes running out of memory.
                 note = f"{place} has no room to encode on it: {str(error).splitlines()[0]}"
             memory.clear()
         if self.replica is None and place.type == "cuda":
@@ -187,19 +185,18 @@ class Worker:
         self.leased = 0
         self.training = False
         self.midway = False
-        """Whether a step has begun and not ended."""
+        """Whether a step is in progress."""
         self.until: int | None = None
-        """Number of steps at which training pauses while a round is in flight."""
+        """The step count at which training pauses while a round is in flight."""
         self.still: float | None = None
-        """Since when it stands still there."""
+        """The time at which training paused at that limit or for a move."""
         self.stopped = 0.0
-        """Seconds for which it has stood still since the last move, or since a snapshot before which it had no
-        limit."""
+        """Seconds for which training has paused since the last move, or since a snapshot taken without a step limit."""
         self.outer_step = 0
         self.resumed = False
-        """Whether it has been told to train in this life: what keeps it from that before is no round."""
+        """Whether this child has been told to train. Waiting before that is not attributed to rounds."""
         self.told = False
-        """Whether an order has come. Until then the parent writes the counters, and this side must not."""
+        """Whether an order has arrived. Until then, only the parent may write the counters."""
         device = self.learner.device
         name = torch.cuda.get_device_name(device) if device.type == "cuda" else "CPU"
         precision = "bfloat16" if self.learner.dtype is torch.bfloat16 else "float32"
@@ -215,13 +212,13 @@ class Worker:
         )  # fmt: skip
 
     def run(self) -> None:
-        """Train whenever allowed and leased; never returns while the parent lives."""
+        """Train whenever that is allowed and samples are leased. This never returns."""
         while True:
             self.attend()
             self.step()
 
     def attend(self) -> None:
-        """Follow all orders that have come; returns when it may train, or when one has ended the step in progress."""
+        """Handle all pending orders. Return when training may continue or an order has cancelled the current step."""
         midway = self.midway
         while self.midway == midway and not (self.inbox.empty() and self.may_step()):
             if self.inbox.empty():
@@ -229,8 +226,13 @@ class Worker:
             self.handle(self.inbox.get())
 
     def interrupt(self) -> None:
-        """Between two parts of a step, whose gradients are each of the parameters as they are then: follow the orders
-        that have come. Raises :class:`_Dropped` when the step's samples are not leased any more."""
+        """Handle pending orders between two parts of a step.
+
+        An order may change the weights. Each part's gradient is computed at the weights of that moment.
+
+        Raises:
+            _Dropped: The lease of the step's samples was revoked.
+        """
         if self.inbox.empty():
             return
         counters = self.memory.read()
@@ -239,8 +241,8 @@ class Worker:
         try:
             self.attend()
         except RuntimeError as error:
-            if out_of_memory(error):  # not of the step, which would begin again with fewer sequences at once
-                raise RuntimeError(f"memory ran out while an order was followed: {error}") from None
+            if out_of_memory(error):  # Change the type, or the learner would retry with a smaller micro-batch.
+                raise RuntimeError(f"memory ran out while handling an order: {error}") from None
             raise
         if not self.midway:
             raise _Dropped
@@ -250,7 +252,7 @@ class Worker:
         self.memory.write(counters)
 
     def may_step(self) -> bool:
-        """Whether it is told to train, has samples, and has not run as far ahead of a round as it may."""
+        """Return whether the child is resumed, has samples, and is below its step limit."""
         if not (self.training and (self.midway or self.leased >= self.batch)):
             return False
         if self.until is not None and self.memory.read().steps >= self.until:
@@ -259,7 +261,7 @@ class Worker:
         return True
 
     def rest(self) -> None:
-        """Note why no step is to be made now: a round keeps it from training, or there is nothing to train on."""
+        """Record in the counters whether the child is idle because of a round or for lack of samples."""
         if not self.told:
             return
         counters = self.memory.read()
@@ -270,7 +272,7 @@ class Worker:
         self.memory.write(counters)
 
     def hold(self) -> Counters:
-        """The counters, with a round at work on the parameters from now on."""
+        """Record that a round is pausing training, and return the counters."""
         counters = self.memory.read()
         counters.hold()
         self.memory.write(counters)
@@ -310,11 +312,11 @@ class Worker:
             self.go_on(message.until)
 
     def load(self, again: bool = False) -> None:
-        """Take θ from the shared memory, if that has not been done in this life, or has to be done again."""
+        """Load the weights from the shared memory, if this child has not done so yet or ``again`` is set."""
         from . import pinned_memory as pinned
 
         if not self.loaded:
-            # Only now has the parent allocated the rest of what this child needs.
+            # The parent has allocated these regions only after the child reported that it was ready.
             memory = self.memory
             if self.replica is not None:
                 pinned.lock([memory.window, memory.encoded], self.learner.device)
@@ -413,7 +415,7 @@ class Worker:
         _send(self.control, Placed(message.number))
 
     def serve(self, services: queue.SimpleQueue[Service]) -> None:
-        """Encode, and read what goes to the disk, beside training; never returns."""
+        """Serve requests to encode and to read state while the main thread trains. This never returns."""
         import torch
 
         assert self.replica is not None
@@ -430,7 +432,7 @@ class Worker:
                         out = window[: message.stop - message.start]
                         _send(self.control, Piece(message.number, self.replica.read(message.what, message.start, out)))
             except Exception as error:
-                # The device's memory, mostly. The parent goes on without; a thread that ended would let it wait.
+                # Usually the device is out of memory. Report it, because the parent would wait for a dead thread.
                 why = f"{type(error).__name__}: {str(error).splitlines()[0] if str(error) else ''}"
                 if isinstance(message, Encode):
                     _send(self.control, Encoded(message.number, False, 0, why, out_of_memory(error)))
@@ -438,7 +440,7 @@ class Worker:
                     _send(self.control, Piece(message.number, "", why))
 
     def draw(self) -> list[int]:
-        """The next batch of leased sample units."""
+        """Remove the next batch of sample units from the lease and return it."""
         units: list[int] = []
         while len(units) < self.batch:
             start, count = self.spans.popleft()
@@ -458,7 +460,7 @@ class Worker:
         counters.let_go()
         counters.begun = time.monotonic()
         self.learner.grow(counters.begun)
-        # If it is too much, this may be the last that is heard.
+        # Publish the size before the step, which may kill the child if it is too large.
         counters.micro_batch, counters.trying = self.learner.micro_batch, self.learner.trying
         used = time.process_time()
         memory.write(counters)
@@ -469,12 +471,12 @@ class Worker:
         except _Dropped:
             pass
         except Exception:
-            # It may have come down to less, as far as to one sequence.
+            # The learner may have reduced the micro-batch, possibly to one sequence.
             counters = memory.read()
             counters.micro_batch, counters.trying = self.learner.micro_batch, self.learner.trying
             memory.write(counters)
             raise
-        # Orders that came meanwhile may have changed them.
+        # Orders during the step may have changed the counters.
         counters, self.midway = memory.read(), False
         ran, begun = counters.ran, counters.begun
         counters.ran = counters.begun = 0.0
@@ -489,10 +491,10 @@ class Worker:
         if counters.in_vain:
             counters.skipped += 1
         else:
-            counters.tokens += self.learner.tokens_per_step  # what they changed is what others are to weigh
+            counters.tokens += self.learner.tokens_per_step  # Only steps that updated the weights count in the average.
         counters.units += len(units)
         counters.took, counters.cpu = took, time.process_time() - used
-        # An earlier child's steps tell nothing: it may have had another device.
+        # Discard the step time of an earlier child, which may have used another device.
         counters.step_time = _smooth(counters.step_time, took) if self.stepped else took
         self.stepped = True
         if loss == loss:
@@ -502,7 +504,7 @@ class Worker:
 
 
 class _Dropped(Exception):
-    """The step in progress is not to be ended."""
+    """The step in progress was cancelled."""
 
 
 def _smooth(average: float, value: float) -> float:
@@ -521,12 +523,12 @@ def _listen(
                 else:
                     inbox.put(message)
     finally:
-        # the parent is gone (or spoke nonsense): nothing here is worth keeping
+        # The parent has exited or sent an invalid message. The child holds nothing worth saving.
         os._exit(0)
 
 
 _sending = threading.Lock()
-"""Two threads answer; each line goes out whole."""
+"""Keeps the lines that two threads send from interleaving."""
 
 
 def _send(control: socket.socket, message: ToParent) -> None:
@@ -538,7 +540,8 @@ def _send(control: socket.socket, message: ToParent) -> None:
 
 
 def use(device: torch.device) -> None:
-    """Make it this thread's own: else libraries take memory of the first GPU, too, which may be another node's."""
+    """Make ``device`` this thread's current device. Otherwise libraries also allocate memory on the first GPU, which
+    another node may be using."""
     import torch
 
     if device.type == "cuda" and device.index is not None:
@@ -546,9 +549,15 @@ def use(device: torch.device) -> None:
 
 
 def lacks_room(size: int, exact: Callable[[], int]) -> str:
-    """What to say where memory does not suffice to read text of about ``size`` bytes (``exact`` finds out, which takes
-    longer); empty where it does. First its files lie there, and then the whole as well: the system would end the
-    trainer in the middle of it, time and again."""
+    """Return an error message if there is too little memory to read the text, or else an empty string.
+
+    Reading needs twice the text's size, for the files and for their concatenation. Without this check, the system would
+    kill every restarted child while it reads.
+
+    Args:
+        size: An estimate of the text's size in bytes.
+        exact: Returns the exact size, which takes longer to find.
+    """
     from .shared_memory import available
 
     free = available()
@@ -561,22 +570,25 @@ def lacks_room(size: int, exact: Callable[[], int]) -> str:
 
 
 def be_nice() -> None:
-    """Leave the cores to others first. Where autogroups are on, Linux weighs sessions against each other, and this
-    process has one of its own: then its own niceness counts for nothing, and the session's must be set."""
+    """Lower this process's CPU priority.
+
+    With autogroups, Linux schedules sessions against each other. This process has its own session, so the session's
+    niceness must be set too.
+    """
     os.nice(NICENESS)
     with contextlib.suppress(OSError), open("/proc/self/autogroup", "w") as group:
         group.write(str(NICENESS))
 
 
 def die_first() -> None:
-    """Have the kernel (Linux) end this process before any other when memory runs out: it is started again, which a
-    browser is not, nor the peer that starts it."""
+    """Make this process the first victim of Linux's out-of-memory killer. Unlike the parent or the user's other
+    programs, it is restarted automatically."""
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
         score.write(str(DIES_FIRST))
 
 
 def die_with_parent() -> None:
-    """Ask the kernel (Linux) to kill this process when its parent dies; elsewhere the closed channel does it."""
+    """Ask Linux to kill this process when its parent dies. On other systems, the closed channel ends it."""
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 

@@ -1,11 +1,11 @@
-"""All codecs but ``lowrank`` on the device where the values are, so that only encoded bytes leave a GPU.
+"""torch implementations of all codecs except ``lowrank``, so that only encoded bytes have to leave a GPU.
 
-The same bytes as :mod:`atoll.protocol.codecs` writes (docs/wire/codecs.md), from torch operations that round as IEEE
-754 demands on CPU and CUDA alike: one division, comparisons, integers. Two traps are avoided. Dividing a CUDA tensor by
-a Python number multiplies by its reciprocal, so every divisor here is a tensor on the device. And torch.compile may
-contract and reassociate, so nothing here is compiled.
+They produce the same bytes as :mod:`atoll.protocol.codecs` (docs/wire/codecs.md), using only operations that follow
+IEEE 754 on both CPU and CUDA: one division, comparisons and integer arithmetic. Every divisor is a tensor on the
+device, because dividing a CUDA tensor by a Python number multiplies by the reciprocal. Nothing is compiled, because
+torch.compile may fuse and reorder operations.
 
-What the reducer and the outer step compute stays on the CPU, in the kernels of the protocol.
+The reducer and the outer step stay on the CPU, in the protocol's kernels.
 """
 
 from __future__ import annotations
@@ -32,9 +32,16 @@ _LEVELS = [float(level) for level in INT4_LEVELS]
 
 
 def encode_rows(name: str, rows: Tensor) -> tuple[Tensor, Tensor]:
-    """Chunks of one size, float32 [count, n] and contiguous, as payloads uint8 [count, ``payload_size``], and whether
-    the codec takes all of them (a bool tensor); where not, the payloads are rubbish. Nothing here waits for the
-    device."""
+    """Encode chunks of equal size without waiting for the device.
+
+    Args:
+        name: The name of the codec.
+        rows: The chunks, contiguous float32 [count, n].
+
+    Returns:
+        The payloads, uint8 [count, payload size], and a bool tensor that says whether the codec accepts every value. If
+            it does not, the payloads are undefined.
+    """
     _supported(name)
     if rows.dtype != torch.float32 or rows.ndim != 2 or not rows.is_contiguous() or not rows.numel():
         raise ValueError(f"expected contiguous rows of float32, found {rows.dtype} of {tuple(rows.shape)}")
@@ -43,16 +50,16 @@ def encode_rows(name: str, rows: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def decode_rows(name: str, payload: Tensor, n: int) -> Tensor:
-    """What :func:`encode_rows` made, decoded again: float32 [count, n]. For own payloads: nothing is checked."""
+    """Decode the output of :func:`encode_rows` to float32 [count, n]. It is not validated, so never pass peer data."""
     _supported(name)
     _subnormals(payload)
     return _decoded(name, payload, n)
 
 
 def defect(name: str, device: torch.device) -> str:
-    """What keeps this device from encoding: an error, or other bits than the protocol's; empty when nothing does.
+    """Return why ``device`` cannot encode exactly like the protocol's codec, or an empty string if it can.
 
-    Some ten thousand values of all magnitudes are encoded and decoded there, and compared; it takes milliseconds.
+    The check encodes and decodes about ten thousand values of all magnitudes, which takes milliseconds.
     """
     codec = get_codec(name)
     try:
@@ -61,27 +68,27 @@ def defect(name: str, device: torch.device) -> str:
             payload, sound = encode_rows(name, torch.from_numpy(values.copy()).to(device))
             back = decode_rows(name, payload, n).cpu().numpy()
             if not bool(sound):
-                return f"{device} refuses to encode sound values as {name}"
+                return f"{device} rejects valid values when encoding {name}"
             for row, given, found in zip(values, payload.cpu().numpy(), back, strict=True):
                 expected, exact = bytes(codec.encode(row)), np.empty(n, np.float32)
                 codec.decode(expected, n, exact)
                 if given.tobytes() != expected:
-                    return f"{device} makes other bytes of {name} than the protocol"
+                    return f"{device} encodes {name} differently from the protocol"
                 if found.tobytes() != exact.tobytes():
-                    return f"{device} reads other values from {name} than the protocol"
+                    return f"{device} decodes {name} differently from the protocol"
             spoilt = torch.from_numpy(values.copy()).to(device)
             spoilt[-1, -1] = torch.nan
             if bool(encode_rows(name, spoilt)[1]):
-                return f"{device} takes NaN for a number to encode as {name}"
+                return f"{device} fails to reject NaN when encoding {name}"
         if device.type == "cpu" and _flushes():
             return "torch's threads flush subnormal numbers to zero; look for a library built with -ffast-math"
-    except Exception as error:  # whatever it is, the host can still encode
+    except Exception as error:  # No error is fatal, because the host can still encode.
         return f"{device} cannot encode {name}: {type(error).__name__}: {' '.join(str(error).splitlines()[:1])}"
     return ""
 
 
 def payload_size(name: str, n: int) -> int:
-    """Bytes of a payload of ``n`` values."""
+    """Return the size in bytes of a payload of ``n`` values."""
     if name == "sparse":
         return sparse_torch.payload_size(n)
     blocks = -(-n // BLOCK)
@@ -89,8 +96,8 @@ def payload_size(name: str, n: int) -> int:
 
 
 def _decoded(name: str, payload: Tensor, n: int) -> Tensor:
-    """Payloads uint8 [count, size] of ``n`` values each, as float32 [count, n]."""
-    # A view as a wider type needs an aligned beginning, which a row or a part of a buffer may lack.
+    """Decode uint8 [count, size] payloads of ``n`` values each to float32 [count, n]."""
+    # Viewing bytes as a wider type requires alignment, which a row or slice may lack, so they are cloned.
     if name == "float16":
         return payload.clone(memory_format=torch.contiguous_format).view(torch.float16).to(torch.float32)
     if name == "float32":
@@ -114,23 +121,24 @@ def _decoded(name: str, payload: Tensor, n: int) -> Tensor:
 
 
 def _encoded(name: str, chunks: Tensor) -> tuple[Tensor, Tensor]:
-    """Chunks [count, n] as payloads uint8 [count, size], and the bits of the largest magnitude (on the device)."""
+    """Return the uint8 [count, size] payloads of ``chunks``, and the bits of the largest magnitude as a device
+    tensor."""
     _subnormals(chunks)
     count, n = chunks.shape
     if name in ("float16", "float32", "sparse"):
         worst = (chunks.view(torch.int32) & 0x7FFFFFFF).amax()
         if name == "sparse":
             return sparse_torch.encode(chunks), worst
-        # What is refused by ``worst`` may become anything.
+        # Values that the caller rejects through ``worst`` may be encoded as anything.
         values = chunks.clamp(-MOST, MOST).to(torch.float16) if name == "float16" else chunks.clone()
         return values.view(torch.uint8), worst
     blocks = -(-n // BLOCK)
     rows = torch.nn.functional.pad(chunks, (0, blocks * BLOCK - n)) if n % BLOCK else chunks
     rows = rows.reshape(count, blocks, BLOCK)
-    # NaN passes a maximum of magnitudes; as integers, NaN and infinities lie above every number.
+    # Compare magnitudes as integers, because NaN and the infinities then rank above every finite number.
     worst = (rows.view(torch.int32) & 0x7FFFFFFF).amax(dim=2)
     exact = worst.view(torch.float32) / torch.full((1,), 127.0, device=chunks.device)
-    # Above the limit, bits wrap around or name NaN; the caller refuses the chunk by ``worst`` then.
+    # Above the limit, these bits overflow or denote NaN. The caller then rejects the chunk through ``worst``.
     bits = (exact.view(torch.int32) + 0xFFFF) >> 16
     scales = torch.where(bits == 0, torch.ones_like(exact), (bits << 16).view(torch.float32))
     quotients = rows / scales[:, :, None]
@@ -149,7 +157,7 @@ def _encoded(name: str, chunks: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _codes(quotients: Tensor) -> Tensor:
-    """Codes of the nearest levels, uint8; half-way, of the one nearer to zero."""
+    """Return the uint8 code of the nearest level for each value. Ties go to the level nearer to zero."""
     code = torch.zeros_like(quotients, dtype=torch.uint8)
     for low, high in itertools.pairwise(_LEVELS):
         middle = (low + high) / 2
@@ -158,22 +166,23 @@ def _codes(quotients: Tensor) -> Tensor:
 
 
 def _subnormals(tensor: Tensor) -> None:
-    # CUDA kernels of torch keep subnormals; on the CPU it is the thread's control register that decides. The threads of
-    # torch's pool took over theirs from the one that began them, and nothing reaches them since: see _flushes().
+    # torch's CUDA kernels keep subnormals. On the CPU, each thread's control register decides. torch's pool threads
+    # inherit theirs when they start and cannot be changed later, so _flushes() checks them.
     if tensor.device.type == "cpu":
         torch.set_flush_denormal(False)
         subnormals_on()
 
 
 def _flushes() -> bool:
-    """Whether any thread of torch's pool flushes subnormals. Each gets a part of so many values."""
+    """Return whether any thread of torch's pool flushes subnormals. The tensor is large enough to reach every
+    thread."""
     smallest = torch.full((torch.get_num_threads() << 16,), torch.finfo(torch.float32).tiny)
     return bool((smallest * 0.5 == 0).any())
 
 
 @functools.cache
 def _levels(device: torch.device) -> Tensor:
-    """The levels of ``int4`` on a device. A copy for each batch would make the host wait for the device."""
+    """Return the ``int4`` levels on a device, cached because each copy would make the host wait."""
     return torch.tensor(_LEVELS, dtype=torch.float32, device=device)
 
 

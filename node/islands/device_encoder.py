@@ -1,4 +1,4 @@
-"""The parent's side of encoding on the trainer's device, and whether a run allows for it."""
+"""The parent's side of encoding contributions on the trainer's device, and the check whether a run allows it."""
 
 from __future__ import annotations
 
@@ -31,34 +31,43 @@ from .watchdog import answer_within
 
 Floats = NDArray[np.float32]
 SUPPORTED = ("int8", "int4", "sparse", "float16", "float32")
-"""As :data:`.codecs_torch.SUPPORTED`, known without importing torch."""
+"""A copy of :data:`.codecs_torch.SUPPORTED` that does not need torch."""
 ENCODE_TIMEOUT = 30.0
-"""Seconds for encoding a fragment beside training, and those of ``SLOWEST``; a child that takes longer hangs, and is
-ended."""
+"""Seconds allowed for encoding a fragment during training, plus the time implied by ``SLOWEST``. A child that takes
+longer is treated as hung and killed."""
 SLOWEST = 5e6
-"""Parameters a second that any device encodes, or takes over with a commit: a core or two that others use as well."""
+"""The lowest assumed speed of encoding or applying a commit, in parameters per second: one or two shared cores."""
 MAX_FAILURES = 2
-"""Failures to encode in a row, for other reasons than memory, after which the host does it."""
+"""The number of consecutive encoding failures after which the host takes over. Running out of memory switches at once.
+"""
 READ_TIMEOUT = 10.0
-"""Seconds for one window full of what goes to the disk."""
+"""Seconds allowed for reading one window of state from the device."""
 
 
 def coding_of(manifest: Manifest, encode: str, device: str) -> tuple[Coding | None, str]:
-    """How a node encodes on its device, None for the host; and what to say about it, if anything.
+    """Decide whether a node encodes on its device.
 
-    encode: auto, host or device (:class:`atoll.node.runtime.options.NodeOptions`). Raises :class:`ConfigError` where
-    ``device`` is asked for and the run does not allow for it.
+    Args:
+        manifest: The run's manifest.
+        encode: ``auto``, ``host`` or ``device`` (see :class:`atoll.node.runtime.options.NodeOptions`).
+        device: The requested training device.
+
+    Returns:
+        The settings for the child, or None to encode on the host, and the reason if the run forces that.
+
+    Raises:
+        ConfigError: ``encode`` is ``device``, but the run does not allow it.
     """
     if encode == "host" or (encode == "auto" and device == "cpu"):
         return None, ""
     codec, rules = manifest.codec, manifest.round
     why = ""
     if codec.name not in SUPPORTED:
-        why = f"the codec {codec.name} is only encoded on the host ({', '.join(SUPPORTED)} are on both)"
+        why = f"the codec {codec.name} is only encoded on the host ({', '.join(SUPPORTED)} also work on the device)"
     elif rules.overlap and rules.merge in ("eager", "delay"):
-        why = f'with round.merge = "{rules.merge}" training goes on from a point that only the host knows'
+        why = f'with round.merge = "{rules.merge}" training continues from weights that only the host has'
     elif rules.fragments > 1 and rules.overlap * rules.fragments > rules.inner_steps:
-        why = "several rounds may be in flight at once, and a device keeps what one of them froze"
+        why = "several rounds may be in flight at once, but the device keeps the snapshot of only one"
     if why and encode == "device":
         raise ConfigError(f"--encode device: {why}; use --encode auto or host")
     if why:
@@ -70,14 +79,14 @@ def coding_of(manifest: Manifest, encode: str, device: str) -> tuple[Coding | No
 
 
 def encoded_bytes(parameters: int, fragments: int, coding: Coding) -> int:
-    """Bytes of the largest fragment's encoded contribution."""
+    """Return the size in bytes of the largest fragment's encoded contribution."""
     layout, codec = layout_of(parameters, fragments, coding), get_codec(coding.codec)
     parts = map(layout.fragment, range(layout.fragments))
     return max(sum(codec.encoded_size(part.size(i)) for i in range(part.count)) for part in parts)
 
 
 def layout_of(parameters: int, fragments: int, coding: Coding) -> ChunkLayout:
-    """How the parameters are cut."""
+    """Return the division of the parameters into fragments and chunks."""
     return make_layout(parameters, coding.chunk, coding.layers, fragments, coding.packing)
 
 
@@ -95,7 +104,7 @@ class _Trainer(Protocol):
 
 
 class TrainerEncoder(protocol.Encoder):
-    """Encoding by a :class:`.process_island.TrainerProcess`, as long as its children do it."""
+    """Encodes contributions in the child of a :class:`.process_island.TrainerProcess`."""
 
     def __init__(self, trainer: _Trainer) -> None:
         self._trainer = trainer
@@ -105,11 +114,11 @@ class TrainerEncoder(protocol.Encoder):
         self._layout = layout_of(setup.parameters, setup.fragments, setup.coding)
         self._waiting: dict[int, asyncio.Future[Encoded | Piece]] = {}
         self._window = asyncio.Lock()
-        """Held while something is fetched through the window."""
+        """Held while a vector is read through the shared memory's window."""
         self._failures = 0
-        """Of encoding, in a row."""
+        """The number of consecutive encoding failures."""
         self._last: Callable[[], protocol.Encoded | None] = lambda: None
-        """What was encoded last, as long as somebody has it."""
+        """A weak reference to the last encoded contribution."""
 
     async def begin(self, params: Floats, *, commit_id: bytes, residual: Floats | None, theta: Floats | None) -> None:
         await self._place("params", params, commit_id)
@@ -119,7 +128,7 @@ class TrainerEncoder(protocol.Encoder):
             if theta is not None:
                 await self._place("theta", theta, commit_id)
         finally:
-            # What the next child would begin with.
+            # A restarted child starts from the shared weights, so they must be the global weights again.
             await self._write(params, [slice(0, len(params))])
 
     async def encode(self, fragment: int, share: float = 1.0) -> protocol.Encoded | None:
@@ -134,7 +143,7 @@ class TrainerEncoder(protocol.Encoder):
             error = ResourceError(f"the trainer could not encode on its device: {answer.failed}")
             self._failures += 1
             if answer.crowded or self._failures >= MAX_FAILURES:
-                # Else the peer would have nothing to bring, round after round.
+                # Switch to the host, or the peer would have no contribution in any round.
                 trainer._supervisor.needs_host_encoding = True
                 await trainer._supervisor.stop_child(error)
             raise error
@@ -145,7 +154,7 @@ class TrainerEncoder(protocol.Encoder):
         ends = list(accumulate((self._codec.encoded_size(part.size(i)) for i in range(part.count)), initial=0))
 
         def payload(index: int, out: bytearray | None = None, /) -> BytesLike:
-            # A copy: what a stream still holds must not change when the next round is encoded.
+            # Copy the bytes, because a stream may still hold them when the next round is encoded.
             encoded = memory[ends[index] : ends[index + 1]]
             if out is None:
                 return encoded.tobytes()
@@ -166,7 +175,7 @@ class TrainerEncoder(protocol.Encoder):
         ahead: int | None,
     ) -> tuple[Snapshot, bool]:  # fmt: skip
         trainer, source = self._trainer, outcome.source
-        # Before anything else: whoever begins a new life from here on begins it there.
+        # Write the new global weights first, so that a restarted child starts from them.
         await self._write(params, self._layout.fragment(outcome.fragment).stretches())
         trainer._orders.outer_step = outer_step
         order = trainer._tally.spend(trainer._orders.next_number(), spent, of)
@@ -197,7 +206,7 @@ class TrainerEncoder(protocol.Encoder):
             return None
         folder = self._trainer.folder
         try:
-            # In memory it would take, at each checkpoint, what encoding on the device saves.
+            # Use a file. A copy in RAM at each checkpoint would undo the saving of encoding on the device.
             with tempfile.TemporaryFile(dir=folder) as file:
                 if not await self._read("residual", commit_id.hex(), lambda start, piece: file.write(piece.data)):
                     return None
@@ -212,14 +221,14 @@ class TrainerEncoder(protocol.Encoder):
         def take(start: int, piece: Floats) -> None:
             values[start : start + len(piece)] = piece
 
-        await self._read("theta", None, take)  # into memory: training stands still for it
+        await self._read("theta", None, take)  # Read into RAM, because training is paused meanwhile.
         if self._trainer._orders.last_freeze[1] != self._trainer.life:
-            # The next child has θ only once it is told to go on.
+            # A restarted child loads its weights only when it is resumed, so the values are invalid.
             raise ResourceError("the trainer has died since it was frozen")
         return values
 
     def end(self) -> None:
-        """The host encodes from now on: free the memory for encoded bytes, once no round sends them any more."""
+        """Free the shared memory for encoded bytes once no round is sending them. The host encodes from now on."""
         free, last = self._trainer._memory.release, self._last()
         if last is None:
             free()
@@ -229,20 +238,24 @@ class TrainerEncoder(protocol.Encoder):
     # --- messages -------------------------------------------------------------------------------------------------
 
     def answered(self, message: Encoded | Piece) -> None:
-        """The child has answered."""
+        """Deliver the child's answer to the request that is waiting for it."""
         waiting = self._waiting.get(message.number)
         if waiting is not None and not waiting.done():
             waiting.set_result(message)
 
     def died(self, failure: ResourceError) -> None:
-        """The child has ended: nothing will be answered any more."""
+        """Fail all pending requests, because the child has exited."""
         for waiting in self._waiting.values():
             if not waiting.done():
                 waiting.set_exception(failure)
 
     async def _serve(self, order: Encode | Read, limit: float) -> Encoded | Piece:
-        """Send, and wait for the answer. Raises :class:`ResourceError` when there is no child, it dies, or it does not
-        answer in time; what was to be encoded is then not to be had, and it is ended."""
+        """Send a request to the child's encoding thread and return the answer.
+
+        Raises:
+            ResourceError: There is no child, it dies, or it does not answer within ``limit`` seconds. A child that
+                times out while encoding is killed.
+        """
         trainer = self._trainer
         if trainer._supervisor.failure is not None:
             raise ResourceError(f"there is no trainer: {trainer._supervisor.failure}")
@@ -251,9 +264,9 @@ class TrainerEncoder(protocol.Encoder):
         try:
             return await answer_within(waiting, limit)
         except TimeoutError:
-            what = "encode a contribution" if isinstance(order, Encode) else "give what goes to the disk"
+            what = "encode a contribution" if isinstance(order, Encode) else "return its state for saving"
             error = ResourceError(f"the trainer did not {what} within {limit:.0f} s")
-            del self._waiting[order.number]  # nobody waits for it any more
+            del self._waiting[order.number]  # Nothing awaits this future any more.
             if isinstance(order, Encode):
                 await trainer._supervisor.stop_child(error, limit, limit)
             raise error from None
@@ -266,7 +279,7 @@ class TrainerEncoder(protocol.Encoder):
         await self._trainer._supervisor.ask(order, len(values) / SLOWEST)
 
     async def _write(self, values: Floats, parts: Sequence[slice]) -> None:
-        """Into what the next child would begin with."""
+        """Copy ``parts`` of ``values`` into the shared weights, from which a restarted child starts."""
         local = self._trainer.local
 
         def work() -> None:
@@ -279,9 +292,19 @@ class TrainerEncoder(protocol.Encoder):
     async def _read(
         self, what: Literal["theta", "residual"], head: str | None, take: Callable[[int, Floats], object]
     ) -> bool:
-        """Fetch a vector through the window: ``take`` gets, in a thread, where each piece begins and the piece. False
-        when the vector is, or becomes meanwhile, that of another head. Raises :class:`ResourceError` when the child
-        cannot give it."""
+        """Read a vector from the device, one window at a time.
+
+        Args:
+            what: The local weights (``theta``) or the error-feedback residual.
+            head: The hex id of the commit that the vector must belong to, or None for any.
+            take: Called in a thread with the offset and the values of each piece.
+
+        Returns:
+            False if the vector belongs to another commit, or comes to during the read.
+
+        Raises:
+            ResourceError: The child cannot provide the vector.
+        """
         trainer, window = self._trainer, self._trainer._memory.window
         parameters = trainer._supervisor.setup.parameters
         async with self._window:
@@ -290,7 +313,7 @@ class TrainerEncoder(protocol.Encoder):
                 piece = await self._serve(Read(trainer._orders.next_number(), what, start, stop), READ_TIMEOUT)
                 assert isinstance(piece, Piece)
                 if piece.failed:
-                    raise ResourceError(f"the trainer could not read what goes to the disk: {piece.failed}")
+                    raise ResourceError(f"the trainer could not read its state for saving: {piece.failed}")
                 if head is not None and piece.head != head:
                     return False
                 await asyncio.to_thread(take, start, window[: stop - start])

@@ -1,13 +1,13 @@
-"""What a trainer keeps on its device so that only encoded bytes leave it: g, the residual e, and what rounds froze.
+"""The state that a trainer keeps on its device so that only encoded bytes have to leave it.
 
-The same arithmetic as :class:`atoll.protocol.averaging.replica.Replica` does for a peer that encodes on the host,
-operation by operation in float32, so the bytes are the same (x = g − θ + β·e, then the codec of :mod:`.codecs_torch`).
-The outer step itself stays on the host, in the protocol's kernels: what comes back is the new g, over the way that
-parameters take to a device anyway.
+That state is the global weights, the error-feedback residual and the snapshots of rounds. A contribution is ``global −
+local + decay · residual``, encoded by :mod:`.codecs_torch`. The float32 operations match those of
+:class:`atoll.protocol.averaging.replica.Replica` one by one, so the bytes equal those encoded on the host. The outer
+step stays on the host, and the new global weights return through the shared memory.
 
-Memory beside θ, in bytes a parameter: 4 for g, 4 for e where the codec loses something, and 4 of the round's fragment
-for what is frozen, from the snapshot on where training runs ahead, else only after a void round (then the host has it
-where the device has no room).
+Per parameter, this takes 4 bytes for the global weights and, with a lossy codec, 4 for the residual. A snapshot takes 4
+bytes per parameter of the round's fragment. Without overlap, a snapshot is needed only after an aborted round, and it
+is then kept on the host if the device has no room.
 """
 
 from __future__ import annotations
@@ -26,13 +26,16 @@ from atoll.protocol.diloco.overlap import Merge, Overlap
 from . import codecs_torch
 
 PIECE = 1 << 22
-"""Elements that are worked on at a time; temporaries take about 20 bytes each, with ``sparse`` 50."""
+"""The number of elements processed at a time. Temporaries take about 20 bytes per element, or 50 with ``sparse``."""
 
 
 @dataclass(frozen=True)
 class Batch:
-    """Neighbouring chunks of one size: the elements ``start`` … ``stop`` of θ, from ``place`` on among those of the
-    fragment, and from ``byte`` on among its payloads."""
+    """Adjacent chunks of equal size.
+
+    They cover the weights from ``start`` to ``stop``. ``place`` is their offset among the fragment's elements, and
+    ``byte`` their offset in its encoded payloads.
+    """
 
     first: int
     count: int
@@ -47,11 +50,16 @@ class Batch:
 
 
 class DeviceReplica:
-    """g, e and frozen copies beside the parameters ``flat`` (float32 vector), on their device.
+    """Holds the global weights, the residual and snapshots on the same device as the local weights.
 
-    decay: β of the error feedback; None where there is no residual. memory: float32 vectors of ``flat``'s length for g
-    and, with a decay, e (:meth:`allocate`). Methods may be called from two threads: the one that trains, and one that
-    serves :meth:`encode` and :meth:`read` meanwhile.
+    Two threads may call its methods: the training thread, and one that serves :meth:`encode` and :meth:`read`.
+
+    Args:
+        flat: The local weights as a float32 vector.
+        layout: The division of the weights into fragments and chunks.
+        codec: The name of the codec.
+        decay: The decay of the error-feedback residual, or None if there is no residual.
+        memory: The vectors from :meth:`allocate`, for the global weights and, with a decay, the residual.
     """
 
     def __init__(
@@ -62,24 +70,25 @@ class DeviceReplica:
         self.residual = memory[1] if decay is not None else None
         self._decay = torch.full((1,), decay if decay is not None else 0.0, device=flat.device)
         self.head = ""
-        """Whose residual it is, a commit id in hexadecimal; empty when it is nobody's."""
+        """The hex id of the commit that the residual belongs to, or an empty string if there is none."""
         self._brought: tuple[int, Tensor | None] | None = None
-        """Number of the last freeze, and a copy of what it froze; without one it is θ, which stands still."""
+        """The number of the last freeze and its snapshot. Without a snapshot, training is paused and ``flat`` is used.
+        """
         self._fragment = 0
         self._kept: dict[int, Tensor] = {}
-        """What was frozen for void rosters, by number."""
+        """The snapshots of aborted rounds, by freeze number."""
         self._lock = threading.Lock()
 
     @staticmethod
     def allocate(parameters: int, device: torch.device, decay: float | None) -> list[Tensor]:
-        """Memory for :class:`DeviceReplica`. Raises as torch does when there is not enough."""
+        """Allocate the ``memory`` argument of the constructor. torch raises its own error if the device is full."""
         return [torch.zeros(parameters, device=device) for _ in range(1 if decay is None else 2)]
 
     # --- state --------------------------------------------------------------------------------------------------
 
     @torch.no_grad()
     def reset(self, head: str = "") -> None:
-        """θ has just become the global parameters: g is that, e is zero, nothing is frozen."""
+        """Set the global weights to the local weights, zero the residual and drop all snapshots."""
         with self._lock:
             self.params.copy_(self.flat)
             if self.residual is not None:
@@ -90,7 +99,7 @@ class DeviceReplica:
 
     @torch.no_grad()
     def place(self, what: str, values: Tensor) -> None:
-        """Take ``"residual"`` or ``"theta"`` from the host's memory."""
+        """Copy ``values`` from the host into the residual (``"residual"``) or the local weights (``"theta"``)."""
         with self._lock:
             target = self.flat if what == "theta" else self.residual
             if target is not None:
@@ -99,7 +108,8 @@ class DeviceReplica:
 
     @torch.no_grad()
     def read(self, what: str, start: int, out: Tensor) -> str:
-        """Write elements of ``"residual"`` or ``"theta"`` into ``out`` (host); whose residual it is."""
+        """Copy part of ``"residual"`` or ``"theta"`` into the host tensor ``out``, and return the residual's commit
+        id."""
         with self._lock:
             source = self.flat if what == "theta" else self.residual
             if source is None:
@@ -110,33 +120,42 @@ class DeviceReplica:
     # --- a round ------------------------------------------------------------------------------------------------
 
     def freeze(self, number: int) -> None:
-        """Training stands still: what the next round averages is θ."""
+        """Record that training is paused, so the next round uses the local weights without a copy."""
         with self._lock:
             self._brought = (number, None)
             self._settle()
 
     @torch.no_grad()
     def snapshot(self, number: int, parts: Sequence[tuple[int, int]]) -> None:
-        """Copy the stretches of θ that the next round averages; training goes on."""
+        """Copy the ranges of the local weights that the next round averages, so that training can continue."""
         with self._lock:
-            self._brought = None  # whose memory may be used again
+            self._brought = None  # Free the old snapshot first, so that its memory can be reused.
             self._brought = (number, self._copied(parts))
             self._settle()
 
     def go_on(self) -> None:
-        """Training goes on: θ is not what was frozen any more."""
+        """Record that training continues, which invalidates a freeze that has no snapshot."""
         with self._lock:
             if self._brought is not None and self._brought[1] is None:
                 self._brought = None
 
     @torch.no_grad()
     def encode(self, number: int, fragment: int, out: Tensor, share: float = 1.0) -> tuple[bool, int]:
-        """Encode the fragment as freeze ``number`` left it into ``out`` (uint8, host), chunk after chunk.
+        """Encode a fragment's contribution, chunk by chunk.
 
-        share: below 1, and with training paused, θ itself is moved before, so that Δ has that share of its length.
-        Whether every element of x can be sent (else ``out`` holds rubbish), and how many bytes crossed to the host.
-        Raises :class:`LookupError` when something else, or nothing, is frozen, and as torch does when there is no
-        memory for a single chunk either.
+        Args:
+            number: The number of the freeze whose weights are encoded.
+            fragment: The index of the fragment.
+            out: The uint8 host tensor that receives the payloads.
+            share: If below 1, the local weights are first moved so that the pseudo-gradient is scaled by this factor.
+                Training must be paused.
+
+        Returns:
+            Whether the codec accepts every value (otherwise ``out`` is undefined), and the bytes copied to the host.
+
+        Raises:
+            LookupError: ``number`` is not the current freeze, or ``share`` is below 1 for a snapshot.
+            torch.OutOfMemoryError: Not even one chunk fits on the device.
         """
         with self._lock:
             if self._brought is None or self._brought[0] != number:
@@ -151,15 +170,18 @@ class DeviceReplica:
                     self.flat[stretch].sub_(self.params[stretch]).mul_(factor).add_(self.params[stretch])
             with suppress(torch.OutOfMemoryError):
                 return self._encoded(part, values, out, PIECE)
-            # Training beside it has left room for less at a time.
+            # Training has left too little memory, so encode one chunk at a time.
             if self.flat.device.type == "cuda":
                 torch.cuda.empty_cache()
             return self._encoded(part, values, out, 1)
 
     @torch.no_grad()
     def hold(self, numbers: Sequence[int]) -> None:
-        """Keep what was frozen under these numbers until the next commit, and nothing else: in the host's memory where
-        the device has none for a copy. If there is none either, it is not kept, and :meth:`commit` says so."""
+        """Keep the weights of these freezes until the next commit, and drop all others.
+
+        A copy that does not fit on the device goes to the host. If it does not fit there either, it is dropped, and
+        :meth:`commit` reports that.
+        """
         with self._lock:
             for gone in self._kept.keys() - set(numbers):
                 del self._kept[gone]
@@ -169,7 +191,7 @@ class DeviceReplica:
             if values is None:
                 parts = [(stretch.start, stretch.stop) for stretch in self.layout.fragment(self._fragment).stretches()]
                 for place in (self.flat.device, torch.device("cpu")):
-                    with suppress(RuntimeError):  # of which running out of memory is a kind
+                    with suppress(RuntimeError):  # This includes running out of memory.
                         values = self._copied(parts, place)
                         break
             if values is not None:
@@ -181,12 +203,21 @@ class DeviceReplica:
         self, fragment: int, mine: Sequence[int], others: Sequence[int], new: Tensor, *, source: int | None,
         rule: Overlap, lost: bool, dropped: bool, head: str,
     ) -> bool:  # fmt: skip
-        """Take over g after a commit: ``new``, all parameters in the host's memory, of which this fragment is read.
+        """Apply a commit to one fragment.
 
-        mine: its chunks that were averaged with what freeze ``source`` froze: θ moves by ``rule``, and e becomes what
-        the codec lost. others: those averaged without it, where θ moves along. No source, lost, dropped: see
-        :class:`atoll.protocol.averaging.device_encoder.Outcome`. False when the source is not here, so that it was
-        lost.
+        :class:`atoll.protocol.averaging.device_encoder.Outcome` describes ``lost``, ``dropped`` and a missing source.
+
+        Args:
+            fragment: The index of the fragment.
+            mine: The chunks whose average includes this peer's contribution. Their local weights are merged by
+                ``rule``, and their residual becomes the codec's error.
+            others: The chunks averaged without this peer. Their local weights shift with the global weights.
+            new: All new global weights, on the host. Only this fragment is read.
+            source: The number of the freeze that was contributed.
+            head: The hex id of the commit.
+
+        Returns:
+            False if the weights of ``source`` are no longer available, which is handled like ``lost``.
         """
         with self._lock:
             part, known = self.layout.fragment(fragment), True
@@ -196,7 +227,7 @@ class DeviceReplica:
                 values = self._brought[1] if brought and self._brought else self._kept.get(source)
                 known = brought or values is not None
             if source is None or lost or not known:
-                # e has gone out with it, and what the codec lost of that is not known.
+                # The residual was sent with the contribution, and the codec's error on it is unknown.
                 if self.residual is not None:
                     for batch in self._batches(part, mine, PIECE):
                         self._span(self.residual, batch).zero_()
@@ -232,7 +263,10 @@ class DeviceReplica:
         return True, moved
 
     def _contribution(self, batch: Batch, values: Tensor | None) -> Tensor:
-        """x = g − θ + β·e, float32 [chunks, elements of one]. values: what was frozen; None: θ as it is."""
+        """Return ``global − local + decay · residual`` as float32 [chunks, chunk size].
+
+        ``values`` is a snapshot of the local weights, or None to use the current ones.
+        """
         theta = self._span(self.flat, batch) if values is None else self._frozen(values, batch)
         x = self._params(batch) - theta
         if self.residual is not None:
@@ -261,7 +295,7 @@ class DeviceReplica:
             self.flat[stretch].copy_(self.params[stretch])
 
     def _batches(self, part: ChunkLayout, indices: Sequence[int], at_once: int) -> Iterator[Batch]:
-        """These chunks of a fragment, in order, in batches of at most so many elements, or of one chunk."""
+        """Yield the given chunks of a fragment in order, in batches of at most ``at_once`` elements or of one chunk."""
         wanted = set(indices)
         place = byte = 0
         batch: Batch | None = None
@@ -296,7 +330,7 @@ class DeviceReplica:
         return values[batch.place : batch.place + batch.count * batch.size].to(self.flat.device)
 
     def _up(self, new: Tensor, batch: Batch) -> Tensor:
-        # From page-locked memory the host does not wait for each batch; :meth:`commit` waits for all in the end.
+        # Copies from page-locked memory are asynchronous. commit() waits for all of them at its end.
         return self._span(new, batch).to(self.flat.device, non_blocking=True)
 
     def _copied(self, parts: Sequence[tuple[int, int]], place: torch.device | None = None) -> Tensor:
@@ -311,13 +345,13 @@ class DeviceReplica:
         self._brought = None
 
     def _settle(self) -> None:
-        """Wait for the device: the other thread works on a stream of its own."""
+        """Wait for the device to finish, because the other thread uses a separate CUDA stream."""
         if self.flat.device.type == "cuda":
             torch.cuda.synchronize(self.flat.device)
 
 
 def side_stream(device: torch.device) -> Callable[[], AbstractContextManager[object]]:
-    """A context for work beside training, on a stream of its own where there are streams."""
+    """Return a factory of contexts that run work on a separate CUDA stream. On other devices they do nothing."""
     if device.type != "cuda":
         return nullcontext
     stream = torch.cuda.Stream(device)

@@ -1,7 +1,7 @@
-"""Page-locked memory: what lies in it crosses to and from a CUDA device without a detour over a buffer of the driver's.
+"""Page-locks host memory, so that copies to and from a CUDA device bypass the driver's staging buffer.
 
-Memory that another process maps too cannot come from torch's own page-locked allocator, but the CUDA runtime locks
-pages that are there already (cudaHostRegister). It does so for as long as the process lives, or until :func:`unlock`.
+Memory that is shared with another process cannot come from torch's pinned allocator, but ``cudaHostRegister`` can lock
+existing pages. They stay locked until :func:`unlock` is called or the process exits.
 """
 
 from __future__ import annotations
@@ -14,15 +14,17 @@ import torch
 from numpy.typing import NDArray
 
 PORTABLE = 1
-"""``cudaHostRegisterPortable``: for every CUDA context of the process."""
+"""``cudaHostRegisterPortable``, which locks the pages for every CUDA context of the process."""
 
 
 def lock(memory: Sequence[NDArray[Any]], device: torch.device) -> str:
-    """Page-lock these arrays, each of which begins with a page that it shares with no other, for copies to and from
-    ``device``; nothing to do where that is no CUDA device. All of their memory is allocated by it.
+    """Page-lock arrays for copies to and from ``device``. This does nothing unless it is a CUDA device.
 
-    Returns what kept it from that, empty when nothing did. Then some may be locked and others not: copies to and from
-    those take longer, and come to the same.
+    Each array must start at a page that it shares with no other. Locking allocates all of its pages.
+
+    Returns:
+        The reason for a failure, or an empty string. After a failure, some arrays may be unlocked. Copies of those are
+            slower but still correct.
     """
     if device.type != "cuda":
         return ""
@@ -31,18 +33,19 @@ def lock(memory: Sequence[NDArray[Any]], device: torch.device) -> str:
             runtime: Any = torch.cuda.cudart()
             for array in memory:
                 if not array.nbytes:
-                    continue  # which CUDA refuses
+                    continue  # CUDA refuses empty ranges.
                 error = int(runtime.cudaHostRegister(array.ctypes.data, array.nbytes, PORTABLE))
                 if error:
                     _forget_error(device)
                     return f"cudaHostRegister of {array.nbytes / 2**20:.0f} MiB gave error {error}"
-    except Exception as error:  # without it all works too, whatever it is
+    except Exception as error:  # Locking is only an optimisation, so no error is fatal.
         return f"{type(error).__name__}: {' '.join(str(error).splitlines()[:1])}"
     return ""
 
 
 def unlock(memory: Sequence[NDArray[Any]], device: torch.device) -> None:
-    """Undo :func:`lock`, before the memory is unmapped in a process that goes on. What is not locked is passed over."""
+    """Undo :func:`lock`. Call this before unmapping memory in a process that keeps running. Unlocked arrays are
+    skipped."""
     if device.type != "cuda":
         return
     with contextlib.suppress(Exception), torch.cuda.device(device):
@@ -53,6 +56,6 @@ def unlock(memory: Sequence[NDArray[Any]], device: torch.device) -> None:
 
 
 def _forget_error(device: torch.device) -> None:
-    """A call to the CUDA runtime that fails leaves its error to the thread's next kernel launch: here is one."""
+    """Launch a kernel to consume the error that a failed CUDA runtime call leaves for the thread's next launch."""
     with contextlib.suppress(RuntimeError):
         torch.zeros(1, device=device)

@@ -1,9 +1,7 @@
-"""The parent's side of the trainer: an :class:`Island` whose compute is a child process that owns the device.
+"""An :class:`Island` that trains in a child process, which owns the device.
 
-The child may die (out of memory, a driver fault, the kernel's killer) without taking the peer down: it is started
-again, with a smaller micro-batch when memory was the reason, and goes on from what ``local`` holds. Where there was
-memory once and is none now, another program has it: that is waited for. One that hangs is ended first: when it does not
-answer an order in time, or makes no step though it ought to (:mod:`.watchdog`). The parent never imports torch.
+The child can crash, run out of memory or hang without taking the peer down. :mod:`.supervisor` restarts it, and
+:mod:`.leases` holds what the next child needs to continue. The parent process never imports torch.
 """
 
 from __future__ import annotations
@@ -45,15 +43,16 @@ from .supervisor import Hooks, Log, Supervisor
 
 
 class TrainerProcess(Island):
-    """One trainer child. Make it with :meth:`start`; end it with :meth:`close`.
+    """Trains in a child process. Create it with :meth:`start` and end it with :meth:`close`.
 
-    When the child dies, ``local`` holds the last state that is known (on a CPU the parameters as its last step left
-    them, half an update included if it was killed in the middle of one; on CUDA those of the last freeze or resume) and
-    the counters tell of that state; sample units that the child had taken are never handed out again. Where it encodes
-    on its device (``encoder``) ``local`` holds the global parameters, and the counters are 0 then. If nobody asked for
-    a freeze in between, the next child just trains on. If :meth:`freeze` raised :class:`ResourceError`, the
-    island stays frozen until :meth:`resume`: the caller may write ``local`` first (``reload=True``), or freeze again
-    to take what is there.
+    When the child dies, ``local`` holds the last known weights, and the counters describe them. On a CPU, these are the
+    weights after the last step, including a partial update if the child was killed during one. On CUDA, they are the
+    weights at the last freeze or resume. If the child encodes on its device (``encoder`` is set), they are the global
+    weights, and the counters are 0. Sample units that the child had drawn are never granted again.
+
+    The next child continues training unless a freeze was requested in between. If :meth:`freeze` raised
+    :class:`ResourceError`, the island stays frozen until :meth:`resume`. The caller may overwrite ``local`` first and
+    resume with ``reload=True``, or freeze again to use the weights that survived.
     """
 
     def __init__(
@@ -75,11 +74,11 @@ class TrainerProcess(Island):
         log: Log | None = None,
         feed: Feed | None = None,
     ) -> None:
-        """Allocates the shared memory; :meth:`start` makes the child as well."""
+        """Allocate the shared memory. Use :meth:`start`, which also starts the child."""
         self.device = device
-        """As asked for; once the child is ready, the device it uses (``cpu``, ``cuda:0``)."""
+        """The requested device until the child is ready, and then the one that it uses, such as ``cuda:0``."""
         self.threads = 0
-        """Threads that the child computes with on a CPU, once it is ready."""
+        """The number of CPU threads that the child uses, once it is ready."""
         self.folder = folder
         self.encoder: TrainerEncoder | None = None
         spec = spec_of(model)
@@ -149,17 +148,29 @@ class TrainerProcess(Island):
         log: Log | None = None,
         feed: Feed | None = None,
     ) -> TrainerProcess:
-        """Start a child and wait until it is ready (2 to 10 s: it imports torch).
+        """Start a child and wait until it is ready, which takes 2 to 10 seconds because it imports torch.
 
-        inner_steps: H; rounds: of each fragment in the whole run (schedules). threads: of torch on a CPU, chosen by the
-        model's size when ``None``. overlap: whether there will be snapshots (four more bytes a parameter). coding: how
-        to encode on the device; None: on the host. several: whether rounds of several fragments may be in flight at
-        once. folder: for a nameless file in which lies what is fetched from the device to be saved; None: the system's
-        for temporary files. log: called with an event's name and fields (``warning``, ``trainer``, ``ended``).
-        feed: prepares sharded data in the background; without it, the child reads the data itself.
+        Args:
+            model: The ``[model]`` table.
+            data: The ``[data]`` table.
+            inner: The ``[inner]`` table.
+            inner_steps: The number of inner steps between two rounds of one fragment.
+            rounds: The number of rounds of each fragment in the whole run, for the learning-rate schedule.
+            device: ``auto``, ``cpu``, ``cuda`` or ``cuda:N``.
+            threads: The number of torch's CPU threads. None chooses by the size of the model.
+            micro_batch: The number of sequences in a forward pass to start with. None means the whole batch.
+            overlap: Whether snapshots will be taken. They need four more bytes per parameter.
+            fragments: The number of fragments that the model is split into.
+            coding: How to encode contributions on the device. None encodes them on the host.
+            several: Whether rounds of several fragments may be in flight at once.
+            folder: The folder for the data cache and for a temporary file that holds state read from the device. With
+                None, that file goes into the system's temporary folder.
+            log: Called with an event's name (``warning``, ``reading``, ``trainer`` or ``ended``) and fields.
+            feed: Prepares sharded data in the background. Without it, the child reads the data itself.
 
-        Raises :class:`DataError` when the data are missing or differ from the pin, :class:`ResourceError` when the
-        device is absent or there is no memory.
+        Raises:
+            DataError: The data is missing or differs from the pinned data.
+            ResourceError: The device is absent, or there is not enough memory.
         """
         self = cls(
             model,
@@ -187,7 +198,7 @@ class TrainerProcess(Island):
 
     @property
     def pid(self) -> int | None:
-        """Process id of the child, ``None`` while there is none."""
+        """The process id of the child, or None while there is no child."""
         return self._supervisor.pid
 
     @property
@@ -197,7 +208,7 @@ class TrainerProcess(Island):
 
     @property
     def failed(self) -> AtollError | None:
-        """Why the island cannot train at the moment (or, after too many restarts, ever); ``None`` while it can."""
+        """Why the island cannot train, or None while it can. After too many restarts, the failure is permanent."""
         return self._supervisor.failure
 
     @property
@@ -207,10 +218,11 @@ class TrainerProcess(Island):
         return "memory" if self._supervisor.lacks_memory else ""
 
     async def watch(self) -> None:
-        """Returns never; raises once no child will be started any more, with the reason.
+        """Wait until no further child will be started, and then raise the reason.
 
-        :class:`ResourceError` after too many restarts in a row; what the child found, if starting it again cannot help
-        (:class:`DataError` when the text is gone).
+        Raises:
+            ResourceError: The child was restarted too many times in a row.
+            AtollError: The child reported an error that a restart cannot fix, such as missing data.
         """
         raise await self._supervisor.given_up()
 
@@ -249,18 +261,18 @@ class TrainerProcess(Island):
 
     def keep(self) -> str:
         counters = self._tally.read()
-        # What a freeze has interrupted is not to be found in θ: the next life begins with its samples.
+        # A step that a freeze interrupted is not in the weights, so its samples are saved as unused.
         spans = self._leases.undrawn(self._batch if counters.ran else 0)
         return msgspec.json.encode(_Kept(counters.steps, counters.tokens, counters.units, spans)).decode()
 
     def restore(self, kept: str) -> None:
         if self._orders.count or self._leases.granted:
-            raise ValueError("a trainer that has been given orders already")
+            raise ValueError("progress can be restored only before the trainer has received any orders")
         try:
             told = msgspec.json.decode(kept, type=_Kept)
         except msgspec.MsgspecError as error:
-            raise ValueError(f"what was kept of the trainer is unreadable: {error}") from None
-        # The child writes no counters before its first order, and reads them at each.
+            raise ValueError(f"the trainer's saved progress is unreadable: {error}") from None
+        # This is safe: the child writes no counters before its first order, and rereads them at each order.
         counters = self._memory.read()
         counters.steps, counters.tokens, counters.units = told.steps, told.tokens, told.units
         self._memory.write(counters)
@@ -282,8 +294,8 @@ class TrainerProcess(Island):
         apart = self.encoder is not None
         self._orders.is_training = False
         self._orders.limit(None, 0)
-        # What lies in a device's memory is copied whole, for ``local`` to be what the counters tell of: by way of
-        # ``frozen``, beside training, unless parts of that are of other rounds in flight.
+        # Weights on a GPU are copied in full, so that ``local`` matches the counters. The copy goes through ``frozen``
+        # while training continues, unless other rounds in flight are using parts of ``frozen``.
         store = self._several and not self._shares and not apart
         only = [(part.start, part.stop) for part in parts] if self._shares or apart or store else None
         answer = await self._supervisor.ask(Freeze(self._orders.next_number(), ahead, only, until, store))
@@ -315,13 +327,13 @@ class TrainerProcess(Island):
         before = self._tally.read().steps
         order = self._tally.spend(self._orders.next_number(), spent, of)
         if self._orders.is_training:
-            # only a limit is lifted, or changed
+            # The child is already training, so only its step limit changes.
             assert not reload
             assert not spent
             self._orders.limit(until, before)
         else:
             if not self._supervisor.is_unsettled or self._shares:
-                self._tally.base = self._tally.read()  # else these may be of steps that are lost with the child
+                self._tally.base = self._tally.read()  # Otherwise they may count steps that die with the child.
             self._orders.is_training = True
             limits = [self._tally.base.steps + ahead] if ahead is not None else []
             limits += [until - (before - self._tally.base.steps)] if until is not None else []
@@ -339,15 +351,15 @@ class TrainerProcess(Island):
         try:
             answer = await self._supervisor.ask(order)
         except ResourceError as error:
-            # it may have begun all the same, and been ended for being slow
+            # The child may have started the move and then been killed for being too slow.
             if not await self._supervisor.has_exited() or self._memory.read().moved == number:
                 self._orders.is_training = False
                 raise ResourceError(f"the trainer ended while its parameters were being moved: {error}") from None
             await self._move_here(runs)
-            # What the device had learnt since died with it, whether that has been written down yet or not.
+            # Steps made on a GPU died with the child, even if the counters still show them.
             counters = self._tally.read() if self._shares else self._tally.base
             moved = Snapshot(counters.steps, counters.tokens, counters.units, self._leases.remaining())
-            # The child that died has not followed it, and no next one will be asked to: its first counters have it off.
+            # No child will receive this order again, so the parent applies its deduction.
             self._tally.spend(number, spent, of)
             self._orders.limit(until, counters.steps)
             self._orders.until = spending.lowered(until, counters.steps)
@@ -361,18 +373,20 @@ class TrainerProcess(Island):
         return Snapshot(answer.steps, answer.tokens, answer.units, self._leases.remaining(), answer.stopped)
 
     def rest(self) -> None:
-        """End the child, and with it what it takes of the device, until it is wanted again: for a run that is over.
-        Whoever asks it something before it is back is told as after a death."""
+        """Stop the child and free its device until it is needed again. This is for a run that has finished.
+
+        A request that arrives before a new child is ready fails as if the child had died.
+        """
         self._supervisor.rest()
 
     async def close(self) -> None:
-        """End the child (it holds nothing worth saving) and free the memory. Idempotent."""
+        """Kill the child, which holds nothing worth saving, and free the memory. Calling this twice is safe."""
         await self._supervisor.close()
         self._memory.close()
 
     @property
     def _shares(self) -> bool:
-        """Whether the child trains in the very memory that ``local`` is, so that this side must leave it alone."""
+        """Whether the child trains directly in ``local``, so that the parent must not write it."""
         return self.device.startswith("cpu") and self.encoder is None
 
     def _snapshot(self, answer: Frozen, stopped: float) -> Snapshot:
@@ -380,7 +394,7 @@ class TrainerProcess(Island):
         return Snapshot(answer.steps, answer.tokens, answer.units, self._leases.granted - drawn, stopped)
 
     async def _move_here(self, runs: list[Run]) -> None:
-        """Change ``local`` as the child changes its own, which is elsewhere or not there."""
+        """Apply a move to ``local`` in the parent, because the child has its own copy of the weights or is dead."""
         shift = self.frozen
         assert shift is not None
 
@@ -412,15 +426,15 @@ class TrainerProcess(Island):
 
     def _on_loss(self, counters: Counters) -> None:
         if self.encoder is not None:
-            # and with it all that the device had learnt since the last commit
+            # Everything that the device learned since the last commit is lost.
             counters.steps = counters.tokens = counters.units = 0
             self._tally.discard()
-            # It was not to outrun a round in flight by more than so much; or, with 0, to make no more of what it had
-            # to hand over, of which nothing is left.
+            # The step limit restarts from zero, to bound how far the child runs ahead of a round in flight. A limit of
+            # 0 steps ahead only protected the pending contribution, which is lost, so it is lifted.
             self._orders.until = self._orders.ahead or None
             self.life += 1
         elif not self._shares:
-            # what the device had learnt since the last freeze or resume died with it
+            # Everything that the device learned since the last freeze or resume is lost.
             counters.steps, counters.tokens, counters.units = (
                 self._tally.base.steps,
                 self._tally.base.tokens,
@@ -433,10 +447,10 @@ _Natural = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 
 
 class _Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What :meth:`TrainerProcess.keep` tells."""
+    """The progress that :meth:`TrainerProcess.keep` saves."""
 
     steps: _Natural
     tokens: _Natural
     units: _Natural
     spans: list[tuple[_Natural, _Natural]]
-    """Sample units ``[start, count]`` that are leased and not used."""
+    """The unused leased sample units, as ``[start, count]`` pairs."""

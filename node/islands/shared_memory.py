@@ -1,15 +1,15 @@
-"""Memory that the supervisor and its trainer child both see: a page of counters, then the parameters, then (for runs
-that overlap rounds and training) those that a round averages, then (for a child that encodes on its device) encoded
-contributions, and a window for what is fetched piece by piece. Of the last two kinds a child needs one; where it is
-not known yet which, they take memory once they are reserved.
+"""The memory that the parent shares with the trainer child.
 
-It is anonymous (``memfd_create``; elsewhere an unlinked, fully allocated file) and passed by descriptor, so it needs
-no room in /dev/shm, has no name to clean up, and is gone with the last process that holds it.
+It holds a page of counters and the weights. A run with overlap adds room for a snapshot. A child that encodes on its
+device instead needs a window for reading vectors piece by piece, and room for encoded contributions. If it is not yet
+known which kind of child will run, those regions are allocated only when they are reserved.
 
-The counters have one writer: the child, as long as there is one that has begun to take orders. What the parent wants
-changed goes to it as an order; only between two children does the parent write. Each write fills the one of two slots
-that is not in use and then turns to it, so the parent reads a consistent set at any time without asking, and a child
-that is stopped or killed in the middle of a write has changed nothing.
+The memory is anonymous (``memfd_create``, or else an unlinked, fully allocated file) and is passed as a descriptor. It
+needs no room in /dev/shm, has no name to clean up, and disappears with the last process that holds it.
+
+The counters have one writer. From its first order on, that is the child, and the parent sends changes as orders. The
+parent writes only between two children. Each write fills the unused one of two slots and then switches to it. The
+parent can therefore read a consistent set at any time, even if the child is stopped or killed during a write.
 """
 
 from __future__ import annotations
@@ -33,63 +33,68 @@ PAGE = 4096
 
 @dataclass
 class Counters:
-    """How far the island is. See :class:`atoll.protocol.averaging.island.Progress` for the first ones."""
+    """The trainer's progress. :class:`atoll.protocol.averaging.island.Progress` describes the first fields."""
 
     steps: int = 0
     tokens: int = 0
     units: int = 0
     epoch: int = 0
-    """Number of the leases' generation that the child works on; a revoke begins the next."""
+    """The lease generation that the child is working on. A revocation starts the next one."""
     drawn: int = 0
-    """Sample units of this generation that were taken, counted before their step begins: never taken again."""
+    """The sample units drawn in this generation. They are counted before their step starts and are never drawn again.
+    """
     micro_batch: int = 0
     trying: int = 0
-    """Whether ``micro_batch`` is a try with more than were known to fit."""
+    """Whether ``micro_batch`` is on trial, being larger than any size known to fit."""
     skipped: int = 0
-    """Steps without an update, because the gradient was not finite, since the process of the peer began. They have no
-    tokens."""
+    """The steps skipped for a non-finite gradient since the peer's process started. They add no tokens."""
     in_vain: int = 0
-    """How many of them there were since the last update."""
+    """The number of consecutive skipped steps since the last update."""
     step_time: float = 0.0
     loss: float = float("nan")
     rate: float = 0.0
-    """Factor of the learning rate in the last step."""
+    """The learning-rate factor of the last step."""
     begun: float = 0.0
-    """``time.monotonic()`` when the running step began, or went on after an interruption; 0 while there is none, and
-    while it is interrupted."""
+    """The ``time.monotonic()`` at which the current step started or resumed. It is 0 between steps and during an
+    interruption."""
     ran: float = 0.0
-    """Seconds that the running step had taken when it was last interrupted; 0 if it has not been."""
+    """Seconds that the current step had run when it was last interrupted, or 0 if it has not been."""
     took: float = 0.0
-    """Seconds of the last step."""
+    """The duration of the last step in seconds."""
     cpu: float = 0.0
-    """Processor seconds of the last step, all threads together."""
+    """The CPU seconds of the last step, summed over all threads."""
     moved: int = 0
-    """Number of the last move of the parameters that was begun: after a death in the middle nobody knows them."""
+    """The number of the last move that was started. If the child dies during a move, the weights are undefined."""
     spent: int = 0
-    """Number of the last order by which counters were lowered: what later ones take is not off them yet."""
+    """The number of the last order that reduced the counters. Later orders have not been applied yet."""
 
     stepping: float = 0.0
-    """Seconds of all steps since the process of the peer began, that which is running excepted."""
+    """The total seconds of all finished steps since the peer's process started."""
     held: float = 0.0
-    """Seconds for which rounds have kept it from training since then, the present while excepted: from a freeze to the
-    resume (one to save what it has done, and a new start at another head, are among them), at the limit of an overlap,
-    for a copy or a move of its parameters."""
+    """The total seconds for which rounds have paused training, excluding the current pause. This covers the time from a
+    freeze to the resume (also for saving progress or switching to another head), waiting at the overlap limit, and
+    copying or moving the weights."""
     held_since: float = 0.0
-    """``time.monotonic()`` when the present while began; 0 when nothing keeps it."""
+    """The ``time.monotonic()`` at which the current pause began, or 0 if there is none."""
 
     def hold(self) -> None:
-        """A round keeps it from training from now on, if none does already."""
+        """Record that a round is pausing training, unless a pause has already begun."""
         self.held_since = self.held_since or time.monotonic()
 
     def let_go(self) -> None:
-        """Nothing keeps it from training any more."""
+        """End the current pause, if any, and add its duration to ``held``."""
         if self.held_since:
             self.held += time.monotonic() - self.held_since
             self.held_since = 0.0
 
     def spend(self, number: int, share: float, of: tuple[int, int, int] | None) -> None:
-        """Take off what a commit has taken over, by order ``number``: a share of the counters, or of those of the
-        snapshot ``of`` (steps, tokens, units); see :func:`atoll.protocol.diloco.overlap.left`."""
+        """Deduct the work that a commit has absorbed (see :func:`atoll.protocol.diloco.overlap.left`).
+
+        Args:
+            number: The number of the order.
+            share: The share of the work to deduct.
+            of: The steps, tokens and units that the share refers to. None means the current counters.
+        """
         steps, tokens, units = of or (None, None, None)
         self.steps = left(self.steps, share, steps)
         self.tokens = left(self.tokens, share, tokens)
@@ -99,27 +104,32 @@ class Counters:
 
 _FIELDS = len(fields(Counters))
 SLOT = 1024
-"""Bytes of one set of counters, and of what stands before the first."""
+"""The size in bytes of one slot of counters, and of the header before the first slot."""
 
 
 WINDOW = 1 << 20
-"""Elements of the window."""
+"""The number of float32 elements in the window."""
 
 
 class SharedMemory:
-    """``parameters`` float32 elements (``array``) behind one page of counters, as many more (``frozen``) when they are
-    asked for, else None, and so many bytes of encoded contributions (``encoded``), with a window of float32 elements
-    (``window``), both empty where there are none."""
+    """A mapping of the shared memory.
+
+    Attributes:
+        array: The weights, float32 [parameters].
+        frozen: The snapshot, float32 [parameters], or None if it was not requested.
+        encoded: The bytes of an encoded contribution. It is empty if none were requested.
+        window: A float32 buffer for reading vectors from the device. It is empty if ``encoded`` is.
+    """
 
     def __init__(self, fd: int, parameters: int, *, frozen: bool = False, encoded: int = 0) -> None:
-        """Map an existing descriptor, which stays the caller's to close (the mapping lives on without it)."""
+        """Map an existing descriptor. The caller must close it, which does not affect the mapping."""
         self.fd = fd
         self._parameters, self._frozen, self._encoded = parameters, frozen, encoded
         self._reserved: bool | None = None
-        """Whether the last :meth:`reserve` was for a child that encodes; None before it."""
+        """The ``encodes`` argument of the last :meth:`reserve`, or None before the first."""
         self._map = mmap.mmap(fd, _size(parameters, frozen, encoded))
         self._writes = np.frombuffer(self._map, np.int64, 1)
-        # every counter as float64: exact for integers below 2**53
+        # Every counter is stored as float64, which is exact for integers below 2**53.
         self._slots = [np.frombuffer(self._map, np.float64, _FIELDS, SLOT * (1 + slot)) for slot in range(2)]
         self.array: NDArray[np.float32] = np.frombuffer(self._map, np.float32, parameters, PAGE)
         self.frozen: NDArray[np.float32] | None = None
@@ -134,10 +144,15 @@ class SharedMemory:
 
     @classmethod
     def create(cls, parameters: int, *, frozen: bool = False, encoded: int = 0) -> SharedMemory:
-        """New memory, zeroed and really allocated, but that with ``encoded`` only counters and parameters are: see
-        :meth:`reserve`. Raises :class:`ResourceError` when there is not enough."""
+        """Allocate zeroed shared memory.
+
+        With ``encoded``, only the counters and weights are allocated now, and :meth:`reserve` allocates the rest.
+
+        Raises:
+            ResourceError: There is not enough memory.
+        """
         size = _size(parameters, frozen, encoded)
-        # of the last two kinds a child needs one
+        # A child needs either the snapshot or the encoding regions, never both.
         _check_room(parameters, max(_size(parameters, frozen, 0), _size(parameters, False, encoded)))
         if hasattr(os, "memfd_create"):
             fd = os.memfd_create("atoll", os.MFD_CLOEXEC)
@@ -158,7 +173,8 @@ class SharedMemory:
         return memory
 
     def reserve(self, *, encodes: bool) -> None:
-        """Allocate what a child needs that encodes, or one that does not. Raises :class:`ResourceError`."""
+        """Allocate the encoding regions if the child ``encodes``, or else the snapshot. Raises
+        :class:`ResourceError`."""
         end = _size(self._parameters, self._frozen, 0)
         start = _whole_pages(end) if encodes else PAGE + 4 * self._parameters
         stop = _size(self._parameters, self._frozen, self._encoded) if encodes else end
@@ -175,7 +191,7 @@ class SharedMemory:
         self._reserved = encodes
 
     def release(self) -> None:
-        """Give back what is allocated for a child that encodes: no other will. It stays where the system cannot."""
+        """Free the encoding regions, if the system supports that. No later child may use them."""
         start = -(-_size(self._parameters, self._frozen, 0) // mmap.PAGESIZE) * mmap.PAGESIZE
         if self._encoded and start < len(self._map) and hasattr(mmap, "MADV_REMOVE"):
             with contextlib.suppress(OSError):
@@ -189,20 +205,20 @@ class SharedMemory:
 
     @property
     def writes(self) -> int:
-        """How often counters have been written: what goes up as long as their writer does something."""
+        """The number of times that the counters have been written. It rises while the child is working."""
         return int(self._writes[0])
 
     def read(self) -> Counters:
-        """A consistent set of counters: the newest that was written whole."""
+        """Return the last completely written set of counters."""
         while True:
             writes = int(self._writes[0])
             values = self._slots[writes % 2].tolist()
-            # the writer is at the other slot until the next write has ended
+            # The writer uses the other slot until its next write is complete.
             if int(self._writes[0]) == writes:
                 return Counters(*(int(v) if kind else v for kind, v in zip(_INTEGER, values, strict=True)))
 
     def close(self) -> None:
-        """Close the descriptor; the mapping goes when nobody uses ``array`` any more. Idempotent."""
+        """Close the descriptor. The mapping lives as long as its arrays do. Calling this twice is safe."""
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1
@@ -220,8 +236,8 @@ def _size(parameters: int, frozen: bool, encoded: int) -> int:
 
 
 def _check_room(parameters: int, size: int) -> None:
-    """Raise :class:`ResourceError` where there is not that much memory: asked for more than there is, the kernel would
-    wake its killer, not return an error."""
+    """Raise :class:`ResourceError` if fewer than ``size`` bytes are free. Allocating them would trigger the kernel's
+    out-of-memory killer instead of returning an error."""
     if size > (free := available()):
         raise ResourceError(
             f"no memory for {parameters} parameters: {size / 2**20:.0f} MiB are to be shared with the trainer, "
@@ -230,12 +246,12 @@ def _check_room(parameters: int, size: int) -> None:
 
 
 def available() -> float:
-    """Bytes of memory that can be had without harm, as far as the system tells."""
+    """Return the number of bytes that can safely be allocated, within the machine's and the container's limits."""
     return min(_free(), free_memory())
 
 
 def _free() -> int:
-    """Those that the machine has."""
+    """Return the machine's available memory in bytes."""
     try:
         with open("/proc/meminfo") as lines:
             for text in lines:

@@ -1,9 +1,9 @@
-"""``sparse`` on the device where the values are: the bytes of :mod:`atoll.protocol.codecs.sparse`, as
-:mod:`.codecs_torch` makes those of the other codecs (docs/wire/codecs.md).
+"""A torch implementation of :mod:`atoll.protocol.codecs.sparse` that produces the same bytes (docs/wire/codecs.md).
 
-What makes it come out alike everywhere: the kept values are the largest of 64-bit keys of which no two are equal, so it
-does not matter how a device finds them; the sums behind the two magnitudes are added one after the other, for all
-stretches at once, since a device adds up in any order; all else is integers and single float32 or float64 operations.
+The result is the same on every device. The kept values are chosen by unique 64-bit keys, so the selection algorithm
+does not matter. The sums behind the two magnitudes are accumulated one term at a time, for all stretches in parallel,
+because a device's own reduction may add in any order. Everything else is integer arithmetic or single float32 and
+float64 operations.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from torch import Tensor
 from atoll.protocol.codecs.sparse import KEPT, STRETCH
 
 PER_KEPT = STRETCH // KEPT
-"""Values that compete for one to be kept."""
+"""One in this many values is kept."""
 
 
 def encode(rows: Tensor) -> Tensor:
-    """Chunks float32 [count, n], contiguous, as payloads uint8 [count, size]. Rubbish, but no failure, where a value is
-    not finite."""
+    """Encode contiguous float32 [count, n] chunks as uint8 [count, size]. Non-finite values give undefined bytes, not
+    an error."""
     return torch.cat([_records(part).view(len(rows), -1) for part in _stretches(rows)], dim=1)
 
 
 def decode(payload: Tensor, n: int) -> Tensor:
-    """What :func:`encode` made of ``n`` values a chunk: float32 [count, n]. Nothing is checked."""
+    """Decode the output of :func:`encode` to float32 [count, n], without validating it."""
     count, whole, rest = len(payload), *divmod(n, STRETCH)
     at, parts = whole * _size(STRETCH), []
     if whole:
@@ -35,7 +35,7 @@ def decode(payload: Tensor, n: int) -> Tensor:
 
 
 def payload_size(n: int) -> int:
-    """Bytes of a payload of ``n`` values."""
+    """Return the size in bytes of a payload of ``n`` values."""
     whole, rest = divmod(n, STRETCH)
     return whole * _size(STRETCH) + (_size(rest) if rest else 0)
 
@@ -45,23 +45,23 @@ def _kept(m: int) -> int:
 
 
 def _size(m: int) -> int:
-    """Bytes of the record of a stretch of m values."""
+    """Return the size in bytes of the record for a stretch of ``m`` values."""
     return 2 + (3 * _kept(m) + 1) // 2 + (_kept(m) + 3) // 4
 
 
 def _stretches(rows: Tensor) -> list[Tensor]:
-    """All whole stretches of all chunks, float32 [number, 4096], and what is left of each chunk."""
+    """Split chunks into their whole stretches, float32 [number, 4096], and the remainder of each chunk."""
     whole = rows.shape[1] // STRETCH * STRETCH
     parts = [rows[:, :whole].reshape(-1, STRETCH), rows[:, whole:]]
     return [part for part in parts if part.numel()]
 
 
 def _records(values: Tensor) -> Tensor:
-    """The records of stretches [number, m], uint8 [number, size]."""
+    """Encode stretches [number, m] as records, uint8 [number, size]."""
     number, m = values.shape
     device, k = values.device, _kept(m)
     bits = values.contiguous().view(torch.int32)
-    # Magnitude first, then the lower index.
+    # Rank by magnitude, and break ties in favour of the lower index.
     keys = (bits & 0x7FFFFFFF).to(torch.int64) << 12
     keys |= torch.arange(STRETCH - 1, STRETCH - 1 - m, -1, device=device)
     top = keys.topk(k, dim=1, sorted=True).values
@@ -76,11 +76,11 @@ def _records(values: Tensor) -> Tensor:
     counts = torch.arange(1, k + 1, dtype=torch.float64, device=device)
     scores = sums * sums / counts
     rest = total[:, None] - sums
-    # With all in the large group nothing is added, whatever 0 / 0 may be.
+    # The last split puts every value into the large group. It is skipped, because its term would be 0 / 0.
     scores[:, : k - 1] += (rest * rest)[:, : k - 1] / (k - counts)[: k - 1]
     split = torch.arange(k, device=device).expand(number, k)
     split = torch.where(scores == scores.amax(dim=1, keepdim=True), split, k).amin(dim=1)
-    split = split.clamp(max=k - 1)[:, None]  # there is none where a value is not finite
+    split = split.clamp(max=k - 1)[:, None]  # No split matches if a value is not finite.
     above, large_ones = sums.gather(1, split)[:, 0], counts[split[:, 0]]
 
     raw = (above / large_ones).to(torch.float32).view(torch.int32)
@@ -103,7 +103,7 @@ def _records(values: Tensor) -> Tensor:
 
 
 def _values(records: Tensor, m: int) -> Tensor:
-    """The stretches [number, m] of records."""
+    """Decode records to stretches [number, m]."""
     number, k, device = len(records), _kept(m), records.device
     octets = records.to(torch.int32)
     word, code_at = octets[:, 0] | octets[:, 1] << 8, 2 + (3 * k + 1) // 2
@@ -119,11 +119,12 @@ def _values(records: Tensor, m: int) -> Tensor:
 
 
 def _shifts(device: torch.device) -> Tensor:
-    """Where the four codes of an octet begin. Counted out there: the host would wait for a copy of its own."""
+    """Return the bit offsets of the four codes in a byte. They are made on the device, because a copy would block the
+    host."""
     return torch.arange(0, 8, 2, dtype=torch.int32, device=device)
 
 
 def _padded(values: Tensor, times: int) -> Tensor:
-    """With zeros up to a whole number of so many columns."""
+    """Pad ``values`` with zeros to a multiple of ``times`` columns."""
     missing = -values.shape[1] % times
     return torch.nn.functional.pad(values, (0, missing)) if missing else values

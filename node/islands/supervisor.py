@@ -49,27 +49,27 @@ Log = Callable[[str, dict[str, Any]], None]
 Answer = Frozen | Moved | Placed
 
 START_TIMEOUT = 120.0
-"""Seconds from the start of a child until it is ready: imports, data, device. More for much text:"""
+"""Seconds that a child has to import its libraries, read its data and open its device. Large inputs add to this."""
 SLOWEST_READ = 10e6
-"""Bytes a second at which text is read, checked and cut up at least."""
+"""The lowest assumed speed of reading, verifying and splitting text, in bytes per second."""
 TOLD_FROM = 1 << 28
-"""Bytes of text that take long enough to be worth a word."""
+"""The size of a text, in bytes, from which the user is told that it is being read."""
 FREEZE_TIMEOUT = 10.0
-"""Seconds that a freeze may take beyond ``FREEZE_STEPS`` inner steps. It waits for the end of a short one."""
+"""Seconds that a freeze may take on top of ``FREEZE_STEPS`` inner steps. A freeze waits for a short step to end."""
 FREEZE_STEPS = 4
 CLOSE_TIMEOUT = 5.0
 IN_VAIN = 20
-"""Inner steps in a row without an update, after which the user is told. One now and then is nothing unusual."""
+"""The number of consecutive skipped inner steps that triggers a warning. An occasional one is normal."""
 MAX_RESTARTS = 5
-"""Restarts in a row; a child that lived ``HEALTHY`` seconds begins a new row. Deaths that a smaller micro-batch may
-help against do not count, nor does memory that is gone after a child has trained."""
+"""The most consecutive restarts. The count resets after a child has lived for ``HEALTHY`` seconds. A death does not
+count if a smaller micro-batch may help, or if memory ran out after some child had trained."""
 HEALTHY = 600.0
 RESTART_DELAY = 0.5
-"""Seconds before the first restart, doubled each time, so that a child that dies at once does not eat a core."""
+"""Seconds before the first restart. The delay doubles each time, so that a crash loop does not occupy a core."""
 LONGEST_DELAY = 300.0
-"""Seconds between two looks whether there is memory again, at most."""
+"""The longest delay between two attempts to start a child during a memory shortage, in seconds."""
 STDERR_TAIL = 4000
-"""Characters of the child's last words that are kept for the log."""
+"""The number of bytes at the end of the child's standard error that are kept for the log."""
 
 
 class Hooks(NamedTuple):
@@ -171,7 +171,7 @@ class Supervisor:
 
     @property
     def pid(self) -> int | None:
-        """Process id of the child, ``None`` while there is none."""
+        """The process id of the child, or None while there is no child."""
         return self._process.pid if self._process is not None else None
 
     @property
@@ -195,15 +195,14 @@ class Supervisor:
         return await asyncio.shield(self._end)
 
     def rest(self) -> None:
-        """End the child, and with it what it takes of the device, until it is wanted again: for a run that is over.
-        Whoever asks it something before it is back is told as after a death."""
+        """Kill the child, and start no other until ``wanted`` is set again."""
         self._orders.is_training = False
         self.wanted.clear()
         if self.failure is None:
             self._end_at_once(ResourceError("the run is over, and the trainer has ended"), 0.0, 0.0)
 
     async def close(self) -> None:
-        """End the child (it holds nothing worth saving) and free the memory. Idempotent."""
+        """Kill the child and stop supervising. Calling this twice is safe."""
         self._closing = True
         self._orders.is_training = False
         if self.failure is None:
@@ -212,23 +211,31 @@ class Supervisor:
         if self._supervision is not None:
             task, self._supervision = self._supervision, None
             task.cancel()
-            # not the caller's wait: after SIGKILL only a driver stuck in the kernel can last longer
+            # After SIGKILL, only a driver that is stuck in the kernel takes longer, and the caller should not wait for
+            # it.
             await asyncio.wait({task}, timeout=CLOSE_TIMEOUT)
 
     async def ask(self, order: Freeze | Move | Commit | Place, more: float = 0.0) -> Answer:
-        """Send, and wait for the answer. Raises :class:`ResourceError` when there is no child, it dies, or it does not
-        answer in time: then it is ended. more: seconds that it may take beyond what a freeze may."""
+        """Send an order and return the child's answer.
+
+        Args:
+            order: The order.
+            more: Seconds that the order may take on top of the time allowed for a freeze.
+
+        Raises:
+            ResourceError: There is no child, it dies, or it does not answer in time and is killed.
+        """
         self.wanted.set()
         if self.failure is not None:
             await self._wait_settled()
-            raise _gone(self.failure or ResourceError("it is being started again"))
+            raise _gone(self.failure or ResourceError("it is being restarted"))
         counters = self._memory.read()
         step = counters.step_time
         running = time.monotonic() - counters.begun if counters.begun else 0.0
         if counters.stepping > self._stepped_before:
             limit = FREEZE_TIMEOUT + FREEZE_STEPS * step + more
         else:
-            # How long a step takes is not known of this child; the one before may have had a GPU.
+            # This child's step time is unknown. The previous child may have had a GPU.
             limit = max(self._watchdog.limit, FREEZE_TIMEOUT + running) + more
         self._answer, self._asked = asyncio.get_running_loop().create_future(), order.number
         self.send(order)
@@ -238,44 +245,51 @@ class Supervisor:
             error = ResourceError(
                 f"the trainer did not answer a {type(order).__name__.lower()} within {limit:.0f} s (a step takes "
                 f"{step:.2f} s); "
-                "it was ended and is being started again"
+                "it was killed and is being restarted"
             )
-            self._answer = None  # nobody waits for it any more
+            self._answer = None  # Nothing awaits this future any more.
             await self.stop_child(error, limit, limit)
             raise error from None
         finally:
             self._answer = None
 
     async def stop_child(self, why: ResourceError, hung: float = 0.0, limit: float = 0.0) -> None:
-        """End a child that is of no use any more; the next one is started. Waits a while for what it leaves behind to
-        be known, since by that goes what the next one may do. hung, limit: as in :meth:`_end_at_once`."""
+        """Kill the child so that it is restarted, and wait briefly until its losses are accounted for.
+
+        The next child's orders depend on those losses. The arguments are those of :meth:`_end_at_once`.
+        """
         self._end_at_once(why, hung, limit)
         await self._wait_settled()
 
     @property
     def is_unsettled(self) -> bool:
-        """Whether a child was ended and what it leaves behind is not known yet."""
+        """Whether a child was killed and the leases and counters do not reflect that yet."""
         return self._ended_here is not None and not self._settled.is_set()
 
     async def _wait_settled(self) -> None:
-        """Wait a while, if a child was ended, for what it leaves behind to be known."""
+        """Wait up to ``CLOSE_TIMEOUT`` seconds for the leases and counters to reflect a killed child."""
         if self.is_unsettled:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(CLOSE_TIMEOUT):
                     await self._settled.wait()
 
     def _end_at_once(self, why: ResourceError, hung: float, limit: float) -> None:
-        """End a child. hung: seconds for which it was silent, if that is the reason, else 0; limit: those that it might
-        have been."""
+        """Kill the child without waiting for it.
+
+        Args:
+            why: The reason to report.
+            hung: Seconds for which the child was silent, or 0 if it is killed for another reason.
+            limit: Seconds of silence that were allowed.
+        """
         self.failure = self._ended_here = why
         self._hung, self._patience = hung, limit
         self._settled.clear()
         self._kill()
         if self._writer is not None:
-            self._writer.transport.abort()  # one that the kernel does not let go keeps its end of the channel open
+            self._writer.transport.abort()  # A child that is stuck in the kernel would keep the channel open.
 
     def _seen(self, counters: Counters) -> Seen:
-        """What the watchdog is to know of the child. ``counters``: with everything off that it was told to take off."""
+        """Return the watchdog's view of the child. ``counters`` must include the pending deductions."""
         usable = self._leases.usable()
         ought = (
             self._orders.is_training
@@ -287,18 +301,18 @@ class Supervisor:
         return Seen(self._memory.writes, ought, counters.stepping, counters.took)
 
     def _warn_of_skipped_steps(self, steps: int) -> None:
-        """Say, once each time, that the child trains in vain. steps: that it has made since its last update."""
+        """Warn once per series when the child has skipped many consecutive ``steps``."""
         if steps >= IN_VAIN and not self._has_warned:
             message = (
-                f"the last {steps} inner steps have changed nothing, since their gradients were not finite: this node "
-                "brings nothing to the run. If others of the run say so, too, its learning rate is too high; else this "
-                "device computes wrongly: start the node again, with --device cpu if that does not help"
+                f"the last {steps} inner steps have changed nothing because their gradients were not finite, so this "
+                "node contributes nothing. If other nodes report this too, the run's learning rate is too high. "
+                "Otherwise this device is faulty: restart the node, with --device cpu if that does not help"
             )
             self._log("warning", {"message": message})
         self._has_warned = steps >= IN_VAIN
 
     def _look(self) -> None:
-        """End the child if it hangs; else look again in a while. By a timer: a task would cost twice as much."""
+        """Kill the child if it hangs, or schedule the next check. A timer costs half as much as a task would."""
         self._look_timer = None
         process = self._process
         if process is None or self.failure is not None:
@@ -308,25 +322,25 @@ class Supervisor:
         limit = dog.limit
         self._warn_of_skipped_steps(counters.in_vain)
         if dog.look(loop.time(), self._seen(counters), lambda: share_of(process.pid)):
-            since = f", since the longest of the last ones took {dog.longest:.2f} s" if dog.longest else ""
+            since = f", because its longest recent step took {dog.longest:.2f} s" if dog.longest else ""
             error = ResourceError(
-                f"the trainer has made no step for {dog.silent:.0f} s, though it ought to; {limit:.0f} s are allowed"
-                f"{since}. It hangs: it was ended and is being started again"
+                f"the trainer has made no step for {dog.silent:.0f} s while it should be training; the limit is "
+                f"{limit:.0f} s{since}. It hangs, so it was killed and is being restarted"
             )
             self._end_at_once(error, dog.silent, limit)
         else:
             self._look_timer = loop.call_later(LOOK, self._look)
 
     def _warn_not_gone(self) -> None:
-        """A child that was killed is still there."""
+        """Warn that a killed child has not exited."""
         message = (
-            f"the trainer was killed {CLOSE_TIMEOUT:.0f} s ago and has not ended: as a rule a driver holds it in the "
-            "kernel; no other is started until it has. If it stays so, restart the machine"
+            f"the trainer was killed {CLOSE_TIMEOUT:.0f} s ago but has not exited, usually because a driver is "
+            "stuck in the kernel. No new trainer starts until it exits; if this persists, restart the machine"
         )
         self._log("warning", {"message": message})
 
     async def has_exited(self) -> bool:
-        """Whether a child that is being ended is really gone, so that it writes no more; waits for that a while."""
+        """Wait briefly for a killed child to exit. Return False if it may still write to the shared memory."""
         process = self._process
         if process is None or self._ended_here is None:
             return True
@@ -338,7 +352,7 @@ class Supervisor:
         return True
 
     def send(self, message: ToChild) -> None:
-        """Send, if there is a child that listens; a child that is started later is told the state as a whole."""
+        """Send a message if a child is connected. A later child receives the whole state when it starts."""
         if self._writer is not None and self.failure is None:
             self._writer.write(line(message))
 
@@ -349,10 +363,10 @@ class Supervisor:
                 os.kill(self._process.pid, signal.SIGKILL)
 
     async def _supervise(self) -> None:
-        """Start the child, and again when it ends, until closed or given up."""
+        """Run the restart loop until the supervisor is closed or gives up."""
         try:
             await self._restart_loop()
-        except Exception as error:  # a defect; who waits for the trainer would wait for ever
+        except Exception as error:  # This is a bug. Report it, or the callers would wait forever.
             if not self._ready.done():
                 self._ready.set_exception(error)
                 self._ready.exception()
@@ -377,7 +391,7 @@ class Supervisor:
                 self._after_death()
                 continue
             if not self._ready.done() and not memory and not self.needs_host_encoding:
-                self._give_up(failure)  # what it has found when it began, it would find again
+                self._give_up(failure)  # A restart would hit the same start-up error.
                 return
             lived = time.monotonic() - began
             if lived > HEALTHY:
@@ -387,7 +401,7 @@ class Supervisor:
             memory = memory and not self.needs_host_encoding
             smaller = memory and self._shrink(stepping)
             if self._killed and self._device.startswith("cpu"):
-                # To try more would call the kernel's killer again, and it may choose another program.
+                # A larger micro-batch would trigger the out-of-memory killer again, which may pick another program.
                 self._change(patience=NEVER)
             trained = self._memory.read().stepping
             wait = memory and not smaller and trained > 0
@@ -409,16 +423,21 @@ class Supervisor:
             delay = min(RESTART_DELAY * 2 ** min(short if wait else max(counted - 1, 0), 30), LONGEST_DELAY)
             if wait:
                 message = (
-                    f"there is no memory for the trainer on {self._device} now, though there was: another program may "
-                    f"use it. The node goes on without training, and tries again in {delay:.0f} s"
+                    f"there is no memory for the trainer on {self._device} any more; another program may be "
+                    f"using it. The node continues without training and tries again in {delay:.0f} s"
                 )
                 self._log("warning", {"message": message})
             await asyncio.sleep(delay)
 
     def _shrink(self, stepping: float) -> bool:
-        """A child died for want of memory: let the next one begin with half as many sequences at once. False: that
-        would not help, for this one had come down to a single one, or to no step at all. stepping: the counter as it
-        found it."""
+        """Halve the micro-batch for the next child after one has run out of memory.
+
+        Args:
+            stepping: The ``stepping`` counter when the dead child started.
+
+        Returns:
+            False if halving cannot help, because the child was down to one sequence or never began a step.
+        """
         counters = self._memory.read()
         began = self.setup.micro_batch or self._batch
         size = counters.micro_batch or began
@@ -427,16 +446,16 @@ class Supervisor:
         patience = self.setup.patience
         if counters.trying:
             patience = longer(patience)
-        elif size > began:  # a try had succeeded
+        elif size > began:  # A larger micro-batch had worked.
             patience = FIRST_TRY
         self._change(micro_batch=size // 2, patience=patience)
-        # The next one may not live long enough to say it.
+        # The next child may die before it publishes its micro-batch size.
         counters.micro_batch = size // 2
         self._memory.write(counters)
         return True
 
     async def _run_child(self) -> tuple[AtollError, bool]:
-        """Run one child to its end; why it ended, and whether memory was the reason."""
+        """Run one child until it exits. Return the reason, and whether it ran out of memory."""
         self._ended_here, self._hung, self._killed = None, 0.0, False
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
@@ -495,7 +514,7 @@ class Supervisor:
                     else:
                         reported = message
         except TimeoutError:
-            of = f" of finding {text_size / 1e9:.1f} GB of text to read" if text_size else ""
+            of = f" of starting to read {text_size / 1e9:.1f} GB of text" if text_size else ""
             reported = Failed("ResourceError", f"the trainer was not ready within {patience:.0f} s{of}")
         except ConnectionError:
             pass
@@ -506,7 +525,7 @@ class Supervisor:
             self._kill()
             writer.close()
             not_gone = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT, self._warn_not_gone)
-            # the end of the channel comes before the exit code; cancellation must not leave a zombie
+            # The channel closes before the exit code arrives. Cancellation must not leave a zombie.
             try:
                 await asyncio.shield(asyncio.gather(process.wait(), stderr))
             finally:
@@ -520,26 +539,26 @@ class Supervisor:
         if self._answer is not None and not self._answer.done():
             self._answer.set_exception(_gone(failure))
         self._hooks.on_exit(_gone(failure))
-        # the kernel's killer, that is, when it was not this side
+        # A SIGKILL that the supervisor did not send is attributed to the kernel's out-of-memory killer.
         self._killed = process.returncode == -signal.SIGKILL and self._ended_here is None and reported is None
         return failure, reported.memory if reported is not None else self._killed
 
     def _begin(self, ready: Ready, writer: asyncio.StreamWriter) -> None:
-        """The child is ready: tell it the state, and let it train if it should."""
+        """Send the current state to a child that has become ready, and resume training if it was running."""
         self._device = ready.device
         self.ready_since = self.ready_since or time.monotonic()
         self._hooks.on_ready(ready)
         if not ready.encodes and self.setup.coding is not None:
             self._encode_on_host(ready.note)
         if ready.passed_over:
-            self._log("warning", {"message": f"training on the CPU, for the GPU cannot be used: {ready.passed_over}"})
+            self._log("warning", {"message": f"training on the CPU because the GPU is unusable: {ready.passed_over}"})
         if ready.pageable:
-            message = f"copies between {ready.device} and this machine's memory take longer, it is not page-locked: "
+            message = f"copies to and from {ready.device} are slower because host memory could not be page-locked: "
             self._log("warning", {"message": message + ready.pageable})
-        # it writes nothing before its first order
+        # The parent may still write the counters, because the child does not before its first order.
         self._tally.settle()
         counters = self._memory.read()
-        # a revoke while there was no child was heard by none
+        # The child has missed any revocation that happened before it started.
         counters.epoch, counters.drawn = self._leases.epoch, 0
         counters.micro_batch = ready.micro_batch
         self._memory.write(counters)
@@ -570,14 +589,14 @@ class Supervisor:
             self.rest()
 
     def _encode_on_host(self, why: str) -> None:
-        """From the next child on, nothing is encoded on the device. why: empty when nobody had asked for it."""
+        """Make all later children leave encoding to the host. A non-empty ``why`` is logged as a warning."""
         self.needs_host_encoding = False
         if self.setup.coding is not None and why:
             self._log("warning", {"message": f"contributions are encoded on the host, not on the device: {why}"})
         self._change(coding=None)
 
     def _after_death(self) -> None:
-        """Make spans and counters tell of what ``local`` holds now. There is no child at this moment."""
+        """Update the leases and counters to match the weights that survived. No child is running."""
         counters = self._memory.read()
         self._leases.restart()
         self._hooks.on_loss(counters)
@@ -589,9 +608,9 @@ class Supervisor:
         self._settled.set()
 
     def _log_loss(self, failure: AtollError, before: Counters) -> None:
-        """Say what went with a child. before: the counters as it left them; now they tell of what ``local`` holds."""
+        """Log the work that was lost with a child. ``before`` holds the counters as the child left them."""
         now = self._memory.read()
-        # the step that was cut off has taken its samples, and is in no counter
+        # The interrupted step drew its samples but appears in no counter.
         cut = self._batch if before.begun or before.ran else 0
         fields: dict[str, Any] = {"reason": str(failure), "hung": self._hung > 0}
         if self._hung:
@@ -613,7 +632,7 @@ class Supervisor:
         self.failure = failure
         if not self._ready.done():
             self._ready.set_exception(failure)
-            # start() may have been cancelled, and then nobody asks
+            # Mark the exception as retrieved, in case start() was cancelled.
             self._ready.exception()
         elif not self._end.done():
             self._log("warning", {"message": f"giving up: {failure}"})
@@ -621,7 +640,7 @@ class Supervisor:
 
 
 async def _tail(stream: asyncio.StreamReader | None) -> str:
-    """The last of what a stream says, read to its end so that its writer never blocks."""
+    """Return the end of a stream's output. The whole stream is read, so that its writer never blocks."""
     assert stream is not None
     kept = b""
     while data := await stream.read(1 << 16):
@@ -630,14 +649,14 @@ async def _tail(stream: asyncio.StreamReader | None) -> str:
 
 
 def _gone(failure: AtollError) -> ResourceError:
-    """The failure as what :meth:`Island.freeze` may raise: whatever it was, there is no trainer now."""
+    """Return ``failure`` as a :class:`ResourceError`, which is the error that :meth:`Island.freeze` may raise."""
     return failure if isinstance(failure, ResourceError) else ResourceError(f"there is no trainer: {failure}")
 
 
 def _reason(reported: Failed | None, code: int | None, words: str) -> AtollError:
-    """The error that says why a child ended: its own report, or how it died and what it said last."""
+    """Return why a child ended: its own report, or else its exit status and last line of standard error."""
     if reported is not None:
         return error_named(reported.kind, reported.message)
     how = f"was ended by {signal.Signals(-code).name}" if code is not None and code < 0 else f"ended with code {code}"
-    said = f"; it said last: {words.splitlines()[-1]}" if words else ""
+    said = f"; its last output was: {words.splitlines()[-1]}" if words else ""
     return ResourceError(f"the trainer {how}{said}")

@@ -1,9 +1,9 @@
-"""Notices a trainer child that hangs: it ought to train, and makes no step.
+"""Detects a trainer child that hangs: it should be training but makes no step.
 
-A child that dies closes its channel. One that is stopped, deadlocked, or waits for a device that answers no more says
-nothing, and its peer never becomes ready; where the run needs that peer for a quorum, the run stands still. What the
-child writes into the shared counters at each step is its sign of life. The limit on its silence follows from the
-longest of its recent steps, so nobody has to set it.
+A child that dies closes its channel. A child that is stopped, deadlocked or waiting for an unresponsive device gives no
+such signal. Its peer never becomes ready, which stalls a run that needs the peer for a quorum. The child's writes to
+the shared counters serve as its heartbeat. The allowed silence is derived from its longest recent step, so it needs no
+configuration.
 """
 
 from __future__ import annotations
@@ -17,28 +17,30 @@ from typing import NamedTuple, TypeVar
 from atoll.node.models.tensor_specs import longest
 
 LOOK = 1.0
-"""Seconds between two looks at the child."""
+"""Seconds between two checks of the child."""
 LATE = 2.5
-"""Seconds by which a look may be late: later than that, this process itself stood still, and nothing counts."""
+"""Seconds by which a check may be late. A later check means that the parent itself stalled, so the time is ignored."""
 SLACK = 20.0
-"""Seconds of silence that are allowed beyond ``STEPS`` steps: disks that wait, drivers that restart."""
+"""Seconds of silence allowed on top of ``STEPS`` steps, for slow disks and driver restarts."""
 STEPS = 8
-"""Longest steps that a silence may take. A step that runs out of memory is made again with half of the micro-batch, six
-times at most for a batch of 64."""
+"""The allowed silence as a multiple of the longest recent step. A step that runs out of memory is retried with half the
+micro-batch, up to six times for a batch of 64."""
 RECENT = 64
-"""Looks at which another step had ended, of which the longest step is taken."""
+"""The number of recently observed steps from which the longest is taken."""
 FIRST = 60.0
-"""Seconds for the first step of a child beyond its gradient's: libraries are loaded and kernels chosen in it."""
+"""Extra seconds for a child's first step, which also loads libraries and selects kernels."""
 UNSEEN = 3.0
-"""Seconds of silence after which it is asked whether the child was given a processor."""
+"""Seconds of silence after which the watchdog checks whether the child is getting CPU time."""
 MAX_DOUBLINGS = 6
 
 T = TypeVar("T")
 
 
 async def answer_within(answer: asyncio.Future[T], limit: float) -> T:
-    """What a child answers. Raises TimeoutError after ``limit`` seconds, in which those do not count for which this
-    process itself stood still: the answer may have come long ago, and wait to be read."""
+    """Wait for a child's answer, and raise :class:`TimeoutError` after ``limit`` seconds.
+
+    Time during which this process stalled does not count, because the answer may be waiting to be read.
+    """
     loop, left = asyncio.get_running_loop(), limit
     while True:
         piece, began = min(left, LOOK), loop.time()
@@ -53,73 +55,81 @@ async def answer_within(answer: asyncio.Future[T], limit: float) -> T:
 
 
 class Seen(NamedTuple):
-    """What is to be seen of a child at one moment."""
+    """An observation of the child."""
 
     writes: int
     """How often the shared counters have been written."""
     ought: bool
-    """Whether it has to be making steps: told to train, with samples, below its limit, and with no order to answer,
-    which has a limit of its own."""
+    """Whether the child should be making steps: it is resumed, has samples, is below its step limit, and has no order
+    to answer. Orders have their own timeout."""
     stepping: float
-    """Seconds of all steps that have ended."""
+    """The total seconds of all finished steps."""
     took: float
-    """Seconds of the last of them."""
+    """The duration of the last finished step in seconds."""
 
 
 class Share(NamedTuple):
-    """What a process has of the processors."""
+    """The CPU usage of a process."""
 
     used: float
-    """Processor seconds, all threads together, since it began."""
+    """The CPU seconds used since the process started, summed over all threads."""
     wants: bool
-    """Whether a thread of it wants to run at this moment, or runs."""
+    """Whether one of its threads is running or runnable."""
 
 
 def first_limit(device: str, parameters: int, tokens: int) -> float:
-    """Seconds that the first step of a child may take."""
+    """Return the seconds that the first step of a child may take."""
     return FIRST + longest(device, parameters, tokens)
 
 
 class Watchdog:
-    """Counts how long a child has been silent that ought to train. One for all lives of a trainer."""
+    """Measures how long a child has been silent while it should be training. One watchdog serves all restarts."""
 
     def __init__(self) -> None:
         self.silent = 0.0
-        """Seconds without a sign of life, as far as they count."""
+        """The seconds since the last heartbeat that count towards the limit."""
         self._first = FIRST
         self._recent: deque[float] = deque(maxlen=RECENT)
         self._stepped = False
         """Whether the present child has made a step."""
         self._fruitless = 0
-        """Children in a row that hung before they had made one."""
+        """The number of consecutive children that hung before their first step."""
         self._looked = 0.0
         self._seen: Seen | None = None
         self._share: Share | None = None
         self._disturbed = False
-        """Whether the step that runs has been interrupted: its length tells nothing."""
+        """Whether the parent stalled during the current step, which makes its duration meaningless."""
 
     @property
     def longest(self) -> float:
-        """Seconds of the longest of the recent steps, 0 before the first."""
+        """The duration of the longest recent step in seconds, or 0 before the first step."""
         return max(self._recent, default=0.0)
 
     @property
     def limit(self) -> float:
-        """Seconds of silence after which the present child counts as hung. Until its first step there is more time,
-        and twice as much after each child that came to none: being slow must not end a node."""
+        """Seconds of silence after which the current child counts as hung.
+
+        The first step gets more time, and that time doubles after each child that hung before finishing a step, so that
+        a slow machine does not make the node give up.
+        """
         limit = SLACK + STEPS * self.longest
         if self._stepped and self._recent:
             return limit
         return float(max(limit, self._first) * 2 ** min(self._fruitless, MAX_DOUBLINGS))
 
     def begin(self, now: float, seen: Seen, first: float) -> None:
-        """A child is ready. first: seconds that its first step may take."""
+        """Start watching a new child, whose first step may take ``first`` seconds."""
         self._first, self._stepped, self.silent = first, False, 0.0
         self._looked, self._seen, self._share, self._disturbed = now, seen, None, False
 
     def look(self, now: float, seen: Seen, share: Callable[[], Share | None]) -> bool:
-        """Look at the child; whether it hangs. now: seconds of a clock. share: what the child has of the processors,
-        None where that cannot be known; called only when it is silent."""
+        """Check the child, and return whether it hangs.
+
+        Args:
+            now: The current time in seconds.
+            seen: The current observation.
+            share: Returns the child's CPU usage, or None if it is unknown. It is called only while the child is silent.
+        """
         passed, self._looked = now - self._looked, now
         before, self._seen = self._seen or seen, seen
         if passed > LOOK + LATE:
@@ -139,8 +149,11 @@ class Watchdog:
         return True
 
     def _counted(self, passed: float, share: Callable[[], Share | None]) -> float:
-        """Of so many seconds, those that count: not those in which the child would have run, and others had the
-        processors. A child that is stopped, or waits, wants none."""
+        """Return how many of the ``passed`` seconds count as silence.
+
+        Time in which the child was runnable but other processes had the CPUs is excluded. A stopped or blocked child is
+        not runnable, so all of its time counts.
+        """
         if self.silent < UNSEEN:
             return passed
         before, self._share = self._share, share()
@@ -150,7 +163,7 @@ class Watchdog:
 
 
 def share_of(pid: int) -> Share | None:
-    """What a process has of the processors (Linux); None elsewhere, or when there is none."""
+    """Return the CPU usage of a process, or None if it does not exist or the system is not Linux."""
     try:
         fields = _stat(f"/proc/{pid}/stat")
         used = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
@@ -164,6 +177,6 @@ def _threads(pid: int) -> list[str]:
 
 
 def _stat(path: str) -> list[str]:
-    """The fields of a stat file from the state on; the name before it may hold blanks and brackets."""
+    """Return the fields of a stat file, starting at the state. The name before it may contain spaces and brackets."""
     with open(path, encoding="utf-8", errors="replace") as file:
         return file.read().rpartition(")")[2].split()

@@ -84,27 +84,27 @@ class ModelConfig(_ModelFiles):
     """The decoder-only transformer of :mod:`atoll.node.models.transformer`."""
 
     preset: str = DEFAULT_PRESET
-    """The preset whose values fill what a manifest leaves out."""
+    """The preset that provides the sizes which the manifest leaves out."""
     vocab: int = Field(ge=256, le=1 << 20)
     """The number of tokens in the vocabulary: 256 for bytes, or the size of the tokenizer."""
     width: int = Field(ge=8, le=1 << 15)
-    """Elements of a token's vector."""
+    """The hidden size: the number of elements in a token's vector."""
     layers: int = Field(ge=1, le=256)
-    """Blocks of attention and feed-forward network."""
+    """The number of transformer blocks."""
     heads: int = Field(ge=1, le=256)
-    """Attention heads."""
+    """The number of attention heads."""
     kv_heads: int = Field(ge=1, le=256)
-    """Key/value heads; fewer than ``heads`` is grouped-query attention (arXiv:2305.13245)."""
+    """The number of key/value heads. Fewer than ``heads`` gives grouped-query attention (arXiv:2305.13245)."""
     ffn: int = Field(ge=8, le=1 << 17)
-    """Inner width of SwiGLU (arXiv:2002.05202)."""
+    """The inner width of the SwiGLU feed-forward network (arXiv:2002.05202)."""
     context: int = Field(ge=8, le=1 << 17)
-    """Tokens in one training sequence."""
+    """The number of tokens in one training sequence."""
     rope_theta: float = Field(default=10000.0, gt=1)
-    """Base of the rotary positions' wavelengths (arXiv:2104.09864)."""
+    """The base of the rotary position embeddings (arXiv:2104.09864)."""
     tied: bool = False
-    """Whether the output head is the embedding matrix."""
+    """Whether the output head shares its weights with the embedding."""
     seed: int = Field(default=0, ge=0, le=2**63 - 1)
-    """Seed of θ₀."""
+    """The seed of the initial weights and of the order of the samples."""
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
@@ -112,7 +112,7 @@ class ModelConfig(_ModelFiles):
             raise ValueError(f"width = {self.width} must be a multiple of heads = {self.heads}")
         if (self.width // self.heads) % 2:
             raise ValueError(
-                f"width / heads = {self.width // self.heads} must be even, for rotary positions turn pairs"
+                f"width / heads = {self.width // self.heads} must be even, because rotary embeddings rotate pairs"
             )
         if self.heads % self.kv_heads:
             raise ValueError(f"heads = {self.heads} must be a multiple of kv_heads = {self.kv_heads}")
@@ -120,14 +120,14 @@ class ModelConfig(_ModelFiles):
 
     @classmethod
     def from_table(cls, table: Mapping[str, Any]) -> ModelConfig:
-        """The preset that ``table`` names, overridden by its other keys. Raises :class:`ManifestError`."""
+        """Return the preset that ``table`` names, overridden by its other keys. Raises :class:`ManifestError`."""
         name = table.get("preset", DEFAULT_PRESET)
         if not isinstance(name, str) or name not in PRESETS:
             raise ManifestError(f"[model] preset: there is no {name!r}; known are {', '.join(PRESETS)}")
         sizes = dict(PRESETS[name])
         heads = table.get("heads")
         if isinstance(heads, int) and sizes["heads"] == sizes["kv_heads"]:
-            sizes["kv_heads"] = heads  # queries share keys only where somebody says so
+            sizes["kv_heads"] = heads  # Overriding heads alone must not turn on grouped-query attention.
         return validated(cls, {**sizes, **table}, "model")
 
 
@@ -197,48 +197,51 @@ def read_model_table(table: Mapping[str, Any]) -> AnyModelConfig:
 
 
 class InnerConfig(Table):
-    """The inner optimizer. Rates are peaks; :func:`atoll.node.training.optim.rate` gives the factor at a moment of the
-    run."""
+    """The inner optimizer. The learning rates are peak values, which :func:`atoll.node.training.optim.rate` scales over
+    the run."""
 
     optimizer: Literal["muon", "adamw", "adamw8bit"] = INNER["optimizer"]
-    """``muon``: Muon for the matrices inside the layers, AdamW for embedding, norms and head."""
+    """The inner optimizer. ``muon`` and ``adamw8bit`` apply to the weight matrices, with AdamW for the embedding, norms
+    and head."""
     lr: float = Field(default=INNER["lr"], gt=0, le=10)
-    """Rate of Muon (of the matrices); with ``adamw`` unused."""
+    """The peak learning rate of Muon. The other optimizers ignore it."""
     adamw_lr: float = Field(default=INNER["adamw_lr"], gt=0, le=1)
-    """Rate of AdamW."""
+    """The peak learning rate of AdamW."""
     momentum: float = Field(default=0.95, ge=0, lt=1)
-    """Momentum of Muon."""
+    """The momentum of Muon."""
     beta1: float = Field(default=0.9, ge=0, lt=1)
-    """AdamW's average of gradients."""
+    """The decay of AdamW's moving average of gradients."""
     beta2: float = Field(default=0.95, ge=0, lt=1)
-    """AdamW's average of squared gradients."""
+    """The decay of AdamW's moving average of squared gradients."""
     weight_decay: float = Field(default=INNER["weight_decay"], ge=0, le=10)
-    """Decoupled, on matrices only."""
+    """The decoupled weight decay, which applies only to weight matrices."""
     batch: int = Field(default=INNER["batch"], ge=1, le=1 << 16)
-    """Sequences (sample units) in one inner step of one peer."""
+    """The number of sequences (sample units) in one inner step of one peer."""
     warmup: float = Field(default=INNER["warmup"], ge=0, le=0.5)
-    """Share of the run over which the rate rises to its peak."""
+    """The fraction of the run over which the learning rate rises to its peak."""
     decay: Literal["cosine", "linear"] = INNER["decay"]
-    """How the rate falls from its peak to ``final_lr``."""
+    """How the learning rate falls from its peak to ``final_lr``."""
     final_lr: float = Field(default=INNER["final_lr"], ge=0, le=1)
-    """Rate at the end of the run, as a share of the peak."""
+    """The learning rate at the end of the run, as a fraction of the peak."""
     grad_clip: float = Field(default=1.0, ge=0)
-    """Largest norm of the whole gradient; 0: no clipping."""
+    """The largest norm of the whole gradient. 0 turns clipping off."""
 
     @classmethod
     def from_table(cls, table: Mapping[str, Any]) -> InnerConfig:
-        """Raises :class:`ManifestError`."""
+        """Return the validated ``[inner]`` table. Raises :class:`ManifestError`."""
         return validated(cls, table, "inner")
 
 
 def to_toml(manifest: Manifest, auto: Collection[tuple[str, str]] = ()) -> str:
-    """The manifest as TOML with a comment to every field, those of the node's tables included. auto: of a draft, see
-    :meth:`Manifest.to_toml`."""
+    """Return the manifest as TOML with a comment on every field, including those of the node's tables.
+
+    ``auto`` names the fields that a draft leaves to be computed (see :meth:`Manifest.to_toml`).
+    """
     return manifest.to_toml(descriptions(), auto)
 
 
 def descriptions() -> dict[str, dict[str, str]]:
-    """What is said of each field of each table."""
+    """Return the description of every manifest field, by table and field name."""
     own: dict[str, type[BaseModel]] = {"model": ModelConfig, "data": DataConfig, "inner": InnerConfig}
     sections = {name: field.annotation for name, field in Manifest.model_fields.items() if name not in own}
     tables = own | {n: kind for n, kind in sections.items() if isinstance(kind, type) and issubclass(kind, BaseModel)}

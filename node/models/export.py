@@ -1,7 +1,7 @@
-"""Checkpoints for people: the global parameters as safetensors beside a small metadata file.
+"""Writes and reads checkpoints: the global weights as a safetensors file, with a small JSON metadata file.
 
-These are exports, for generating text and for other tools. What a peer restarts from is the protocol's own store
-(:mod:`atoll.protocol.storage.store`).
+These checkpoints are for generating text, evaluating and exporting. :mod:`atoll.node.organiser.model_export` converts
+them for transformers. A peer restarts from the protocol's own store (:mod:`atoll.protocol.storage.store`) instead.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ MAX_HEADER = 100_000_000
 
 @dataclass(frozen=True)
 class Metadata:
-    """What stands beside the parameters."""
+    """The contents of a checkpoint's JSON file."""
 
     run: str
-    """Run id, hex."""
+    """The run id, in hex."""
     name: str
-    """The run's name, for people."""
+    """The run's display name."""
     model: dict[str, Any]
     """The ``[model]`` table."""
     round: int
     outer_step: int
     tokens: int
     digest: str
-    """State digest at that commit, hex."""
+    """The state digest at the checkpoint's commit, in hex."""
 
     @classmethod
     def at(cls, manifest: Manifest, position: Position, digest: str) -> Metadata:
@@ -74,7 +74,7 @@ class Provenance:
 @dataclass(frozen=True)
 class Checkpoint:
     params: NDArray[np.float32]
-    """Flat, in the order of the model's layout."""
+    """The weights as a flat vector, in the order of the model's layout."""
     model: AnyModelConfig
     metadata: Metadata
     provenance: Provenance = field(default_factory=Provenance)
@@ -87,11 +87,14 @@ def save(
     keep: int = KEEP,
     provenance: Provenance | None = None,
 ) -> Path:
-    """Write ``step-N.safetensors`` and ``step-N.json`` into ``folder``; returns the former's path.
+    """Write ``step-N.safetensors`` and ``step-N.json`` into ``folder``, and return the path of the former.
 
-    Each file appears whole or not at all, the metadata last, so a checkpoint is there when its metadata is. All but
-    the ``keep`` newest are removed, and those of later steps: a peer that went over to another chain has left theirs.
-    One call at a time. Raises :class:`ResourceError` when the disk is full or not writable.
+    Each file is written atomically and the metadata comes last, so a checkpoint is complete once its metadata exists.
+    Only the ``keep`` newest checkpoints remain. Those of later steps are removed too, because they belong to a chain
+    that the peer has left. Calls must not overlap.
+
+    Raises:
+        ResourceError: The disk is full or the folder is not writable.
     """
     from safetensors.numpy import save as to_bytes
 
@@ -103,26 +106,33 @@ def save(
     target = folder / f"step-{metadata.outer_step:08d}.safetensors"
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        for leftover in folder.glob(f".step-*{TEMPORARY}"):  # of a process that was killed, or did not wait for it
+        for leftover in folder.glob(f".step-*{TEMPORARY}"):  # A process that exited during a write left these.
             leftover.unlink(missing_ok=True)
         replace_file(target, data, durable=True)
         replace_file(target.with_suffix(".json"), json.dumps(record, indent=2).encode() + b"\n", durable=True)
         steps = _steps(folder)
         now = steps.index(target.with_suffix(".json")) + 1
         for old in [*steps[now:], *steps[:now][: -max(keep, 1)]]:
-            # the metadata first: without it the rest counts as nothing
+            # Remove the metadata first, because weights without it are ignored.
             old.unlink(missing_ok=True)
             old.with_suffix(".safetensors").unlink(missing_ok=True)
     except OSError as error:
-        raise ResourceError(f"cannot write the checkpoint {target}: {error.strerror}; free or choose a place") from None
+        raise ResourceError(
+            f"cannot write the checkpoint {target}: {error.strerror}; free space or use another folder"
+        ) from None
     return target
 
 
 def load(path: Path, *, run: str | None = None, model: AnyModelConfig | None = None) -> Checkpoint:
-    """The checkpoint at ``path``: a folder (its newest), a ``.safetensors`` file or its ``.json``.
+    """Read a checkpoint.
 
-    Raises :class:`CheckpointError` when it is missing, truncated or changed, of another run than ``run``, or of another
-    model than ``model``.
+    Args:
+        path: A ``.safetensors`` file, its ``.json`` file, or a folder whose newest checkpoint is read.
+        run: The hex id of the run that the checkpoint must belong to.
+        model: The model that the checkpoint must match.
+
+    Raises:
+        CheckpointError: The checkpoint is missing, truncated or modified, or belongs to another run or model.
     """
     from safetensors import SafetensorError
     from safetensors.numpy import load as from_bytes
@@ -134,10 +144,12 @@ def load(path: Path, *, run: str | None = None, model: AnyModelConfig | None = N
                 raise CheckpointError(f"there is no checkpoint in {path}; expected step-….safetensors and step-….json")
             path = steps[-1]
         elif not path.with_suffix(".safetensors").exists():
-            what = f"{path} is no checkpoint" if path.exists() else f"there is no checkpoint at {path}"
-            raise CheckpointError(f"{what}; give a .safetensors file that atoll wrote, or the folder it lies in")
+            what = f"{path} is not a checkpoint" if path.exists() else f"there is no checkpoint at {path}"
+            raise CheckpointError(f"{what}; give a .safetensors file that atoll wrote, or its folder")
     except OSError as error:
-        raise CheckpointError(f"{why_unreadable(error.filename or path, error)}; run as who wrote it") from None
+        raise CheckpointError(
+            f"{why_unreadable(error.filename or path, error)}; run as the user who wrote it"
+        ) from None
     record, data = _read(path.with_suffix(".json")), _read(path.with_suffix(".safetensors"))
     path = path.with_suffix(".safetensors")
     try:
@@ -146,7 +158,7 @@ def load(path: Path, *, run: str | None = None, model: AnyModelConfig | None = N
         size, digest = fields.pop("bytes"), fields.pop("blake3")
         metadata = Metadata(**fields)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise CheckpointError(f"{path.with_suffix('.json')} is no metadata of a checkpoint: {error!r}") from None
+        raise CheckpointError(f"{path.with_suffix('.json')} is not valid checkpoint metadata: {error!r}") from None
     if form != FORMAT:
         raise CheckpointError(f"{path} has format {form}, this atoll reads {FORMAT}; use the version that wrote it")
     header = _header_of(data)
@@ -175,9 +187,9 @@ def load(path: Path, *, run: str | None = None, model: AnyModelConfig | None = N
     try:
         tensors = from_bytes(data)
     except SafetensorError as error:
-        raise CheckpointError(f"{path} is no safetensors file: {error}") from None
+        raise CheckpointError(f"{path} is not a safetensors file: {error}") from None
     if {n: (t.shape, t.dtype) for n, t in tensors.items()} != {s.name: (s.shape, np.dtype("f4")) for s in spec.tensors}:
-        raise CheckpointError(f"{path} holds other tensors than its model ({spec.summary}) has")
+        raise CheckpointError(f"{path} holds other tensors than its model ({spec.summary}) defines")
     return Checkpoint(spec.flatten(tensors), own, metadata, _provenance(header))
 
 
@@ -210,8 +222,11 @@ def obtain_model(model: AnyModelConfig, near: Path) -> None:
 
 
 def keep(path: Path, folder: Path) -> Path | None:
-    """Keep the checkpoint at ``path`` in ``folder``, which whoever writes it won't tidy: as links, or as copies where
-    there are none. Both files or neither: None when the checkpoint is gone already, or there is no room."""
+    """Hard-link or copy a checkpoint into ``folder``, where its writer will not delete it.
+
+    Returns:
+        The new path, or None if the checkpoint is already gone or there is no room. Neither file is kept then.
+    """
     kept = folder / path.name
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -239,7 +254,7 @@ def _header_of(data: bytes) -> dict[str, str]:
 
 
 def _steps(folder: Path) -> list[Path]:
-    """The metadata files of whole checkpoints, oldest first."""
+    """Return the metadata files of the complete checkpoints in ``folder``, oldest first."""
     return sorted(p for p in folder.glob("step-*.json") if p.with_suffix(".safetensors").exists())
 
 

@@ -1,7 +1,7 @@
-"""Named sizes of the model, and the default inner optimizer of the demonstration.
+"""The named sizes of the built-in model, and the default settings of the inner optimizer.
 
-The counts are parameters with a byte vocabulary. ``demo`` and the defaults of ``INNER`` were chosen by
-``bench/learning_sweep.py``; docs/study-default.md has the table.
+A name such as ``60m`` is the parameter count with a byte vocabulary. ``demo`` and the values of ``INNER`` were chosen
+with ``bench/learning_sweep.py`` (see docs/learning.md).
 """
 
 from __future__ import annotations

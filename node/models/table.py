@@ -12,14 +12,14 @@ from atoll.protocol.rules.manifest import explain
 
 
 class Table(BaseModel):
-    """A table of a manifest: scalars only, unknown keys refused."""
+    """A manifest table. It holds only scalars and rejects unknown keys."""
 
     model_config = ConfigDict(
         frozen=True, extra="forbid", strict=False, allow_inf_nan=False, use_attribute_docstrings=True
     )
 
     def to_table(self) -> dict[str, str | int | float | bool]:
-        """Every field that is set, as scalars; ``from_table`` reads it back."""
+        """Return every field that is not None, in the form that ``from_table`` reads."""
         return self.model_dump(exclude_none=True)
 
 

@@ -1,4 +1,4 @@
-"""The layout of a model's parameters: names, shapes and initial distributions, in flat order. Imports no torch."""
+"""The names, shapes and initial distributions of the built-in model's tensors. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -11,22 +11,25 @@ from .config import ModelConfig
 EMBEDDINGS = frozenset({"embedding", "head"})
 """The tensors that are indexed by token."""
 ONE_THREAD_BELOW = 2_000_000
-"""Parameters below which one thread is faster than several on a CPU."""
+"""The parameter count below which one CPU thread is faster than several."""
 SLOWEST = {"cpu": 5e9, "cuda": 5e11}
-"""Operations a second that any device makes: a core, or an old GPU, that others use as well."""
+"""The lowest assumed speed of a device, in operations per second: a shared CPU core, or an old, shared GPU."""
 
 
 def longest(device: str, parameters: int, tokens: int) -> float:
-    """Seconds that a gradient takes at most: of so many ``tokens``, for a model of that size, at six operations
-    each (2001.08361)."""
+    """Return an upper estimate of the seconds that a gradient over ``tokens`` tokens takes.
+
+    It assumes six operations per parameter and token (arXiv:2001.08361).
+    """
     return 6 * parameters * tokens / SLOWEST.get(device.partition(":")[0], SLOWEST["cpu"])
 
 
 def tensor_specs(config: ModelConfig) -> list[TensorSpec]:
-    """The parameters in the order in which they lie in the flat float32 vector.
+    """Return the model's tensors in their order in the flat float32 vector.
 
-    Layer by layer, so that a fragment or a stage is a contiguous range. Matrices are [out, in]. Norm gains start at
-    one; matrices start normal with deviation 1/√in, those that write into the residual stream smaller by √(2·layers).
+    They are ordered by layer, so that a fragment or a stage is a contiguous range. Matrices have shape [out, in]. Norm
+    gains start at one. Matrices start from a normal distribution with standard deviation 1/√in, which is divided by
+    √(2·layers) for those that write into the residual stream.
     """
     width, dim = config.width, config.width // config.heads
     inner = config.heads * dim
@@ -48,7 +51,8 @@ def tensor_specs(config: ModelConfig) -> list[TensorSpec]:
 
 
 def layer_sizes(config: ModelConfig) -> tuple[tuple[int, ...], ...]:
-    """Elements of the tensors of each layer, in flat order. The embedding is a layer, and norm with head."""
+    """Return the tensor sizes of each layer. The embedding counts as one layer, and the final norm and head as
+    another."""
     sizes: dict[str, list[int]] = {}
     for spec in tensor_specs(config):
         layer = ".".join(spec.name.split(".")[:2]) if spec.name.startswith("layers.") else spec.name
@@ -57,26 +61,26 @@ def layer_sizes(config: ModelConfig) -> tuple[tuple[int, ...], ...]:
 
 
 def embeddings(config: ModelConfig) -> tuple[int, ...]:
-    """Numbers of the tensors, in flat order, that are looked up by token or that score tokens."""
+    """Return the indices of the tensors that are indexed by token: the embedding and the head."""
     return tuple(i for i, spec in enumerate(tensor_specs(config)) if spec.name in EMBEDDINGS)
 
 
 def tensor_columns(config: ModelConfig) -> tuple[int, ...]:
-    """Columns of each tensor in flat order; a vector is one row."""
+    """Return the number of columns of each tensor, in flat order. A vector counts as one row."""
     return tuple(spec.shape[-1] for spec in tensor_specs(config))
 
 
 EMBEDDING_STD = 0.02
-"""Deviation of the initial embedding; RMSNorm makes its size matter only against what the blocks add."""
+"""The standard deviation of the initial embedding. With RMSNorm, it matters only relative to what the blocks add."""
 
 
 def count_parameters(config: ModelConfig) -> int:
-    """Elements of the flat vector."""
+    """Return the number of elements in the flat vector."""
     return elements(tensor_specs(config))
 
 
 def matrices(config: ModelConfig) -> list[tuple[str, tuple[int, ...]]]:
-    """What Muon takes: (name, row counts of the matrices that are stacked in that tensor)."""
+    """Return the name of each tensor that Muon updates, with the row counts of the matrices stacked in it."""
     dim = config.width // config.heads
     found: list[tuple[str, tuple[int, ...]]] = []
     for i in range(config.layers):

@@ -1,12 +1,11 @@
-"""A decoder-only transformer in the style of today's, small enough to be read in one go.
+"""The built-in decoder-only transformer.
 
-Pre-norm blocks of RMSNorm (arXiv:1910.07467), rotary positions (arXiv:2104.09864), grouped-query attention
-(arXiv:2305.13245) and SwiGLU (arXiv:2002.05202), without biases. Query, key and value are one matrix, and so are gate
-and up, because on a CPU a small model spends its time on calls, not on arithmetic.
+It has pre-norm blocks with RMSNorm (arXiv:1910.07467), rotary position embeddings (arXiv:2104.09864), grouped-query
+attention (arXiv:2305.13245) and SwiGLU (arXiv:2002.05202), and no biases. Query, key and value share one matrix, as do
+gate and up, because call overhead dominates for a small model on a CPU.
 
-All parameters are views into ONE flat float32 vector, in the order of
-:func:`atoll.node.models.tensor_specs.tensor_specs`: what the peer averages is that vector, and freezing a CPU island
-copies nothing.
+All parameters are views into one flat float32 vector, in the order of :func:`.tensor_specs.tensor_specs`. Peers average
+that vector, and freezing an island on a CPU copies nothing.
 """
 
 from __future__ import annotations
@@ -49,9 +48,9 @@ class Attention(nn.Module):
 
 
 def groups_cost_memory(device: torch.device) -> bool:
-    """Whether torch takes heads that share keys and values only by writing all scores down, context² for each head.
+    """Return whether grouped-query attention would make torch store all context² scores of each head.
 
-    So it is in float32 on CUDA: of the kernels that do without, the one for groups wants half precision.
+    That happens in float32 on CUDA, where the only memory-efficient kernel for grouped heads needs half precision.
     """
     return device.type == "cuda" and not torch.is_autocast_enabled("cuda")
 
@@ -80,7 +79,8 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    """The model over ``flat``: float32, ``count_parameters(config)`` elements, kept as views, never copied."""
+    """The transformer, whose parameters are views into ``flat``, a float32 vector of ``count_parameters(config)``
+    elements."""
 
     turn: Tensor
 
@@ -103,7 +103,7 @@ class Transformer(nn.Module):
         self.embeddings = EMBEDDINGS
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """Logits float [batch, time, vocab] of integer tokens [batch, time], time ≤ context."""
+        """Return the logits [batch, time, vocab] for ``tokens`` [batch, time], where time is at most the context."""
         x = F.embedding(tokens, self.embedding)
         turn = self.turn[:, : tokens.shape[1]]
         for block in self.blocks:
@@ -125,7 +125,8 @@ def parameter_views(config: ModelConfig, flat: Tensor) -> dict[str, nn.Parameter
 
 
 def rotations(dim: int, context: int, theta: float) -> Tensor:
-    """Cosines and sines of the rotary angles: float32 [2, context, dim] (both halves of the dimension alike)."""
+    """Return the cosines and sines of the rotary angles as float32 [2, context, dim]. Both halves of ``dim`` are
+    equal."""
     frequencies = theta ** -(torch.arange(0, dim, 2, dtype=torch.float64) / dim)
     angles = torch.outer(torch.arange(context, dtype=torch.float64), frequencies)
     angles = torch.cat([angles, angles], dim=-1)
@@ -133,8 +134,8 @@ def rotations(dim: int, context: int, theta: float) -> Tensor:
 
 
 def rotate(x: Tensor, turn: Tensor) -> Tensor:
-    """Turn the pairs (i, i + dim/2) of ``x`` [..., time, dim] by position."""
-    # float32 even where autocast makes x bfloat16: a rounded angle is a wrong position
+    """Rotate each pair (i, i + dim/2) of ``x`` [..., time, dim] by the angle of its position."""
+    # The angles stay float32 even under autocast, because a rounded angle encodes the wrong position.
     cos, sin = turn
     a, b = x.chunk(2, dim=-1)
     return x * cos + torch.cat([-b, a], dim=-1) * sin

@@ -112,5 +112,6 @@ def _evaluator(model: AnyModelConfig, data: DataConfig) -> Evaluator:
 
 
 def evaluate(params: NDArray[np.float32], model: AnyModelConfig, data: DataConfig) -> float:
-    """Nats per byte of ``params`` on the whole held-out set of ``data`` (CPU). The corpus is kept between calls."""
+    """Return the held-out loss of ``params`` in nats per token, computed on the CPU. The data is cached between
+    calls."""
     return _evaluator(model, data).loss(params)

@@ -1,4 +1,4 @@
-"""Text from a checkpoint."""
+"""Generates text from a checkpoint."""
 
 from __future__ import annotations
 

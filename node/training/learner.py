@@ -1,6 +1,6 @@
-"""Training on one device: model, optimizer and windows of text, without processes or messages.
+"""Training on one device: the model, the optimizer and the samples, without processes or messages.
 
-The trainer child drives it, and so do the sweep and the data-parallel baseline.
+The trainer child, the hyperparameter sweep and the data-parallel baseline all use this module.
 """
 
 from __future__ import annotations
@@ -29,22 +29,32 @@ from .microbatch import FIRST_TRY, MicroBatch, out_of_memory
 from .optim import InnerOptimizer, progress_of_run
 
 LISTENS = 1.0
-"""Seconds of a step between two moments at which it can be interrupted. No sequence is cut in two for it."""
+"""The target number of seconds between two points at which a step can be interrupted. A sequence is never split."""
 MOVED_AT_ONCE = 1 << 24
-"""Parameters whose shift is on the device at one time."""
+"""The most elements of a shift that are copied to the device at a time."""
 
 
 class Learner:
-    """Inner steps on the parameters in ``host``, float32 [count_parameters(model)], memory that others see too.
+    """Runs inner steps on a flat vector of weights, in the precision that :func:`.device.precision` selects.
 
-    On the CPU ``host`` is the model, unless it is to be ``apart``: every step changes it. On CUDA the model lives on
-    the device; :meth:`store` and :meth:`load` copy.
+    On a CPU, every step updates ``host`` directly, unless ``apart`` is set. On CUDA, the weights live on the device,
+    and :meth:`store` and :meth:`load` copy them.
 
-    device: ``auto`` (CUDA when there is one, else CPU), ``cpu``, ``cuda`` or ``cuda:N``; :class:`ResourceError` when
-    it is absent. Steps run in what :func:`.device.precision` says. micro_batch: sequences that go through
-    the model at once; the gradient of a step is always that of the whole batch. patience: seconds before twice as many
-    are tried, of which only who calls :meth:`grow` makes use. inner_steps: H, between two rounds of
-    one of the ``fragments``; rounds: of each of them in the whole run. text: the run's samples, or an array of tokens.
+    Args:
+        model: The ``[model]`` table.
+        inner: The ``[inner]`` table.
+        inner_steps: The number of inner steps between two rounds of one fragment.
+        rounds: The number of rounds of each fragment in the whole run.
+        text: The run's samples, or an array of tokens.
+        host: The trained weights as a float32 vector, which may be shared with another process.
+        device: ``auto`` (CUDA if available, otherwise the CPU), ``cpu``, ``cuda`` or ``cuda:N``.
+        micro_batch: The number of sequences in a forward pass. A step's gradient always covers the whole batch.
+        patience: Seconds before :meth:`grow` tries to double the micro-batch.
+        fragments: The number of fragments that the model is split into.
+        apart: Whether to train on a copy of ``host`` even on a CPU.
+
+    Raises:
+        ResourceError: The device is absent.
     """
 
     def __init__(
@@ -75,9 +85,9 @@ class Learner:
         self._at_once = MicroBatch(micro_batch or inner.batch, inner.batch, patience)
         self.tokens_per_step = inner.batch * model.context
         self._pace = longest(self.device.type, spec.total_parameters, model.context)
-        """Seconds that a sequence takes: in the last step, and before the first at most."""
+        """Seconds per sequence in the last step. Before the first step, it is an upper estimate."""
         self.in_vain = 0
-        """Steps since the last update: they made none, because their gradients were not finite."""
+        """The number of consecutive steps that were skipped because their gradients were not finite."""
 
     @property
     def text(self) -> NDArray[np.integer]:
@@ -93,20 +103,20 @@ class Learner:
 
     @property
     def micro_batch(self) -> int:
-        """Sequences that go through the model at once."""
+        """The number of sequences in a forward pass."""
         return self._at_once.size
 
     @property
     def trying(self) -> bool:
-        """Whether these are more than were known to fit."""
+        """Whether the micro-batch is on trial, being larger than any size known to fit."""
         return self._at_once.trying
 
     def grow(self, now: float) -> None:
-        """Before each step, at ``now`` seconds: a shortage of memory may be over (:class:`.microbatch.MicroBatch`)."""
+        """Try a larger micro-batch when that is due. Call this before each step, with the time in seconds."""
         self._at_once.grow(now)
 
     def load(self) -> None:
-        """Take the parameters from ``host``. The optimizer's state stays."""
+        """Copy the weights from ``host``. The optimizer's state is kept."""
         if self.flat is not self.host:
             with torch.no_grad():
                 self.flat.copy_(self.host)
@@ -117,12 +127,13 @@ class Learner:
             self.host.copy_(self.flat)
 
     def snapshot(self, out: torch.Tensor, start: int, stop: int) -> None:
-        """Copy the parameters ``start`` … ``stop`` to their place in ``out``, float32 in the host's memory, as long as
-        all of them are."""
+        """Copy the weights from ``start`` to ``stop`` into the same range of ``out``, a full-length float32 host
+        vector."""
         out[start:stop].copy_(self.flat[start:stop])
 
     def move(self, shift: torch.Tensor, start: int, stop: int, keep: float) -> None:
-        """θ ← keep·θ + shift for the parameters ``start`` … ``stop``; ``shift``: all of them, in the host's memory."""
+        """Set the weights from ``start`` to ``stop`` to ``keep · weights + shift``. ``shift`` is a full-length host
+        vector."""
         with torch.no_grad():
             for at in range(start, stop, MOVED_AT_ONCE):
                 part = slice(at, min(at + MOVED_AT_ONCE, stop))
@@ -135,19 +146,25 @@ class Learner:
                     mine.add_(here)
 
     def progress(self, outer_step: int, steps: int) -> float:
-        """The run's progress (0 … 1), ``steps`` inner steps after ``outer_step``."""
+        """Return the run's progress, from 0 to 1, at ``steps`` inner steps after ``outer_step``."""
         return progress_of_run(outer_step, steps, self.inner_steps, self.rounds, self.fragments)
 
     def step(
         self, units: NDArray[np.int64], outer_step: int, steps: int, between: Callable[[], None] | None = None
     ) -> float:  # fmt: skip
-        """One inner step on these sample units, ``steps`` steps into the round after ``outer_step``; returns the loss.
+        """Run one inner step and return its loss.
 
-        between: called about every ``LISTENS`` seconds of the step, when the device has come to the end of some
-        sequences. It may read the parameters and change them, and take its time; what it raises ends the step, with
-        nothing changed.
-        When the device's memory runs out, the micro-batch is halved and the step starts again with nothing changed.
-        Raises :class:`ResourceError` when not even one sequence fits.
+        If the device runs out of memory, the micro-batch is halved and the step starts again.
+
+        Args:
+            units: The sample units of the batch.
+            outer_step: The number of outer steps so far, for the learning-rate schedule.
+            steps: The number of inner steps since then.
+            between: Called about every ``LISTENS`` seconds between forward passes, while the device is idle. It may
+                block, and read or change the weights. If it raises, the step ends without an update.
+
+        Raises:
+            ResourceError: Not even one sequence fits into the device's memory.
         """
         batch = self.samples.batch(units)
         while True:
@@ -164,7 +181,7 @@ class Learner:
             except BaseException:
                 self._forget()
                 raise
-            # outside the handler, whose traceback keeps the failed step's tensors alive
+            # Free the cache outside the handler, whose traceback keeps the failed step's tensors alive.
             if self.device.type == "cuda":
                 torch.cuda.empty_cache()
         self.in_vain = 0 if self.optimizer.step(self.progress(outer_step, steps)) else self.in_vain + 1
@@ -188,7 +205,7 @@ class Learner:
         began, done, listened = time.monotonic(), 0, 0
         for part in tokens.split(min(self.micro_batch, at_once)):
             if between is not None and done - listened >= at_once:
-                float(total)  # the device works behind this thread
+                float(total)  # Wait for the device, which runs asynchronously.
                 paused, listened = time.monotonic(), done
                 between()
                 began += time.monotonic() - paused
@@ -213,8 +230,10 @@ class Learner:
 
 @functools.cache
 def unusable_gpu() -> str:
-    """Why CUDA cannot be used though this torch is built for it: a driver too old for it, or a GPU, say. Empty when it
-    can, and without such a build."""
+    """Return why a CUDA build of torch cannot use the GPU, such as an outdated driver.
+
+    The result is empty if the GPU works or torch was built without CUDA.
+    """
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
         available = torch.cuda.is_available()
@@ -224,14 +243,14 @@ def unusable_gpu() -> str:
         if torch.ones(2, device="cuda").sum().item() == 2:
             return ""
     except (RuntimeError, AssertionError) as error:
-        # It is full: nothing to go without it for. More is said of that where the memory is needed.
+        # A full GPU still counts as usable. The shortage is reported where the memory is needed.
         return "" if out_of_memory(error) else str(error).splitlines()[0]
-    return "it adds wrongly"
+    return "it returned a wrong result for a test sum"
 
 
 @contextlib.contextmanager
 def within_memory(device: torch.device) -> Iterator[None]:
-    """For commands that a node may leave no room on its GPU. Raises :class:`ResourceError` when memory runs out."""
+    """Turn running out of memory into a :class:`ResourceError`, for commands that share a GPU with a running node."""
     try:
         yield
     except RuntimeError as error:
@@ -244,10 +263,9 @@ def within_memory(device: torch.device) -> Iterator[None]:
 
 
 def choose_device(name: str) -> torch.device:
-    """The device of that name; ``auto``: CUDA when there is one that works. Raises :class:`ResourceError` when it is
-    absent."""
+    """Return the named device, or raise :class:`ResourceError` if it is absent. ``auto`` prefers a working GPU."""
     if name == "auto":
-        # In this order: torch gives its reason the first time only.
+        # The order matters, because torch warns about an unusable GPU only on the first call.
         return torch.device("cuda" if not unusable_gpu() and torch.cuda.is_available() else "cpu")
     try:
         device = torch.device(name)
@@ -266,5 +284,5 @@ def choose_device(name: str) -> torch.device:
 
 
 def default_threads(parameters: int) -> int:
-    """Threads that pay for a model of that size on a CPU: one for the small ones, else every core we may use."""
+    """Return the number of CPU threads for a model: one if it is small, and otherwise one per available core."""
     return 1 if parameters < ONE_THREAD_BELOW else cores()

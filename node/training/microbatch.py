@@ -1,22 +1,22 @@
-"""How many sequences go through the model at once: half as many when memory runs out, and more again later."""
+"""The adaptive micro-batch size, which halves when memory runs out and grows again later."""
 
 from __future__ import annotations
 
 FIRST_TRY = 600.0
-"""Seconds for which memory has to suffice before twice as many sequences are tried. Where the device says that it is
-too much, that costs one step made again."""
+"""Seconds without a memory shortage before a doubled micro-batch is tried. If the device reports that it does not fit,
+the trial costs one repeated step."""
 LAST_TRY = 6 * 3600.0
-"""The same after many tries that ended the trainer: each doubles it."""
+"""The longest wait before a trial, in seconds. The wait doubles after each trial that kills the trainer."""
 NEVER = 1e9
-"""The same where there is to be no try."""
+"""A wait so long that no trial happens."""
 PASSED = 3
-"""Steps after which a try has succeeded; the next one follows at once."""
+"""The number of steps after which a trial has succeeded. The next trial then starts at once."""
 
 
 def out_of_memory(error: Exception) -> bool:
-    """Whether this is an allocation that failed, here or on the device."""
-    # torch has no type of its own for one that failed on the CPU or inside a CUDA library
-    # (nor for a device so full that cuBLAS cannot even begin)
+    """Return whether ``error`` is a failed allocation on the host or the device."""
+    # torch has no exception type for a failed allocation on the CPU or inside a CUDA library, or for a device that is
+    # too full for cuBLAS to initialise.
     words = ("out of memory", "can't allocate memory", "ALLOC_FAILED", "cublasCreate")
     return isinstance(error, MemoryError) or (
         isinstance(error, RuntimeError) and any(word in str(error) for word in words)
@@ -24,30 +24,35 @@ def out_of_memory(error: Exception) -> bool:
 
 
 class MicroBatch:
-    """size: sequences at once, to begin with. most: those that are wanted. patience: seconds before a try, until one
-    has succeeded."""
+    """Tracks the number of sequences in a forward pass.
+
+    Args:
+        size: The initial size.
+        most: The largest useful size, which is the whole batch.
+        patience: Seconds before a larger size is tried. After a successful trial, it becomes ``FIRST_TRY``.
+    """
 
     def __init__(self, size: int, most: int, patience: float = FIRST_TRY) -> None:
         self.size, self._most, self._patience = min(size, most), most, patience
         self._since: float | None = None
-        """Since when it has had this size."""
+        """The time of the first step at the current size."""
         self._left = 0
-        """Steps that are left of a try."""
+        """The number of steps that remain in the current trial."""
 
     @property
     def trying(self) -> bool:
-        """Whether it has grown to its size, and it is not known yet whether that is too much."""
+        """Whether the size was just increased and is not yet known to fit."""
         return self._left > 0
 
     def shrink(self) -> bool:
-        """Memory has run out; False: there is nothing to halve."""
+        """Halve the size after memory has run out. Return False if it is already 1."""
         if self.size == 1:
             return False
         self.size, self._since, self._left = (self.size + 1) // 2, None, 0
         return True
 
     def grow(self, now: float) -> None:
-        """Before each step, at ``now`` seconds: take twice as many if these have done for long enough."""
+        """Double the size if it has worked for long enough. Call this before each step, with the time in seconds."""
         if self._since is None:
             self._since = now
         succeeded = self._left == 1
@@ -59,5 +64,5 @@ class MicroBatch:
 
 
 def longer(patience: float) -> float:
-    """Seconds until the next try, after one that ended the trainer."""
+    """Return the seconds to wait for the next trial after one that killed the trainer."""
     return max(patience, min(2 * patience, LAST_TRY))

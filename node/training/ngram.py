@@ -1,7 +1,7 @@
-"""What tables of one, two and three bytes score on the validation bytes: the bar that a model has to clear.
+"""Unigram, bigram and trigram baselines on bytes, which a trained model should beat.
 
-Counts come from the training bytes, the score from the very bytes that :mod:`atoll.node.training.evaluate` scores.
-Longer contexts are interpolated with shorter ones (Witten–Bell), so unseen contexts cost no infinite surprise.
+The counts come from the training bytes, and the score from the same bytes that :mod:`.evaluate` scores. Witten–Bell
+interpolation with shorter contexts keeps the loss finite for unseen contexts.
 """
 
 from __future__ import annotations
@@ -11,11 +11,12 @@ from numpy.typing import NDArray
 
 VALUES = 256
 AT_ONCE = 1 << 23
-"""Bytes that are counted at one time: as 64-bit numbers they take eight times as much memory, and that thrice."""
+"""The number of bytes counted at a time. Counting needs three 64-bit temporaries per byte."""
 
 
 def ngram_losses(train: NDArray[np.uint8], validation: NDArray[np.uint8]) -> dict[str, float]:
-    """Nats per byte of ``unigram``, ``bigram`` and ``trigram`` on ``validation``, its first byte not scored."""
+    """Return the ``unigram``, ``bigram`` and ``trigram`` losses in nats per byte. The first validation byte is not
+    scored."""
     counts = _counts(train, 0)[0].astype(np.float64) + 1.0
     unigram = counts / counts.sum()
     target = validation[1:].astype(np.int64)
@@ -23,7 +24,7 @@ def ngram_losses(train: NDArray[np.uint8], validation: NDArray[np.uint8]) -> dic
     context = validation[:-1].astype(np.int64)
     bigram = _blend(_counts(train, 1), context, target, unigram[target])
     losses["bigram"] = _nats(bigram)
-    # the second byte has only one byte before it: the bigram scores it
+    # The second byte has only one predecessor, so the bigram model scores it.
     before = context[:-1] * VALUES + context[1:]
     trigram = np.concatenate([bigram[:1], _blend(_counts(train, 2), before, target[1:], bigram[1:])])
     losses["trigram"] = _nats(trigram)
@@ -31,7 +32,7 @@ def ngram_losses(train: NDArray[np.uint8], validation: NDArray[np.uint8]) -> dic
 
 
 def _counts(train: NDArray[np.uint8], context: int) -> NDArray[np.int64]:
-    """How often each byte comes after each text of ``context`` bytes: [256 ** context, 256]."""
+    """Return how often each byte follows each sequence of ``context`` bytes, as [256 ** context, 256]."""
     counts = np.zeros(VALUES ** (context + 1), np.int64)
     for at in range(0, len(train) - context, AT_ONCE):
         piece = train[at : at + AT_ONCE + context].astype(np.int64)
@@ -45,7 +46,10 @@ def _counts(train: NDArray[np.uint8], context: int) -> NDArray[np.int64]:
 def _blend(
     counts: NDArray[np.int64], contexts: NDArray[np.int64], targets: NDArray[np.int64], lower: NDArray[np.float64]
 ) -> NDArray[np.float64]:
-    """Witten–Bell: (count + kinds · lower) / (total + kinds), kinds being the distinct bytes seen in that context."""
+    """Return the Witten–Bell probabilities ``(count + kinds · lower) / (total + kinds)``.
+
+    ``kinds`` is the number of distinct bytes seen after the context, and ``lower`` the shorter context's probability.
+    """
     total = counts.sum(axis=1)[contexts]
     kinds = np.maximum((counts > 0).sum(axis=1)[contexts], 1)
     return (counts[contexts, targets] + kinds * lower) / (total + kinds)

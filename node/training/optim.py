@@ -1,8 +1,7 @@
-"""The inner optimizer: AdamW for everything, or Muon or 8-bit AdamW for the matrices and AdamW for the rest.
+"""The inner optimizer: AdamW for all parameters, or Muon or 8-bit AdamW for the matrices and AdamW for the rest.
 
-Its state is a peer's own and lives on across rounds; only parameters are averaged (DiLoCo, arXiv:2311.08105). Rates
-follow the progress of the whole run, not the steps of this process, so that a peer that joins late uses the rate the
-others use.
+Each peer keeps its own optimizer state across rounds, and only the weights are averaged (DiLoCo, arXiv:2311.08105). The
+learning rate follows the progress of the whole run, so a peer that joins late uses the same rate as the others.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ if TYPE_CHECKING:
 
 
 def rate(config: InnerConfig, progress: float) -> float:
-    """The factor of the peak rate at ``progress`` (0 … 1) of the run: linear warmup, then decay to ``final_lr``."""
+    """Return the learning-rate factor at ``progress`` (0 to 1): a linear warmup, then a decay to ``final_lr``."""
     progress = min(max(progress, 0.0), 1.0)
     if progress < config.warmup:
-        # never quite zero: the very first step of the run should count as well
+        # The factor is never zero, so that the first step of the run has an effect.
         return max(progress / config.warmup, 0.01)
     done = (progress - config.warmup) / (1.0 - config.warmup)
     shape = 1.0 - done if config.decay == "linear" else 0.5 * (1.0 + math.cos(math.pi * done))
@@ -37,15 +36,15 @@ def rate(config: InnerConfig, progress: float) -> float:
 
 
 def progress_of_run(outer_step: int, steps: int, inner_steps: int, rounds: int, fragments: int = 1) -> float:
-    """The run's progress (0 … 1): outer steps done, and the part of the current one, over ``rounds`` of each fragment.
+    """Return the run's progress from 0 to 1, counting finished outer steps and the fraction of the current one.
 
-    ``steps`` beyond ``inner_steps`` / ``fragments`` (a round that is late or went void) stand still at the round's end.
+    Steps beyond ``inner_steps / fragments``, which occur when a round is late or aborted, add no progress.
     """
     return min((outer_step + min(steps * fragments / inner_steps, 1.0)) / (rounds * fragments), 1.0)
 
 
 class InnerOptimizer:
-    """Takes one step on the gradients of a model: clips, sets the rates, updates, clears the gradients."""
+    """Updates a model from its gradients: it clips them, sets the learning rates, steps and clears them."""
 
     def __init__(self, model: Network, config: InnerConfig) -> None:
         self.config = config
@@ -60,11 +59,12 @@ class InnerOptimizer:
         if decayed:
             self.adamw.append(_kind(config)(decayed, config, config.weight_decay))
         if others:
-            # embeddings too, whose state is best not in 8 bits (arXiv:2110.02861)
+            # This group includes the embeddings, whose state should not be kept in 8 bits (arXiv:2110.02861).
             self.adamw.append(AdamW(others, config, 0.0))
 
     def step(self, progress: float) -> bool:
-        """Update at ``progress`` of the run. False, and nothing changed, when the gradient is not finite."""
+        """Update the weights at ``progress`` of the run. Skip the update and return False if the gradient is not
+        finite."""
         factor = rate(self.config, progress)
         for parameter in self.parameters:
             if parameter.grad is None:  # The batch did not reach it, as happens to an expert that no token chose.
@@ -85,16 +85,17 @@ class InnerOptimizer:
 def _kind(config: InnerConfig) -> type[AdamW] | type[AdamW8bit]:
     if config.optimizer != "adamw8bit":
         return AdamW
-    # bitsandbytes takes seconds to import
+    # bitsandbytes takes seconds to import.
     from .optim8bit import AdamW8bit
 
     return AdamW8bit
 
 
 class AdamW:
-    """AdamW (arXiv:1711.05101) by torch's fused kernel.
+    """AdamW (arXiv:1711.05101) using torch's fused kernel.
 
-    The kernel alone: torch's class of that name imports the compiler, a second or two at each trainer's start.
+    It calls the kernel directly, because ``torch.optim.AdamW`` imports the compiler, which would add a second or two to
+    every start of the trainer.
     """
 
     def __init__(self, parameters: list[nn.Parameter], config: InnerConfig, weight_decay: float) -> None:
@@ -106,7 +107,7 @@ class AdamW:
 
     @torch.no_grad()
     def step(self, lr: float) -> None:
-        """One update from the parameters' ``grad`` at rate ``lr``."""
+        """Update the parameters from their ``grad`` with learning rate ``lr``."""
         gradients = [p.grad for p in self.parameters if p.grad is not None]
         assert len(gradients) == len(self.parameters)
         adamw(
@@ -117,10 +118,10 @@ class AdamW:
 
 
 class _Slice(NamedTuple):
-    """One matrix: rows of a parameter."""
+    """A range of rows of a parameter that forms one matrix."""
 
     number: int
-    """Of the parameter."""
+    """The index of the parameter."""
     first: int
     rows: int
     transposed: bool
@@ -131,22 +132,23 @@ class _Stack:
     """Matrices of one shape, orthogonalised in one batch."""
 
     momentum: Tensor
-    """float32 [count, small, large]."""
+    """The momentum, float32 [count, smaller dimension, larger dimension]."""
     slices: list[_Slice]
     scale: float
 
 
 AT_ONCE = 1 << 25
-"""Elements that are orthogonalised at one time, if a matrix has no more: temporaries take 12 to 20 bytes each."""
+"""The most elements orthogonalised at a time, unless one matrix is larger. Temporaries take 12 to 20 bytes each."""
 
 
 class Muon:
-    """Momentum, orthogonalised (Muon, Jordan et al. 2024; scaling as in arXiv:2502.16982's reference form).
+    """Muon: momentum with orthogonalised updates (Jordan et al. 2024; scaled as in the reference form in
+    arXiv:2502.16982).
 
-    ``W ← W − lr · √max(1, rows/columns) · NS(g + μ·m)``. A parameter may hold several matrices one below another
-    (query, key, value; gate, up): each is orthogonalised by itself. Matrices of one shape go through the
-    Newton–Schulz iteration as one batch, tall ones transposed, because a small model's time goes into calls; those of a
-    large one in several, because with them all it would take more memory than a step of training.
+    The update is ``W ← W − lr · √max(1, rows/columns) · NS(gradient + μ · momentum)``, where NS is the Newton–Schulz
+    iteration. A parameter may stack several matrices, such as query, key and value, and each is orthogonalised
+    separately. Matrices of equal shape are batched, with tall ones transposed, because call overhead dominates in a
+    small model. A large model uses several batches, since a single one would need more memory than a training step.
     """
 
     def __init__(self, parameters: list[tuple[nn.Parameter, tuple[int, ...]]], config: InnerConfig) -> None:
@@ -169,7 +171,7 @@ class Muon:
 
     @torch.no_grad()
     def step(self, lr: float) -> None:
-        """One update from the parameters' ``grad`` at rate ``lr``."""
+        """Update the parameters from their ``grad`` with learning rate ``lr``."""
         if self.weight_decay:
             torch._foreach_mul_(list[Tensor](self.parameters), 1.0 - lr * self.weight_decay)
         for stack in self.stacks:
@@ -190,16 +192,17 @@ def _slice(tensor: Tensor | None, where: _Slice) -> Tensor:
 
 
 NEWTON_SCHULZ = ((3.4445, -4.7750, 2.0315),) * 5
-"""Coefficients of the quintic iteration, one triple a step (Jordan et al. 2024)."""
+"""The coefficients of the quintic iteration, one triple per step (Jordan et al. 2024)."""
 
 
 def orthogonalise(x: Tensor) -> Tensor:
-    """About U·Vᵀ of each matrix U·Σ·Vᵀ in ``x`` [count, small, large], small ≤ large; singular values end in 0.7…1.2.
+    """Approximate U·Vᵀ for each matrix U·Σ·Vᵀ in ``x``, which has shape [count, small, large] with small ≤ large.
 
-    In the device's precision: where bfloat16 is emulated, as on a CPU, it costs three times as much as float32.
+    The resulting singular values lie between 0.7 and 1.2. The iteration runs in the device's precision, because
+    emulated bfloat16, as on a CPU, takes three times as long as float32.
     """
     work = x.to(precision(x.device))
-    # the Frobenius norm bounds the spectral norm
+    # The Frobenius norm bounds the spectral norm.
     work = work / (work.norm(dim=(-2, -1), keepdim=True) + 1e-7)
     for a, b, c in NEWTON_SCHULZ:
         gram = work @ work.mT

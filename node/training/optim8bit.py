@@ -1,6 +1,6 @@
-"""AdamW with its state in 8 bits (arXiv:2110.02861), by bitsandbytes, which is installed by default on Linux only.
+"""AdamW with 8-bit state (arXiv:2110.02861) from bitsandbytes, which is installed by default only on Linux.
 
-It saves 6 bytes of the device's memory a parameter. It is made for CUDA; on a CPU it works, slowly.
+It saves 6 bytes of device memory per parameter. It is designed for CUDA and works slowly on a CPU.
 """
 
 from __future__ import annotations
@@ -13,13 +13,14 @@ from atoll.node.models.config import InnerConfig
 from atoll.protocol.base.errors import ResourceError
 
 LEAST = 4096
-"""Elements below which bitsandbytes keeps a tensor's state in 32 bits."""
+"""bitsandbytes keeps 32-bit state for tensors with fewer elements than this."""
 
 
 class AdamW8bit:
-    """As :class:`.optim.AdamW`, with the two averages of tensors of :data:`LEAST` elements and more in 8 bits.
+    """Like :class:`.optim.AdamW`, but with 8-bit moments for tensors of at least :data:`LEAST` elements.
 
-    Raises :class:`ResourceError` when bitsandbytes is not installed or does not work here.
+    Raises:
+        ResourceError: bitsandbytes is not installed or does not work on this machine.
     """
 
     def __init__(self, parameters: list[nn.Parameter], config: InnerConfig, weight_decay: float) -> None:
@@ -33,7 +34,7 @@ class AdamW8bit:
         )
 
     def step(self, lr: float) -> None:
-        """One update from the parameters' ``grad`` at rate ``lr``."""
+        """Update the parameters from their ``grad`` with learning rate ``lr``."""
         for group in self.optimizer.param_groups:
             group["lr"] = lr
         self.optimizer.step()

@@ -65,7 +65,7 @@ def device(request: pytest.FixtureRequest) -> str:
 
 
 class Bench:
-    """A trainer whose children encode, and beside it what a peer that encodes on the host would hold."""
+    """A trainer that encodes on its device, next to the reference state of a peer that encodes on the host."""
 
     def __init__(self, island: TrainerProcess, manifest: Manifest, events: Events) -> None:
         self.island, self.events, self.manifest = island, events, manifest
@@ -93,13 +93,13 @@ class Bench:
         assert encoded is not None
         part = self.host.layout.fragment(encoded.fragment)
         sent = [bytes(self.host.encode(index, theta, encoded.fragment)) for index in range(part.count)]
-        for _ in range(2):  # as often as reducers are replaced
+        for _ in range(2):  # Encoding is repeated whenever a reducer is replaced.
             assert [bytes(encoded.payload(index)) for index in range(part.count)] == sent
         assert len(b"".join(sent)) <= encoded.moved <= 1.05 * len(b"".join(sent))
         return encoded
 
     def outer(self, encoded: Encoded | None, mine: list[int], theta: np.ndarray) -> Outcome:
-        """Another g; e of the chunks in which this peer was, as the host has it."""
+        """Make new global weights, and update the reference residual of the chunks that this peer contributed to."""
         self.outer_step += 1
         residual = self.host.residual
         assert residual is not None
@@ -153,7 +153,7 @@ def test_a_round_without_overlap(device: str) -> None:
             encoded = bench.check(await encoder.encode(0), theta)
             mine = list(range(0, bench.host.layout.count, 1 + turn % 2))
             outcome = bench.outer(encoded, mine, theta)
-            old = island.local.copy()  # the global parameters: no θ has crossed to the host
+            old = island.local.copy()  # These are the global weights, because no local weights were copied to the host.
             moved, known = await bench.commit(outcome, 1.0, ahead=0)
             assert known
             assert (moved.steps, moved.tokens) == (snapshot.steps, snapshot.tokens)
@@ -189,7 +189,7 @@ def test_a_round_in_flight_a_void_one_and_one_that_was_committed_late(device: st
         encoder.hold([first])
         await island.resume(reload=False, spent=0, outer_step=0)
         await bench.trained(10)
-        # The next round, without overlap, gives θ away; the one before is committed meanwhile.
+        # The previous round commits while the next one, without overlap, has frozen the weights.
         await island.freeze()
         theta = await encoder.theta()
         bench.check(await encoder.encode(0), theta)
@@ -202,7 +202,8 @@ def test_a_round_in_flight_a_void_one_and_one_that_was_committed_late(device: st
         _, known = await bench.commit(outcome, 0.5, ahead=0)
         assert known
         await island.freeze()
-        shift = bench.host.params - (await encoder.theta() - theta)  # what was frozen: g − x without a residual
+        # Without a residual, the frozen weights are the global weights minus the contribution.
+        shift = bench.host.params - (await encoder.theta() - theta)
         decoded = np.empty(COUNT, np.float32)
         for index, payload in enumerate(sent):
             span = bench.host.layout.span(index)
@@ -245,14 +246,14 @@ def test_a_child_that_dies_begins_anew_and_what_it_encoded_stays(device: str) ->
         await island.resume(reload=False, spent=0, outer_step=1)
         await bench.trained()
 
-        # Killed while it trains, nobody asking: it goes on from the global parameters by itself.
+        # A child killed during training restarts from the global weights without being asked.
         os.kill(island.pid or 0, signal.SIGKILL)
         await until(lambda: island.life == life + 2)
         await bench.trained()
         await island.freeze()
         bench.host.residual[:] = 0  # type: ignore[index]
         bench.check(await encoder.encode(0), await encoder.theta())
-        # Killed while it should take over a commit: the next one begins with that commit's parameters.
+        # If the child is killed while it applies a commit, the next one starts from that commit's weights.
         outcome = bench.outer(None, [], theta)
         stop(island.pid or 0)
         committing = asyncio.create_task(bench.commit(outcome, 0.0))
@@ -277,7 +278,7 @@ def test_a_child_that_hangs_is_ended_in_time(device: str, monkeypatch: pytest.Mo
         await bench.trained()
         await bench.island.freeze()
         stop(bench.island.pid or 0)
-        with pytest.raises(ResourceError, match="did not give what goes to the disk within"):
+        with pytest.raises(ResourceError, match="did not return its state for saving within"):
             await bench.encoder.residual(HEADS[0])
         assert bench.island.failed is None, "that alone is no reason to end it"
         with pytest.raises(ResourceError, match="did not encode a contribution within"):
@@ -331,7 +332,7 @@ def test_what_was_saved_is_taken_up(device: str) -> None:
         np.testing.assert_array_equal(bench.island.local, bench.host.params)
         bench.host.residual[:] = residual  # type: ignore[index]
         bench.check(await bench.encoder.encode(0), theta)
-        # A re-synchronisation begins anew, with no residual.
+        # Resynchronising clears the residual.
         await bench.island.resume(reload=True, spent=1, outer_step=0)
         await bench.island.freeze()
         assert await bench.encoder.residual(HEADS[3]) is None
@@ -340,7 +341,7 @@ def test_what_was_saved_is_taken_up(device: str) -> None:
 
 
 def test_a_child_that_keeps_failing_to_encode_leaves_it_to_the_host(device: str) -> None:
-    """Else the peer would have nothing to bring, round after round. Once costs it no more than that round."""
+    """Otherwise the peer would never contribute. A single failure costs only one round."""
 
     async def body(bench: Bench) -> None:
         island = bench.island
@@ -369,7 +370,7 @@ def test_a_child_that_keeps_failing_to_encode_leaves_it_to_the_host(device: str)
         bench.check(encoded, theta)  # a round may still send it
         del encoded
         assert not island._memory.encoded.any(), "then its memory is free"
-        # From here on it is an island like others: θ in the shared memory, room for snapshots.
+        # From now on, the weights are in the shared memory and snapshots work as on any other island.
         np.testing.assert_array_equal(island.local, bench.host.params)
         await island.resume(reload=True, spent=1, outer_step=0)
         await bench.trained()
@@ -382,7 +383,7 @@ def test_a_child_that_keeps_failing_to_encode_leaves_it_to_the_host(device: str)
 
 
 def sabotage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
-    """Trainer children on whose device there is no memory for this method of the replica."""
+    """Make the given method of the replica run out of device memory in every child."""
     child = tmp_path / "python"
     child.write_text(
         f"#!{sys.executable}\nimport torch\nfrom atoll.node import device_replica, worker\n"
@@ -421,7 +422,7 @@ def test_what_cannot_be_read_is_not_taken_for_what_lies_in_the_window(
         await bench.island.freeze()
         bench.island._memory.window[:] = 85
         for read in (bench.encoder.theta, lambda: bench.encoder.residual(HEADS[0])):
-            with pytest.raises(ResourceError, match="could not read what goes to the disk: OutOfMemoryError"):
+            with pytest.raises(ResourceError, match="could not read its state for saving: OutOfMemoryError"):
                 await read()
         assert bench.island.failed is None, "that alone is no reason to end it"
         await bench.island.resume(reload=False, spent=0, outer_step=0)
@@ -451,8 +452,8 @@ def test_with_a_source_that_is_gone_goes_the_limit_of_what_was_to_be_handed_over
 
 
 def test_a_dead_child_s_limit_is_not_the_next_one_s(device: str) -> None:
-    """A limit counts what has not been handed over. Of that a death leaves nothing, so the next child stops as far
-    ahead of a round as this one might have, or nowhere, where only what was to be handed over had stopped it."""
+    """A death loses the uncontributed steps, so the step limit restarts from zero. A limit that only protected the
+    pending contribution is lifted."""
 
     async def body(bench: Bench) -> None:
         island = bench.island
@@ -478,7 +479,7 @@ def test_a_dead_child_s_limit_is_not_the_next_one_s(device: str) -> None:
 def test_what_a_child_had_that_was_ended_for_hanging_is_gone_before_that_is_told(
     device: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who decides by it what the next one may do must not take it for there."""
+    """The next child's orders must not rely on work that was lost."""
     monkeypatch.setattr(trainer_module, "FREEZE_TIMEOUT", 0.5)
 
     async def body(bench: Bench) -> None:
@@ -532,7 +533,7 @@ def test_a_device_with_other_bits_or_without_room_is_told_at_the_start(
     )
     ready, shares = child()
     assert not ready.encodes
-    assert ready.note == f"{device} makes other bytes of int8 than the protocol"
+    assert ready.note == f"{device} encodes int8 differently from the protocol"
     assert shares == (device == "cpu")
     monkeypatch.setattr(codecs_torch, "encode_rows", encode)
     monkeypatch.setattr(DeviceReplica, "allocate", full)
@@ -540,7 +541,7 @@ def test_a_device_with_other_bits_or_without_room_is_told_at_the_start(
     assert not ready.encodes
     assert "no room to encode on it: CUDA out of memory" in ready.note
     assert shares == (device == "cpu")
-    # Not asked for on a CPU, it is not worth a word.
+    # On a CPU, device encoding was not requested, so there is no warning.
     setup = msgspec.structs.replace(setup, device="cpu", coding=msgspec.structs.replace(coding, must=False))
     ready, shares = child()
     assert (ready.encodes, ready.note, shares) == (False, "", True)
@@ -550,7 +551,7 @@ def test_a_device_with_other_bits_or_without_room_is_told_at_the_start(
 def test_a_child_that_runs_out_of_memory_while_it_trains_leaves_encoding_to_the_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first child says what one on a full device would say; the next one is a real one."""
+    """The first child reports a full device, and the second is a real trainer."""
     says = [
         Ready("cpu", "CPU", 1, "float32", 4, True),
         Failed("ResourceError", "one sequence does not fit into the memory of cuda:0", crowded=True),
@@ -635,7 +636,7 @@ def test_two_nodes_of_which_one_encodes_on_its_device(device: str, tmp_path: Pat
         host, other = swarm.start("host", "--device", "cpu"), swarm.start("device", *encodes)
 
         def contributes(since: int) -> None:
-            """Both, in the same rounds, after that one."""
+            """Both nodes contribute to the same rounds after the given one."""
             for process in (host, other):
                 process.wait(
                     "two commits with both contributions",
@@ -663,7 +664,7 @@ def test_two_nodes_of_which_one_encodes_on_its_device(device: str, tmp_path: Pat
         contributes(killed + 1)
         assert any("SIGKILL" in event["message"] for event in other.all("warning"))
 
-        # It leaves in order and comes back, with what it had not handed over.
+        # The node leaves gracefully and returns with its uncontributed work.
         other.signal(signal.SIGTERM)
         assert other.ended(20) == 0
         other = swarm.start("device", *encodes)

@@ -1,4 +1,4 @@
-"""A trainer that hangs in a run of two that needs both: its node notices by itself, and the run goes on."""
+"""In a run that needs both of its two nodes, one node detects that its trainer hangs, and the run continues."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ LEAVE = 10.0
 
 
 def together(a: Process, b: Process, since: float) -> list[Event]:
-    """Commits after ``since`` with something of both."""
+    """Return the commits after ``since`` to which both nodes contributed."""
     peers = {a.peer, b.peer}
     return [
         event for event in a.all("commit")
@@ -49,7 +49,7 @@ def test_a_stopped_trainer_is_started_again_and_both_commit(tmp_path: Path) -> N
         times = [event["t"] for event in together(a, b, 0.0)]
         phase = statistics.median(after - before for before, after in pairwise(times))
 
-        # In the middle of its inner steps, so that no order of a round is what ends it.
+        # Stop it between rounds, so that the watchdog kills it and not an order's timeout.
         a.next("commit", 60)
         b.wait("inner steps", lambda: (b.last("progress") or {}).get("state") == "training")
         stopped = b.trainer()
@@ -73,7 +73,7 @@ def test_a_stopped_trainer_is_started_again_and_both_commit(tmp_path: Path) -> N
         assert noticed <= ended["limit"] + 3 * LOOK, b.story()
         assert took <= bound, swarm.story()
 
-        # Nothing is left of it, and the run goes on.
+        # The hung process is gone, and the run continues.
         until("the end of the stopped process", lambda: not leaks.alive(stopped), 3)
         a.wait("more commits of both", lambda: len(together(a, b, commit["t"])) >= 3, 60)
         assert disagreements([a, b]) == []

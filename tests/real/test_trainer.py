@@ -55,7 +55,7 @@ async def start(**options: Any) -> tuple[TrainerProcess, Events]:
 
 
 def run(body: Callable[[TrainerProcess, Events], Awaitable[None]], **options: Any) -> None:
-    """Run ``body`` with a child, and see that none is left."""
+    """Run ``body`` with a trainer, and check that no child process remains."""
 
     async def whole() -> int:
         island, events = await start(**options)
@@ -79,7 +79,7 @@ async def until(condition: Callable[[], bool], seconds: float = 60) -> None:
 
 
 def niceness_of_session(pid: int | None) -> int | None:
-    """None where sessions are no groups of the scheduler."""
+    """Return the niceness of the process's autogroup, or None if the scheduler has no autogroups."""
     try:
         return int(Path(f"/proc/{pid}/autogroup").read_text().split("nice")[1])
     except (OSError, IndexError):
@@ -87,7 +87,7 @@ def niceness_of_session(pid: int | None) -> int | None:
 
 
 def dies_first(pid: int | None) -> bool:
-    """Whether the kernel kills that process before others when memory runs out, where it can be told to."""
+    """Return whether the out-of-memory killer prefers this process, on systems that support the setting."""
     score = Path(f"/proc/{pid}/oom_score_adj")
     return not score.exists() or int(score.read_text()) == DIES_FIRST
 
@@ -135,17 +135,16 @@ def test_it_trains_on_its_lease_and_stands_still_when_frozen() -> None:
         island.lease([Span(7, 8)])
         await until(lambda: island.progress().steps == steps + 2)
         assert events.named("trainer")[0]["device"] == "cpu"
-        # It must not starve its own supervisor, which lives in another session: where Linux groups processes by
-        # session, the group has to be nice.
+        # The child must not starve its parent in another session, so its autogroup must be nice too.
         assert niceness_of_session(island.pid) in (None, NICENESS)
-        # Nor may it take the supervisor, or a browser, with it when memory runs out.
+        # When memory runs out, the child must die before its parent or the user's programs.
         assert dies_first(island.pid)
 
     run(body, device="cpu")
 
 
 def test_a_step_that_takes_long_does_not_hold_up_a_freeze() -> None:
-    """Who answered a call only after it was left out of most rounds where steps took more than 10 s."""
+    """A peer that answered only between steps would miss most rounds if its steps took over 10 seconds."""
     slow = ModelConfig.from_table({"width": 128, "heads": 4, "kv_heads": 4, "ffn": 512, "layers": 4, "context": 512})
 
     async def body(island: TrainerProcess, events: Events) -> None:
@@ -163,7 +162,7 @@ def test_a_step_that_takes_long_does_not_hold_up_a_freeze() -> None:
         assert json.loads(island.keep())["spans"] == [[0, 16]], "what it had begun is lost with it"
         island.lease([Span(100, 16)])
         assert json.loads(island.keep())["spans"] == [[0, 16], [100, 16]]
-        # The step goes with its lease, and leaves no trace.
+        # Revoking the lease cancels the step without a trace.
         island.revoke()
         await until(lambda: island._memory.read().ran == 0)
         await island.resume(reload=True, spent=0, outer_step=0)
@@ -207,7 +206,7 @@ def test_it_trains_on_from_a_snapshot_and_is_moved_without_a_pause(monkeypatch: 
         assert not np.array_equal(island.frozen, theta)
         assert np.abs(island.frozen - theta).max() < 1, "they are five steps apart"
         assert snapshot.leased == 100_000 - snapshot.units
-        # Without samples it stays where it is put.
+        # Without samples, the weights change only through the move.
         island.revoke()
         island.frozen[:] = shift
         counted = await island.move(runs, spent=0.5, outer_step=1, of=snapshot)
@@ -216,7 +215,7 @@ def test_it_trains_on_from_a_snapshot_and_is_moved_without_a_pause(monkeypatch: 
         np.testing.assert_array_equal(island.local, moved(theta))
         assert island.progress().steps == snapshot.steps + 5 - round(snapshot.steps / 2)
 
-        # A limit is lifted when the round comes to nothing; a pause at a limit survives the child.
+        # An aborted round lifts the step limit. A pause at the limit survives a restart.
         island.lease([Span(0, 100_000)])
         island.frozen[:] = 7
         before = (await island.snapshot(3, whole[1:])).steps
@@ -232,7 +231,7 @@ def test_it_trains_on_from_a_snapshot_and_is_moved_without_a_pause(monkeypatch: 
         await until(lambda: island.failed is None)
         np.testing.assert_array_equal(await at_limit(island, snapshot.steps + 4), theta)
 
-        # With another round in flight the limit is that of the older one, whatever is handed over meanwhile.
+        # With two rounds in flight, the older round's limit applies regardless of later contributions.
         await island.resume(reload=False, spent=0, outer_step=1)
         await until(lambda: island.progress().steps > snapshot.steps + 10)
         older = await island.snapshot(9, whole[:1])
@@ -250,7 +249,7 @@ def test_it_trains_on_from_a_snapshot_and_is_moved_without_a_pause(monkeypatch: 
         snapshot = await island.snapshot(4, whole)
         theta = await at_limit(island, snapshot.steps + 4)
 
-        # While there is no child, this side does its work; one that does not answer is ended first.
+        # Without a child, the parent applies the move. An unresponsive child is killed first.
         monkeypatch.setattr(module, "FREEZE_TIMEOUT", 0.5)
         for kind in (signal.SIGKILL, signal.SIGSTOP):
             if kind is signal.SIGSTOP:
@@ -268,7 +267,7 @@ def test_it_trains_on_from_a_snapshot_and_is_moved_without_a_pause(monkeypatch: 
             snapshot = await island.snapshot(4, whole)
             theta = await at_limit(island, snapshot.steps + 4)
 
-        # If it has begun, nobody knows what it has left.
+        # If the child had started the move, the weights are undefined.
         stop(island.pid or 0)
         counters = island._memory.read()
         counters.moved = island._supervisor._asked + 1
@@ -284,7 +283,7 @@ def test_it_trains_on_from_a_snapshot_and_is_moved_without_a_pause(monkeypatch: 
 
 def test_it_tells_what_its_time_went_into() -> None:
     async def spent(island: TrainerProcess, seconds: float) -> dict[str, float]:
-        """What is added to each account while nothing is changed for so long."""
+        """Return how much each time counter grows while the trainer is left alone for the given time."""
         before, now = island.progress().fields, time.monotonic()
         await asyncio.sleep(seconds)
         after, passed = island.progress().fields, time.monotonic() - now
@@ -303,7 +302,7 @@ def test_it_tells_what_its_time_went_into() -> None:
         assert (await spent(island, 0.3))["held"] > 0.15, "it is as far ahead as it may be"
         await island.freeze()
         assert (await spent(island, 0.3))["held"] > 0.25, "nothing runs that could end"
-        # A child that dies takes nothing of it along, and the time without one is nobody's.
+        # The time counters survive a death, and the time without a child is added to none of them.
         before = island.progress().fields
         os.kill(island.pid or 0, signal.SIGKILL)
         await until(lambda: island.failed is not None)
@@ -322,8 +321,7 @@ def test_it_tells_what_its_time_went_into() -> None:
 
 
 def test_what_the_child_counts_meanwhile_is_never_overwritten(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However long this side takes from reading the counters to doing something with them: a generation of leases
-    that the child was told of in the same breath stays known, or its samples would seem unused for ever."""
+    """A slow parent must not overwrite a new lease generation, or used samples would seem unused."""
 
     async def body(island: TrainerProcess, events: Events) -> None:
         island.lease([Span(0, 40)])
@@ -402,7 +400,7 @@ def test_what_a_commit_took_is_off_once_though_the_child_dies(heard: bool) -> No
 
 
 def test_what_was_kept_is_taken_up_by_another_process() -> None:
-    """Of one trainer's θ, counters and leases another goes on: it counts on, and uses no sample again."""
+    """A new trainer continues from saved weights, counters and leases without reusing a sample."""
 
     async def whole() -> None:
         first, _ = await start(device="cpu")
@@ -469,13 +467,13 @@ def test_a_killed_child_is_replaced_and_loses_nothing() -> None:
         await until(lambda: island.failed is not None)
         before = island.progress()
         assert before.steps > 30
-        # nobody froze it: it trains on by itself
+        # It was not frozen, so it continues training.
         await until(lambda: island.progress().steps > before.steps + 10)
         assert island.restarts == 1
         assert any("SIGKILL" in fields["message"] for fields in events.named("warning"))
         assert len(events.named("trainer")) == 2
         snapshot = await island.freeze()
-        # the step that was cut off took units and gave nothing
+        # The interrupted step drew units but produced no update.
         assert 1_000_000 - snapshot.leased - snapshot.units in (0, 4)
 
         await island.resume(reload=False, spent=1, outer_step=1)
@@ -555,7 +553,7 @@ def test_a_stopped_child_fails_its_freeze_in_time(monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_slow_first_step_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However quick the child before was, on a GPU, say: each round ended the next one, until the node left the run."""
+    """A new child's timeout must not depend on the speed of the previous child, which may have had a GPU."""
     monkeypatch.setattr(module, "FREEZE_TIMEOUT", 0.2)
 
     async def body(island: TrainerProcess, events: Events) -> None:
@@ -583,7 +581,7 @@ def test_a_slow_first_step_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def shorten(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Limits on a child's silence for tests that wait for them."""
+    """Shorten the watchdog's limits, for tests that wait for them."""
     monkeypatch.setattr(watchdog, "SLACK", 2.0)
     monkeypatch.setattr(watchdog, "FIRST", 5.0)
 
@@ -617,7 +615,7 @@ def test_a_child_that_hangs_is_noticed_though_nobody_asks_it_anything(monkeypatc
         snapshot = await island.freeze()
         assert 1_000_000 - snapshot.leased - snapshot.units == lost
 
-        # One that is hung when it is told to go on is noticed as well.
+        # A child that already hangs when it is resumed is detected too.
         stop(island.pid or 0)
         await asyncio.sleep(3)
         assert island.failed is None, "a frozen one has nothing to do"
@@ -629,7 +627,7 @@ def test_a_child_that_hangs_is_noticed_though_nobody_asks_it_anything(monkeypatc
 
 
 def test_who_stands_still_for_a_reason_is_not_taken_to_hang(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without samples, frozen, at its limit; and after this process itself has stood still."""
+    """A child may be idle without samples, when frozen, at its step limit, or after the parent has stalled."""
     shorten(monkeypatch)
 
     async def body(island: TrainerProcess, events: Events) -> None:
@@ -682,7 +680,7 @@ def test_it_gives_up_after_too_many_deaths(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_a_child_killed_while_it_starts_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing that it found speaks against another one: the kernel's killer, as a rule."""
+    """A kill during start-up, usually by the out-of-memory killer, is no reason to give up."""
     monkeypatch.setattr(module, "RESTART_DELAY", 0.0)
 
     def child() -> int:
@@ -708,7 +706,7 @@ def test_a_child_killed_while_it_starts_is_replaced(monkeypatch: pytest.MonkeyPa
 def test_a_child_that_runs_out_of_memory_is_followed_by_one_with_half_of_the_micro_batch(
     error: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Until it fits, however few restarts are allowed: two sequences at once are too many here."""
+    """The micro-batch shrinks until it fits, regardless of the restart limit. Only one sequence fits here."""
     child = tmp_path / "python"
     child.write_text(
         f"#!{sys.executable}\nimport sys\nfrom atoll.node import model, worker\nloss = model.Transformer.loss\n"
@@ -754,7 +752,7 @@ def test_what_cannot_start_says_why(tmp_path: Path) -> None:
 
     asyncio.run(refused(ResourceError, "cuda:63", device="cuda:63"))
     asyncio.run(refused(DataError, "differs from the run's", data=DataConfig(files="0" * 64)))
-    # whatever goes wrong on this side is raised, and nobody waits for ever
+    # An error in the parent is raised, so that no caller waits forever.
     unheard_of = DataConfig(source="text").model_copy(update={"path": "\udcff"})
     asyncio.run(refused(UnicodeEncodeError, "surrogates", data=unheard_of))
 

@@ -1,4 +1,4 @@
-"""What a trainer child does before anybody has told it anything."""
+"""The trainer child's behaviour at start-up and after errors."""
 
 from __future__ import annotations
 
@@ -41,8 +41,7 @@ class Kept(Memory):
 
 
 def test_a_child_writes_no_counters_before_its_first_order() -> None:
-    """Its parent may be writing them at that moment, a revoke that came while there was no child among them: one that
-    is lost makes used samples count as leased for ever."""
+    """The parent may be writing the counters. Overwriting a revocation would make used samples count as leased."""
     worker = Worker.__new__(Worker)
     memory = Memory()
     worker.memory = memory  # type: ignore[assignment]
@@ -58,7 +57,7 @@ def test_a_child_writes_no_counters_before_its_first_order() -> None:
 
 
 def test_steps_without_an_update_have_no_tokens() -> None:
-    """A device that computes nothing but NaN entered each average with full weight, and a Δ of zero."""
+    """Otherwise a device that computes only NaN would add a zero pseudo-gradient to each average at full weight."""
 
     class Learner:
         micro_batch, trying, tokens_per_step, inner, in_vain = 8, False, 512, None, 0
@@ -86,8 +85,7 @@ def test_steps_without_an_update_have_no_tokens() -> None:
 
 
 def test_memory_that_an_order_lacks_in_the_middle_of_a_step_is_not_the_steps() -> None:
-    """The learner takes torch's own error for too many sequences at once, and begins the step again: the order was
-    lost, and its child ended for not answering."""
+    """The learner would treat torch's own error as an oversized micro-batch and retry the step, losing the order."""
 
     def follow(message: object) -> None:
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2 GiB")
@@ -100,14 +98,14 @@ def test_memory_that_an_order_lacks_in_the_middle_of_a_step_is_not_the_steps() -
     worker.until = None
     worker.interrupt()
     worker.inbox.put(Grant([]))
-    with pytest.raises(RuntimeError, match="an order was followed: CUDA out of memory") as caught:
+    with pytest.raises(RuntimeError, match="handling an order: CUDA out of memory") as caught:
         worker.interrupt()
     assert not isinstance(caught.value, torch.OutOfMemoryError)
     assert out_of_memory(caught.value), "so that the child tells its parent what it lacked"
 
 
 def test_a_text_that_does_not_fit_is_not_read(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The kernel ended the trainer in the middle of it, and the next one began anew."""
+    """Otherwise the kernel would kill every restarted trainer while it reads the text."""
     monkeypatch.setattr(sharedmem, "available", lambda: 3 << 20)
     text, binary = tmp_path / "a.txt", tmp_path / "b.bin"
     text.write_bytes(b"a reef " * (1 << 17))
@@ -136,7 +134,7 @@ def test_who_trains_in_vain_is_told_once_and_again_when_it_comes_back() -> None:
 
 
 def test_a_child_that_dies_of_a_step_tells_how_few_it_had_come_down_to() -> None:
-    """Else the next one begins with half of what was too much, though not even one had fitted."""
+    """Otherwise the next child would start at half the original size although not even one sequence fitted."""
 
     class Full:
         micro_batch, trying = 8, True

@@ -23,7 +23,7 @@ NAMES = codecs_torch.SUPPORTED
 
 
 def same(name: str, values: Floats, device: str, count: int = 1) -> None:
-    """So many chunks with these values, the last with their negatives, as the protocol's codec has each."""
+    """Compare chunks of these values, the last one negated, with the output of the protocol's codec."""
     chunks = np.stack([*[values] * (count - 1), -values])
     payload, sound = codecs_torch.encode_rows(name, torch.from_numpy(chunks).to(device))
     assert (payload.device.type, bool(sound)) == (device, True)
@@ -91,7 +91,7 @@ def test_flushed_subnormals_are_switched_on_again(name: str) -> None:
 
 
 def test_threads_that_flush_subnormals_are_noticed() -> None:
-    """Those of torch's pool go on flushing when the thread that began them has stopped, and encode other bytes."""
+    """torch's pool threads keep flushing subnormals after their creator has stopped, which changes the bytes."""
     code = """if True:
         import torch
         from atoll.node import codecs_torch
@@ -106,7 +106,7 @@ def test_threads_that_flush_subnormals_are_noticed() -> None:
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("name", NAMES)
 def test_a_batch_takes_nothing_from_the_host(device: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would wait until the device has taken it, with all that is queued before."""
+    """A copy to the device would block until all queued work has finished."""
     values = torch.linspace(-1, 1, 5000, device=device).view(1, -1)
     for _ in range(2):
         payload, _ = codecs_torch.encode_rows(name, values)
@@ -137,11 +137,11 @@ def test_a_device_is_checked_before_it_encodes(name: str, device: str, monkeypat
     def sound(rows: torch.Tensor, always: bool) -> torch.Tensor:
         return torch.full((), always, device=rows.device)
 
-    differs("encode_rows", lambda name, rows: (last(encode(name, rows)[0]), encode(name, rows)[1]), "other bytes")
-    differs("encode_rows", lambda name, rows: (encode(name, rows)[0], sound(rows, False)), "refuses")
+    differs("encode_rows", lambda name, rows: (last(encode(name, rows)[0]), encode(name, rows)[1]), "encodes")
+    differs("encode_rows", lambda name, rows: (encode(name, rows)[0], sound(rows, False)), "rejects valid")
     differs("encode_rows", lambda name, rows: (encode(name, rows)[0], sound(rows, True)), "NaN")
     differs("encode_rows", fails, "RuntimeError: CUDA error: no kernel image is available for execution on the device")
-    differs("decode_rows", lambda name, payload, n: decode(name, payload, n) * 1.0000002, "other values")
+    differs("decode_rows", lambda name, payload, n: decode(name, payload, n) * 1.0000002, "decodes")
 
 
 def test_wrong_arguments_are_refused() -> None:

@@ -1,5 +1,4 @@
-"""What a trainer keeps on its device, on CPU tensors (and on CUDA where there is one), bit for bit against a peer that
-encodes on the host."""
+"""The device replica, on the CPU and on CUDA if present, compared bit for bit with a peer that encodes on the host."""
 
 from __future__ import annotations
 
@@ -35,7 +34,7 @@ ME = 1
 
 
 class Pair:
-    """One peer's state twice: as a replica with its θ on the host, and on a device."""
+    """Two copies of one peer's state: a replica on the host and one on a device."""
 
     def __init__(self, codec: str, fragments: int, device: str, decay: float, seed: int) -> None:
         self.rng = np.random.default_rng(seed)
@@ -68,7 +67,7 @@ class Pair:
         return self.host.layout.due(self.host.position.head.outer_step)
 
     def train(self) -> None:
-        """Some steps: the same change of θ on both sides."""
+        """Simulate training by applying the same change to both copies of the local weights."""
         step = (self.rng.standard_normal(PARAMETERS) * 0.02).astype(np.float32)
         step[self.rng.integers(0, PARAMETERS, 20)] *= 50
         self.theta += step
@@ -85,7 +84,7 @@ class Pair:
         return self.number
 
     def check_encoding(self, number: int, theta: np.ndarray) -> None:
-        """The very bytes, and nothing but them crosses."""
+        """Check that both sides encode the same bytes, and that nothing else is copied to the host."""
         part, fragment = self.host.layout.fragment(self.fragment), self.fragment
         sound, moved = self.device.encode(number, fragment, self.out)
         assert sound
@@ -117,7 +116,7 @@ class Pair:
         self, body: Body, number: int | None, rule: Overlap = CARRY, *, sent: bool = False, lost: bool = False,
         dropped: bool = False,
     ) -> bool:  # fmt: skip
-        """sent: this peer is in the roster, though what it froze for it is gone."""
+        """``sent`` means that this peer is in the roster although its snapshot is gone."""
         mine, others = averaged(body, ME if number is not None or sent else None)
         return self.device.commit(
             body.fragment, mine, others, torch.from_numpy(self.host.params), source=number, rule=rule, lost=lost,
@@ -134,7 +133,7 @@ class Pair:
             assert self.commit(body, freeze)
 
     def residual(self, index: int) -> np.ndarray:
-        """Of a chunk, at the host."""
+        """Return a chunk's residual on the host."""
         assert self.host.residual is not None
         return self.host.residual[self.host.layout.span(index)]
 
@@ -162,7 +161,7 @@ def test_rounds_leave_the_same_bits_as_on_the_host(codec: str, fragments: int, d
         freeze = pair.freeze(ahead=ahead)
         frozen = pair.theta.copy()
         pair.check_encoding(freeze, frozen)
-        pair.check_encoding(freeze, frozen)  # again, as often as reducers are replaced
+        pair.check_encoding(freeze, frozen)  # Encoding is repeated whenever a reducer is replaced.
         body, chunks = pair.body()
         if kind == 0:  # training waits for the commit
             applied = pair.host.apply(body, hash_of(body), chunks, me=ME, frozen=pair.theta, local=pair.theta)
@@ -178,7 +177,7 @@ def test_rounds_leave_the_same_bits_as_on_the_host(codec: str, fragments: int, d
             for run in applied.runs:
                 move(pair.theta[run.start : run.stop], run.keep, frozen[run.start : run.stop])
             assert pair.commit(body, freeze, rules[kind - 1])
-        elif kind == 4:  # the round ends void, two others come to nothing, and it is committed after all
+        elif kind == 4:  # The round aborts, two more fail, and then the first commits after all.
             pair.device.hold([freeze])
             for again in (False, True):
                 pair.train()
@@ -215,7 +214,7 @@ def test_what_was_frozen_for_a_void_roster_and_is_gone_takes_the_fragment_along(
     for index in range(part.count):
         pair.theta[part.span(index)] = pair.host.params[part.span(index)]
     pair.check()
-    # So does what the peer says is lost.
+    # The same applies to a contribution that the peer reports as lost.
     pair.train()
     body, chunks = pair.body()
     part = pair.host.layout.fragment(body.fragment)
@@ -275,7 +274,7 @@ def test_what_is_late_is_shortened_to_the_same_bits(device: str) -> None:
         sound, _ = pair.device.encode(freeze, body.fragment, pair.out, 0.3)
         assert sound
         pair.check_encoding(freeze, pair.theta)
-        if number != 2:  # and once it has come to nothing
+        if number != 2:  # The same holds after the round has aborted.
             pair.host.apply(body, hash_of(body), chunks, me=ME, frozen=pair.theta, local=pair.theta)
             assert pair.commit(body, freeze)
         pair.check()
@@ -330,7 +329,7 @@ def test_the_size_of_the_pieces_changes_nothing(piece: int, monkeypatch: pytest.
 
 @pytest.mark.parametrize("device", DEVICES)
 def test_what_the_device_has_no_room_for_is_held_on_the_host(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All that had been trained since was dropped at the commit."""
+    """Otherwise the commit would drop everything trained since the freeze."""
     pair = Pair("int8", 3, device, 1.0, seed=3)
     pair.train()
     freeze, frozen = pair.freeze(ahead=False), pair.theta.copy()
@@ -356,7 +355,7 @@ def test_what_the_device_has_no_room_for_is_held_on_the_host(device: str, monkey
 
 @pytest.mark.parametrize("device", DEVICES)
 def test_with_little_room_chunks_are_encoded_one_by_one(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beside a step that filled the device the trainer ended, and the host encoded from then on."""
+    """A step that fills the device must not force a permanent switch to encoding on the host."""
     pair, encode, tried = Pair("int8", 3, device, 1.0, seed=3), codecs_torch.encode_rows, []
 
     def scarce(name: str, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
@@ -445,7 +444,7 @@ def test_where_a_node_encodes() -> None:
         assert reason in why
         with pytest.raises(ConfigError, match=reason):
             coding_of(manifest(**sections), "device", "cuda")
-    # Of two fragments one has a round every six steps.
+    # With two fragments, a round starts every six steps.
     several = manifest(round={"inner_steps": 12, "fragments": 2, "overlap": 6}, **CUT)
     assert coding_of(several, "auto", "cuda")[0] is not None
     more = SimpleNamespace(

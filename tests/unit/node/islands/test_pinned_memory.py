@@ -1,4 +1,4 @@
-"""Page-locking of shared memory, with a CUDA runtime that is played."""
+"""Page-locking of shared memory, with a fake CUDA runtime."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CUDA = torch.device("cuda", 0)
 
 
 class Runtime:
-    """cudaHostRegister and what it leaves behind when it fails."""
+    """A fake cudaHostRegister, including the pending error that a failure leaves."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, fails_at: int = -1) -> None:
         self.locked: dict[int, int] = {}

@@ -63,9 +63,10 @@ def test_more_than_there_is_is_refused() -> None:
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="elsewhere a file is allocated whole")
 def test_room_is_for_a_child_that_encodes_or_for_one_that_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What had been encoded stayed allocated for ever where the host took over, and both had to fit from the start."""
+    """Only the regions that the current child needs are allocated, and the encoding regions can be freed."""
     parameters, encoded = 1 << 20, 1 << 20
-    monkeypatch.setattr(sharedmem, "available", lambda: 10 << 20)  # 4 for parameters, then 4 and 1, or 4
+    # Bytes per parameter: 4 for the weights, plus either 4 + 1 for encoding or 4 for a snapshot.
+    monkeypatch.setattr(sharedmem, "available", lambda: 10 << 20)
     memory = SharedMemory.create(parameters, frozen=True, encoded=encoded)
 
     def allocated() -> int:
@@ -81,7 +82,7 @@ def test_room_is_for_a_child_that_encodes_or_for_one_that_does_not(monkeypatch: 
     assert allocated() == 8
     assert memory.array.all()
     monkeypatch.setattr(sharedmem, "available", lambda: 1 << 20)
-    memory.reserve(encodes=False)  # for the next child: it is there
+    memory.reserve(encodes=False)  # The next child finds the region already allocated.
     with pytest.raises(ResourceError, match="5 MiB are to be shared"):
         memory.reserve(encodes=True)
     memory.close()
@@ -114,7 +115,7 @@ def test_a_writer_that_died_halfway_has_changed_nothing(before: int) -> None:
     memory = SharedMemory.create(1)
     for steps in range(before):
         memory.write(Counters(steps=5 + steps))
-    memory._slots[(before + 2) % 2][:3] = 77  # the next write, until just before its end
+    memory._slots[(before + 2) % 2][:3] = 77  # Simulate a write that stops just before it completes.
     assert (memory.read().steps, memory.read().tokens) == (4 + before, 0)
     memory.write(Counters(steps=8))
     assert memory.read().steps == 8

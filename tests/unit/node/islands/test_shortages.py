@@ -1,4 +1,4 @@
-"""What becomes of a trainer when its device has no memory: a smaller micro-batch, patience, and back again."""
+"""How a trainer handles a lack of device memory: it shrinks the micro-batch, waits, and grows it again."""
 
 from __future__ import annotations
 
@@ -20,9 +20,14 @@ FULL = ResourceError("one sequence does not fit into the memory of cuda:0")
 
 
 class Lives:
-    """A trainer whose children all die for want of memory, until the test has seen enough. fits: sequences at once that
-    do, so that a child lives until it tries more; 0: not even one. steps: whether a child comes to its first step.
-    smallest: sequences that a child had come down to by itself; 0: it did not try. killed: by the kernel."""
+    """A trainer whose children all run out of memory, until ``enough`` returns True.
+
+    Args:
+        fits: The largest micro-batch that fits, so that a child lives until it tries more. 0 means that none fits.
+        steps: Whether a child starts its first step.
+        smallest: The size to which a child had reduced the micro-batch itself, or 0 if it did not.
+        killed: Whether the kernel kills the children.
+    """
 
     def __init__(
         self, monkeypatch: pytest.MonkeyPatch, enough: Callable[[Lives], bool], *, trained: bool, fits: int = 0,
@@ -73,20 +78,20 @@ class Lives:
 
 
 def test_all_sizes_are_tried_before_it_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With 64 sequences it gave up after 2, where one fitted."""
+    """Restarts that halve the micro-batch do not count towards the restart limit."""
     lives = Lives(monkeypatch, lambda lives: len(lives.sizes) > 50, trained=False)
     assert lives.sizes == [64, 32, 16, 8, 4, 2] + [1] * (1 + module.MAX_RESTARTS)
     assert lives.gave_up, "it never worked"
 
 
 def test_memory_that_was_there_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A game that fills the device ended the node after a minute."""
+    """Another program that fills the device must not stop the node."""
     lives = Lives(monkeypatch, lambda lives: sum(lives.delays) > 3600, trained=True)
     assert not lives.gave_up
     pauses = lives.delays[6:]
     assert pauses[:3] == [1.0, 2.0, 4.0]
     assert pauses[-1] == module.LONGEST_DELAY
-    told = [message for message in lives.said if "no memory for the trainer on cpu now, though there was" in message]
+    told = [message for message in lives.said if "no memory for the trainer on cpu any more" in message]
     assert len(told) == len(pauses)
     assert "tries again in 300 s" in told[-1]
 
@@ -95,7 +100,7 @@ def test_memory_that_was_there_is_waited_for(monkeypatch: pytest.MonkeyPatch) ->
 def test_where_less_at_once_would_not_help_it_stays_what_it_was(
     case: dict[str, bool | int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A minute in which the model itself did not fit, or no single sequence, left the node with one at once."""
+    """A shortage in which the model or a single sequence does not fit must not leave the micro-batch at 1."""
     lives = Lives(monkeypatch, lambda lives: len(lives.sizes) == 10, trained=True, **case)  # type: ignore[arg-type]
     assert lives.sizes == [64] * 10
     assert set(lives.patience) == {FIRST_TRY}
@@ -109,14 +114,14 @@ def test_a_child_that_died_of_trying_more_is_followed_by_one_that_waits_longer(m
 
 
 def test_after_the_kernel_has_killed_one_on_a_cpu_no_more_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Growing again called the kernel's killer again, which may choose another program, or the node."""
+    """Growing would trigger the out-of-memory killer again, which may pick the node or another program."""
     lives = Lives(monkeypatch, lambda lives: len(lives.sizes) == 9, trained=True, killed=True)
     assert lives.sizes == [64, 32, 16, 8, 4, 2, 1, 1, 1]
     assert lives.patience == [FIRST_TRY] + 8 * [NEVER]
 
 
 def test_while_there_is_no_memory_it_does_not_look_like_training(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It went on telling its old speed, and the others waited for it, as for one that is ready soon."""
+    """If it reported its old speed, other peers would wait for it."""
 
     async def whole() -> None:
         island = TrainerProcess(MODEL, DataConfig(), InnerConfig.from_table({"batch": 4}), 10, 10, device="cpu")
@@ -163,7 +168,7 @@ def test_while_there_is_no_memory_it_does_not_look_like_training(monkeypatch: py
 
 
 def grown(size: MicroBatch, now: float, *, step: float = 10.0) -> float:
-    """When it takes more at once, in a trainer that makes a step every so many seconds."""
+    """Return the time at which the micro-batch grows, in a trainer that makes a step every ``step`` seconds."""
     before = size.size
     while size.size == before:
         size.grow(now)
@@ -172,7 +177,7 @@ def grown(size: MicroBatch, now: float, *, step: float = 10.0) -> float:
 
 
 def test_a_shortage_that_is_over_is_soon_forgotten() -> None:
-    """It took hours: each try that failed doubled the time until the next, and each that did not took ten minutes."""
+    """Successful trials follow each other at once, so recovery does not take hours."""
     size, now = MicroBatch(64, 64), 0.0
     for _ in range(6):
         assert size.shrink()

@@ -1,4 +1,4 @@
-"""A trainer child that hangs is noticed in bounded time, and one that is only slow is not taken for it."""
+"""The watchdog detects a hung child in bounded time, and does not mistake a slow child for one."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FOREVER = 10_000
 
 
 class Child:
-    """A child under a clock of its own, and a watchdog that looks at it."""
+    """A fake child with its own clock, and a watchdog that checks it."""
 
     def __init__(self, first: float = FIRST) -> None:
         self.now, self.writes, self.stepping, self.took = 100.0, 0, 0.0, 0.0
@@ -38,7 +38,7 @@ class Child:
         return self.dog.look(self.now, self.seen(), lambda: self.share)
 
     def step(self, took: float) -> bool:
-        """One that takes so long, with looks meanwhile; whether it was taken for a hang."""
+        """Run a step of the given duration under the watchdog, and return whether it was taken for a hang."""
         self.writes += 1
         rest = took
         while rest > LOOK:
@@ -49,7 +49,7 @@ class Child:
         return self.look(rest)
 
     def hang(self) -> float:
-        """Seconds until it is noticed."""
+        """Return the seconds until the hang is detected."""
         began = self.now
         while not self.look():
             assert self.now < began + FOREVER, "never noticed"
@@ -62,7 +62,7 @@ def test_a_hang_is_noticed_by_the_longest_of_recent_steps() -> None:
         assert not child.step(took)
     assert child.dog.limit == SLACK + STEPS * 3.0
     assert child.dog.limit < child.hang() <= child.dog.limit + 2 * LOOK
-    # Another child is watched anew, and what is long ago is forgotten.
+    # A new child is watched afresh, and old step times are forgotten.
     child.begin()
     for _ in range(100):
         assert not child.step(0.1)
@@ -71,7 +71,7 @@ def test_a_hang_is_noticed_by_the_longest_of_recent_steps() -> None:
 
 
 def test_a_first_step_whose_length_is_not_known_leaves_the_time_of_a_first_one() -> None:
-    """This process was late once in it: the next may take as long."""
+    """The parent was late once during the step, and the next step may take as long."""
     child = Child()
     child.writes += 1
     assert not child.look(LOOK + LATE + 1)
@@ -171,7 +171,7 @@ def test_a_child_that_gets_no_processor_is_waited_for() -> None:
         used += 0.1
         child.share = Share(used, True)
         assert not child.look()
-    # One that computes all the time and comes to no end hangs, and so does one that wants nothing.
+    # A child hangs if it computes without ever finishing, and also if it is not runnable.
     before = child.now
     while not child.look():
         used += 1.0
@@ -206,7 +206,7 @@ def test_what_a_process_has_of_the_processors() -> None:
 
 
 def test_an_answer_that_came_while_this_process_stood_still_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stopped for longer than the limit, and then with its answer still to be read, it killed a healthy child."""
+    """A parent that was stopped for longer than the limit must read the pending answer instead of killing the child."""
     monkeypatch.setattr(watchdog, "LATE", 0.1)
 
     async def run(comes: bool) -> str:

@@ -1,4 +1,4 @@
-"""Exported checkpoints."""
+"""Writing and reading checkpoint files."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_the_newest_are_kept(tmp_path: Path) -> None:
 
 
 def test_those_of_a_chain_that_was_left_go(tmp_path: Path) -> None:
-    """The newest by number were kept, and what was written now was removed at once."""
+    """After a switch to a shorter chain, the new checkpoint is kept although its step number is lower."""
     for step in (280, 290, 300, 260):
         path = save(tmp_path, PARAMS, replace(META, outer_step=step))
         assert load(tmp_path).metadata.outer_step == step
@@ -72,10 +72,10 @@ def test_truncated_damaged_and_missing_are_refused(tmp_path: Path) -> None:
         load(path)
     path.write_bytes(whole)
     path.with_suffix(".json").write_text("{")
-    with pytest.raises(CheckpointError, match="no metadata"):
+    with pytest.raises(CheckpointError, match="not valid checkpoint metadata"):
         load(path)
     path.with_suffix(".json").write_text("[]")
-    with pytest.raises(CheckpointError, match="no metadata"):
+    with pytest.raises(CheckpointError, match="not valid checkpoint metadata"):
         load(path)
     path.unlink()
     with pytest.raises(CheckpointError, match="no checkpoint in"):

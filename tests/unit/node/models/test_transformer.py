@@ -68,7 +68,7 @@ def test_attention_sees_relative_positions() -> None:
 
 
 def test_heads_that_share_keys_see_the_same_where_each_gets_a_copy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In float32 on CUDA, where memory for groups grows with the square of the context."""
+    """Keys are copied in float32 on CUDA, where grouped attention needs memory quadratic in the context."""
     _, _, transformer = make()
     tokens, qkv = torch.randint(0, 256, (2, 17)), transformer.named["layers.0.qkv"]
     attend, asked, found = torch.nn.functional.scaled_dot_product_attention, [], []
@@ -244,7 +244,7 @@ def test_a_gradient_that_is_not_finite_changes_nothing(text: np.ndarray) -> None
 
 
 def test_a_gpu_that_torch_cannot_use_is_passed_over_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    """torch says that there is one, and fails at the first sum: so it is with a build that no longer knows it."""
+    """A torch build that no longer supports the GPU reports it as available but fails at the first operation."""
     if torch.version.cuda or torch.version.hip:
         pytest.skip("this torch may have a GPU")
     unusable_gpu.cache_clear()
@@ -259,7 +259,7 @@ def test_a_gpu_that_torch_cannot_use_is_passed_over_with_the_reason(monkeypatch:
 
 
 def test_a_gpu_that_is_full_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So full that CUDA cannot even begin, for which torch has no type of its own."""
+    """A GPU can be too full for CUDA to initialise, and torch has no exception type for that."""
 
     def full(*_: object, **__: object) -> None:
         raise RuntimeError("CUDA error: out of memory")

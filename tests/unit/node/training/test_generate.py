@@ -20,7 +20,7 @@ MODEL = ModelConfig.from_table({"width": 32, "heads": 2, "kv_heads": 2, "ffn": 6
 
 @pytest.fixture(scope="module")
 def params() -> np.ndarray:
-    """Trained on one sentence for a moment."""
+    """Return weights trained briefly on one sentence."""
     text = np.frombuffer(b"spam and eggs. " * 200, np.uint8)
     flat = theta0(0, tensor_specs(MODEL))
     learner = Learner(MODEL, InnerConfig(), 100, 1, text, flat, device="cpu")

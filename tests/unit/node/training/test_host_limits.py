@@ -1,4 +1,4 @@
-"""What a container may use."""
+"""The CPU and memory limits of a container."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from atoll.protocol.base.errors import ResourceError
 
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty folder in the place of the system's, for a process whose group is ``own``."""
+    """Replace the cgroup file system with an empty folder, for a process in the group ``own``."""
     monkeypatch.setattr(cgroup, "ROOT", tmp_path / "cgroup")
     monkeypatch.setattr(cgroup, "OWN", tmp_path / "own")
     return tmp_path / "cgroup"
@@ -65,7 +65,7 @@ def test_as_many_threads_as_use_up_the_share(monkeypatch: pytest.MonkeyPatch, al
 
 
 def test_a_model_too_large_for_the_container_is_refused_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its memory was taken all the same, and the kernel killed the node."""
+    """Allocating beyond the container's limit would make the kernel kill the node."""
     monkeypatch.setattr(sharedmem, "free_memory", lambda: 1 << 20)
     with pytest.raises(ResourceError, match="smaller model"):
         sharedmem.SharedMemory.create(1 << 20)

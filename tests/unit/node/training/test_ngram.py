@@ -1,4 +1,4 @@
-"""Scores of byte tables."""
+"""The unigram, bigram and trigram baselines."""
 
 from __future__ import annotations
 

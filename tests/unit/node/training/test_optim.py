@@ -115,7 +115,7 @@ def test_muon_moves_against_the_gradient_at_its_rate() -> None:
 
 
 class Temporaries(TorchDispatchMode):
-    """Bytes of the tensors made within, and the most that there were at one time."""
+    """Tracks the current and peak bytes of the tensors that are created in this context."""
 
     now = most = 0
 
@@ -133,7 +133,7 @@ class Temporaries(TorchDispatchMode):
 
 
 def test_muon_takes_a_large_model_in_pieces() -> None:
-    """With all matrices of a shape at once it took 6 to 8 bytes a parameter, beside 12 for the model and its state."""
+    """Orthogonalising all matrices of a shape at once would add 6 to 8 bytes per parameter to the 12 of the model."""
     parameters = [nn.Parameter(torch.empty(2048, 2048, device="meta")) for _ in range(200)]
     muon = Muon([(parameter, (1024, 1024)) for parameter in parameters], InnerConfig())
     for parameter in parameters:
@@ -221,7 +221,7 @@ def test_a_missing_bitsandbytes_is_an_error_that_says_what_to_do(monkeypatch: py
 
 
 def test_training_does_not_import_the_compiler() -> None:
-    """It takes seconds, at the start of every trainer."""
+    """Importing the compiler would add seconds to every start of the trainer."""
     code = """if True:
         import sys
         import numpy as np
