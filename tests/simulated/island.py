@@ -11,7 +11,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from atoll.node.islands.process_island import FREEZE_STEPS, FREEZE_TIMEOUT
+from atoll.node.islands.supervisor import FREEZE_STEPS, FREEZE_TIMEOUT
 from atoll.node.islands.watchdog import SLACK, STEPS
 from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
 from atoll.protocol.base.errors import ResourceError

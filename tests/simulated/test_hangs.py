@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from atoll.node.islands.process_island import FREEZE_STEPS, FREEZE_TIMEOUT
+from atoll.node.islands.supervisor import FREEZE_STEPS, FREEZE_TIMEOUT
 from atoll.node.islands.watchdog import SLACK, STEPS
 
 from .. import churn
