@@ -1,0 +1,43 @@
+"""Summaries that several ``atoll manifest`` commands print."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import typer
+
+from atoll.node.monitor.console import several
+from atoll.protocol.base.printable import printable
+
+if TYPE_CHECKING:
+    from atoll.node.organiser.manifest_draft import Tables
+    from atoll.protocol.rules.manifest import Manifest
+
+
+def describe_model(manifest: Manifest, tables: Tables) -> None:
+    from atoll.node.models.catalog import spec_of
+
+    model, inner = spec_of(tables.model), tables.inner
+    frozen = model.total_parameters - model.parameters
+    size = f"{model.parameters:,} " + (f"trained and {frozen:,} frozen parameters" if frozen else "parameters")
+    typer.echo(printable(f"model: {size}, {model.summary}"))
+    rate = inner.lr if inner.optimizer == "muon" else inner.adamw_lr
+    budget = manifest.round.every * manifest.budget.rounds if manifest.round.by == "tokens" else 0
+    length = f", about {budget:,.0f} tokens" if budget else ""
+    typer.echo(f"training: {inner.optimizer} with a peak learning rate of {rate:g}, batch {inner.batch}{length}")
+
+
+def describe(manifest: Manifest, tables: Tables) -> None:
+    data = tables.data
+    describe_model(manifest, tables)
+    if data.source == "private":
+        typer.echo("data: private, each node brings its own files")
+        return
+    typer.echo(f"data: {data.source}, {several(data.count or 0, 'file')}, hash {(data.files or '')[:16]}…")
+
+
+def shell_word(path: Path) -> str:
+    """A path as a shell takes it for one word."""
+    return shlex.quote(str(path))

@@ -1,0 +1,107 @@
+"""Writes signed values back into a manifest file, keeping its author's comments and order."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from atoll.protocol.base.errors import AtollError
+    from atoll.protocol.rules.manifest import Manifest
+
+
+def filled_fields(raw: dict[str, Any], signed: Manifest) -> list[str]:
+    """The fields that did not stand in the file, or with another value. (Those that were "auto" there are no news.)"""
+    from atoll.protocol.rules.manifest import AUTO
+
+    found = []
+    for key, value in signed.written().items():
+        if isinstance(value, dict):
+            had = raw.get(key, {})
+            found += [f"{key}.{name}" for name in value if name not in had]
+            # Such as a rank of 0, which is none.
+            found += [
+                f"{key}.{name} = {value[name]} (it was {had[name]})" for name in had
+                if had[name] != AUTO and name in value and _listed(value[name]) != had[name]
+            ]  # fmt: skip
+        elif key not in raw and key not in ("owner", "signature"):
+            found.append(key)
+    return found
+
+
+def with_values(text: str, manifest: Manifest) -> str:
+    """``text`` with the values of ``manifest``, its comments and order kept."""
+    import tomlkit
+    from tomlkit.exceptions import TOMLKitError
+
+    from atoll.node.models.config import to_toml
+    from atoll.protocol.base.errors import ManifestError
+    from atoll.protocol.rules.manifest import Manifest as Kind
+    from atoll.protocol.rules.manifest_file import automatic, replace_draft_heading
+
+    whole = to_toml(manifest)
+    try:
+        text = replace_draft_heading(text)
+        document: Any = tomlkit.parse(re.sub(r" \(now [^()\n]*\)(?=\r?$)", "", text, flags=re.MULTILINE))
+        for name, key in automatic(document):
+            if key not in manifest.written()[name]:
+                del document[name][key]  # it would say nothing
+        if _has_nothing_beside(tomlkit.dumps(document), whole):
+            return whole  # as `new` wrote it, but for values, by which its comments stand
+        for key, value in manifest.written().items():
+            if not isinstance(value, dict):
+                if document.get(key) != value:
+                    document[key] = value
+                continue
+            if key not in document:
+                document[key] = tomlkit.table()
+            for name, item in value.items():
+                item = _listed(item)
+                if name not in document[key] or document[key][name] != item:
+                    document[key][name] = item
+        edited = tomlkit.dumps(document)
+        if Kind.from_toml(edited) == manifest:
+            return edited
+    except (TOMLKitError, ManifestError):
+        pass  # an unusual layout, such as dotted keys: written anew, the values are what matters
+    return whole
+
+
+def _listed(value: Any) -> Any:
+    return [_listed(item) for item in value] if isinstance(value, tuple) else value
+
+
+def _has_nothing_beside(text: str, whole: str) -> bool:
+    """Whether a manifest's text begins as ``whole``, has its keys in the same order, and no other comments than are
+    written to fields."""
+    from atoll.node.models.config import descriptions
+
+    if text.partition("\n")[0] != whole.partition("\n")[0]:
+        return False
+    keys = r"^ *(?:\[\w+\]|\w+(?= *=))"
+    order = iter(re.findall(keys, whole, re.MULTILINE))
+    if not all(key in order for key in re.findall(keys, text, re.MULTILINE)):
+        return False
+    known = {f"# {text}" for table in descriptions().values() for text in table.values()}
+    return known.union(re.findall("#.*", whole)).issuperset(re.findall("#.*", text))
+
+
+def write_manifest(path: Path, text: str) -> None:
+    from atoll.protocol.base.disk import replace_file
+
+    try:
+        replace_file(path, text.encode(), durable=True)
+    except OSError as error:
+        raise _cannot_write(path, error) from None
+
+
+def _cannot_write(path: Path, error: OSError) -> AtollError:
+    import errno
+
+    from atoll.protocol.base.errors import ResourceError, StateError
+
+    what = f"cannot write {path}: {error.strerror or error}"
+    if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
+        return ResourceError(f"{what}; free some space or name another file")
+    return StateError(f"{what}; name a file in a folder that exists and is writable")

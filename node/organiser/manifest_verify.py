@@ -1,0 +1,151 @@
+"""Checks a manifest against its model and its data, which the protocol's own validation cannot do."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from atoll.node.data import load
+from atoll.node.data.pinning import read_pinned
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import (
+    DataConfig,
+    ModelConfig,
+)
+from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
+from atoll.protocol.base.errors import DataError, ManifestError
+from atoll.protocol.rules.manifest import (
+    AUTO,
+    Manifest,
+)
+from atoll.protocol.sync.file_list import locate, locate_text, parse_index, parse_text_list, split_paths
+
+from .manifest_defaults import DERIVED, PINNED, ROUNDS, Tables, initial_digest, protocol_needed
+from .model_pins import check_model
+
+
+def verify(manifest: Manifest, *, trial: bool = False) -> Tables:
+    """Check what the protocol cannot: the node's tables, and the fields derived from them.
+
+    trial: whether it will have another number of rounds. Raises :class:`ManifestError` naming every contradiction. Does
+    not look at the training data (:func:`data_here`).
+    """
+    tables = Tables.of(manifest.model_dump())
+    problems = []
+    check_model(tables.model)
+    model = spec_of(tables.model)
+    parameters = model.parameters
+    state, round_ = manifest.state, manifest.round
+    if manifest.protocol < (needed := protocol_needed(tables)):
+        problems.append(f"protocol = {manifest.protocol} lacks features that this manifest uses; set it to {needed}")
+    if isinstance(tables.model, ModelConfig):
+        preset = PRESETS[tables.model.preset]
+        sizes = {key: getattr(tables.model, key) for key in preset}
+        if sizes != preset and (other := next((name for name in PRESETS if PRESETS[name] == sizes), None)):
+            problems.append(
+                f'model.preset = "{tables.model.preset}", and the sizes are those of "{other}"; write preset = '
+                f'"{other}", or {anew(manifest, "model", "state")}'
+            )
+    if tables.data.source == "text" and tables.data.python is not None:
+        problems.append(f'data.files with source = "text" is still of the standard library; {anew(manifest, "data")}')
+    if state.parameters != parameters:
+        problems.append(
+            f"state.parameters: the model has {parameters}, found {state.parameters}; if you have changed the model, "
+            f"{anew(manifest, 'state')}"
+        )
+    elif state.layers and state.layers != model.layer_sizes:
+        problems.append("state.layers: these are not the sizes of the model's tensors; delete the line and sign again")
+    elif state.columns and state.columns != model.columns:
+        problems.append("state.columns: these are not the model's; delete the line and sign again")
+    else:
+        digest = initial_digest(tables.model, manifest.layout)
+        if state.theta0 != digest:
+            problems.append(
+                f"state.theta0: the model's initial state has the digest {digest}, found {state.theta0}; if you have "
+                f"changed the model, {anew(manifest, 'state')}"
+            )
+    if round_.average == "radial" and state.embeddings != model.embedding_numbers:
+        problems.append(
+            f"state.embeddings: those of the model are {list(model.embedding_numbers)}, found "
+            f"{list(state.embeddings)}; delete the line and sign again"
+        )
+    if round_.merge != "mix" and round_.mix != (usual := Manifest.SUGGESTED["round"]["mix"]):
+        problems.append(
+            f'round.mix = {round_.mix} with round.merge = "{round_.merge}" does nothing; set merge = "mix", or leave '
+            f"mix = {usual}"
+        )
+    before = len(problems)
+    units = round_.inner_steps * tables.inner.batch
+    ahead = units + round_.overlap * tables.inner.batch
+    if round_.max_lease < units:
+        problems.append(
+            f"round.max_lease = {round_.max_lease} is below inner_steps × batch = {units}: no peer could ever finish "
+            "its inner steps"
+        )
+    elif round_.max_lease < ahead:
+        problems.append(
+            f"round.max_lease = {round_.max_lease} is below (inner_steps + overlap) × batch = {ahead}: no peer would "
+            "have samples for the steps of the overlap"
+        )
+    if round_.weight_cap < (tokens := units * tables.model.context):
+        problems.append(
+            f"round.weight_cap = {round_.weight_cap} is below inner_steps × batch × context = {tokens}, the tokens of "
+            f"one round: all would weigh the same, whatever they have done; the least is {tokens}"
+        )
+    if round_.first_lease // 2 < tables.inner.batch:
+        problems.append(
+            f"round.first_lease = {round_.first_lease} is below two steps of batch = {tables.inner.batch} samples: a "
+            "newcomer might never take one"
+        )
+    if len(problems) > before:
+        problems[-1] += f". To have what is usual, {anew(manifest, 'round')}"
+    # Not rules of the protocol: a shorter trial of the same run is none the worse for them.
+    rounds, codec = manifest.budget.rounds, manifest.codec
+    if manifest.outer.period > rounds and not trial:
+        problems.append(
+            f"outer.period = {manifest.outer.period} exceeds budget.rounds = {rounds}: the run would end before its "
+            f"momentum moves once; the most is {rounds}"
+        )
+    if codec.window >= rounds and not trial:
+        problems.append(
+            f"codec.window = {codec.window} with budget.rounds = {rounds}: the run would end before its rank is "
+            f"estimated once; {f'the most is {rounds - 1}' if rounds > 1 else 'leave it out, with codec.kept'}"
+        )
+    try:
+        manifest.check_data()
+    except ManifestError as error:
+        problems.append(str(error))
+    if problems:
+        raise ManifestError("; ".join(problems))
+    return tables
+
+
+def anew(manifest: Manifest, *sections: str) -> str:
+    """How to have the fields of some tables that follow from others computed once more."""
+    sizes = [("model", key) for key in PRESETS[DEFAULT_PRESET]]
+    written = manifest.written()
+    parts = []
+    for section in sections:
+        derived = ROUNDS if section == "round" else (*sizes, *DERIVED, *PINNED)
+        keys = [key for name, key in derived if name == section and key in written[section]]
+        parts.append(", ".join(f'{key} = "{AUTO}"' for key in keys) + f" in [{section}]")
+    return f"write {' and '.join(parts)}, and sign again"
+
+
+def data_here(config: DataConfig, context: int, folder: Path | None = None) -> str | None:
+    """Why this machine could not train on the pinned data; None when it could.
+
+    folder: the manifest's folder of pinned files, which may hold the list of data files."""
+    listed = read_pinned(config, *([folder / str(config.files)] if folder is not None else []))
+    roots = [Path(path) for path in split_paths(config.path) + split_paths(config.val_path)]
+    try:
+        if config.source == "files" and listed is None:
+            return "the list of data files is missing from the manifest's .files folder; copy that folder here"
+        if config.source == "files" and listed is not None:
+            locate(parse_index(listed), roots)
+        elif not config.is_sharded:
+            if listed is not None and config.path is not None:
+                locate_text(parse_text_list(listed), [Path(config.path)])  # This names a file that differs.
+            load(config, context)
+    except DataError as error:
+        return str(error)
+    return None
