@@ -15,10 +15,10 @@ from .arguments import AddressArgument, JsonOption, read_address
 
 
 def _commit(text: str | None) -> str | None:
-    """Refuse what is no commit id before anybody is asked for it."""
+    """Validate a commit id before any peer is contacted."""
     if text is not None and re.fullmatch(r"[0-9a-fA-F]{32,64}", text) is None:
         raise UsageError(
-            f"{text!r} is no commit id; give its 64 hex digits, or 32 of them at least: shorter ones others could make"
+            f"{text!r} is not a commit id; give at least 32 of its 64 hex digits, as a shorter prefix can be forged"
         )
     return text.lower() if text is not None else None
 
@@ -36,25 +36,25 @@ def anchor(
         str | None,
         typer.Option(
             "--commit", "-c", metavar="ID", callback=_commit, show_default=False,
-            help="The commit's id, 32 digits of it at least. \\[default: the head that most peers have]",
+            help="The commit id, or at least its first 32 digits. \\[default: the head that most peers have]",
         ),
     ] = None,
     json: JsonOption = False,
     timeout: Annotated[float, typer.Option("--timeout", min=1, help="Seconds to wait for the run to answer.")] = 20.0,
 ) -> int:  # fmt: skip
-    """Anchor a commit: from then on every peer prefers chains that hold it, whatever another one weighs.
+    """Anchor a commit, so that all peers prefer chains that contain it over heavier ones.
 
-    That protects a run that admits anybody from a heavier chain made of invented work. A later anchor replaces all
-    before it. Peers keep it and pass it on, so this is called once, and again now and then. Before it signs, the
-    commit is fetched from peers and its signatures are checked; that it is the right one only you can know. Exit code 2
-    when no peer has it, or KEYFILE is not the owner's; 4 when nobody answers.
+    An anchor protects an open run from a heavier chain of fabricated work. A new anchor replaces all older ones.
+    Peers store it and pass it on, so you only need to repeat the command now and then. The command fetches the
+    commit and verifies its signatures before signing, but only you can judge whether it is the right commit. The
+    exit code is 2 if no peer has the commit or KEYFILE is not the owner's key, and 4 if no peer answers.
 
     Examples:
 
       atoll anchor @address --key owner.key
 
       atoll anchor @address --key owner.key --commit 3f9ac2d81b5e77a04d1c9e5b2a6f8013
-    """  # fmt: skip
+    """
     from atoll.node.organiser.anchor import anchor_run
     from atoll.protocol.base.disk import temporary_folder
 

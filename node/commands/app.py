@@ -13,6 +13,7 @@ from .compare import compare
 from .data import data_app
 from .export import export
 from .generate import generate
+from .lenient import LenientGroup
 from .manifest import manifest_app
 from .node import node
 from .observe import observe
@@ -21,7 +22,8 @@ from .swarm import swarm
 
 
 def register(app: typer.Typer) -> None:
-    """Add the node's commands to the application."""
+    """Add the node's commands to the application, and make the options of all its commands lenient."""
+    app.info.cls = LenientGroup
     app.command(rich_help_panel="Take part")(node)
     app.command(rich_help_panel="Take part")(status)
     app.command(rich_help_panel="Try it")(swarm)

@@ -18,7 +18,7 @@ AddressArgument = Annotated[
     typer.Argument(
         metavar="ADDRESS",
         envvar="ATOLL_ADDRESS",
-        help="Run address as `atoll bootstrap` prints it; @FILE reads it from a file.",
+        help="The run address that `atoll bootstrap` printed, or @FILE to read it from a file.",
         show_default=False,
     ),
 ]
@@ -28,27 +28,37 @@ StateOption = Annotated[
         "--state",
         envvar="ATOLL_STATE",
         metavar="DIR",
-        help="State folder: identity, commits, event log. \\[default: one per run in ~/.local/state/atoll]",
+        help="The folder for the identity, commits and event log. \\[default: one per run in ~/.local/state/atoll]",
         show_default=False,
     ),
 ]
 
 
 def _device(name: str) -> str:
-    """Refuse a name that no machine knows, before anything is started for it."""
-    if re.fullmatch(r"auto|cpu|cuda(:\d+)?", name) is None:
+    """Validate a device name in any letter case before any work starts, and return it in lower case."""
+    if re.fullmatch(r"auto|cpu|cuda(:\d+)?", name.lower()) is None:
         raise UsageError(f"device {name!r} is unknown; use auto, cpu, cuda or cuda:N")
-    return name
+    return name.lower()
 
 
 DeviceOption = Annotated[
     str,
-    typer.Option("--device", envvar="ATOLL_DEVICE", metavar="NAME", help="auto, cpu, cuda, cuda:1.", callback=_device),
+    typer.Option(
+        "--device",
+        envvar="ATOLL_DEVICE",
+        metavar="NAME",
+        help="The device to use: auto, cpu, cuda or cuda:N.",
+        callback=_device,
+    ),
 ]
 ThreadsOption = Annotated[
     int,
     typer.Option(
-        "--threads", envvar="ATOLL_THREADS", min=0, max=1024, help="CPU threads of the trainer; 0: the node chooses."
+        "--threads",
+        envvar="ATOLL_THREADS",
+        min=0,
+        max=1024,
+        help="CPU threads to compute with; 0 chooses automatically.",
     ),
 ]
 DataOption = Annotated[
@@ -78,25 +88,25 @@ ListenOption = Annotated[
         "--listen",
         envvar="ATOLL_LISTEN",
         metavar="MULTIADDR",
-        help="Where to accept peers, e.g. /ip4/0.0.0.0/tcp/31337; repeatable. \\[default: any free port; on 127.0.0.1 "
-        "alone if ADDRESS names nothing else]",
+        help="The address to listen on, such as /ip4/0.0.0.0/tcp/31337; repeatable. \\[default: any free port, only "
+        "on 127.0.0.1 if the run address is local]",
         show_default=False,
     ),
 ]
 SeedOption = Annotated[
     int | None,
     typer.Option(
-        "--seed", envvar="ATOLL_SEED", min=0, help="Seed of this process's random choices.", show_default=False
+        "--seed", envvar="ATOLL_SEED", min=0, help="The seed of this process's random choices.", show_default=False
     ),
 ]
 TimeoutOption = Annotated[
     float,
-    typer.Option("--timeout", envvar="ATOLL_TIMEOUT", min=1, help="Seconds within which the run must have answered."),
+    typer.Option("--timeout", envvar="ATOLL_TIMEOUT", min=1, help="Seconds to wait for the run to answer."),
 ]
 LogOption = Annotated[
     LogStyle,
     typer.Option(
-        "--log", envvar="ATOLL_LOG", help="What to print; events.jsonl in the state folder is written anyway."
+        "--log", envvar="ATOLL_LOG", help="The output style. events.jsonl in the state folder is always written."
     ),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON object on standard output, for scripts.")]
@@ -105,12 +115,17 @@ LOCAL_LISTEN = ("/ip4/127.0.0.1/tcp/0",)
 
 
 def where_to_listen(address: str, listen: list[str] | None, client: bool = False) -> tuple[str, ...]:
-    """What ``--listen`` says; without it any free port, and of a run that is found on this machine alone, such as that
-    of ``atoll swarm``, or of a client, none that others could reach. Raises :class:`AddressError`."""
+    """Return the addresses to listen on: those of ``--listen``, or else any free port.
+
+    A client, or a node of a run whose bootstrap peers are all on this machine, listens on loopback only.
+
+    Raises:
+        AddressError: The run address is malformed.
+    """
     if listen:
         return tuple(listen)
     if client:
-        return LOCAL_LISTEN  # libp2p dials from where it listens, and has to listen somewhere
+        return LOCAL_LISTEN  # libp2p needs a listening address even to dial out.
     from atoll.protocol.wire.address import Multiaddr, RunAddress
 
     local = all(Multiaddr.parse(peer).loopback for peer in RunAddress.parse(address).peers)
@@ -118,21 +133,31 @@ def where_to_listen(address: str, listen: list[str] | None, client: bool = False
 
 
 def read_address(text: str) -> str:
-    """``text`` itself, or what stands in the file behind ``@``. Raises :class:`UsageError`."""
+    """Return the run address in ``text``, or in the file that ``@FILE`` names, without surrounding punctuation.
+
+    Raises:
+        UsageError: The file is unreadable or holds no single address, or ``text`` is a file name without ``@``.
+    """
+    from atoll.protocol.wire.address import read_address_file, trim_address
+
+    trimmed = trim_address(text)
+    if trimmed.startswith("@") and not (text.startswith("@") and os.path.lexists(text[1:])):
+        text = trimmed
     if not text.startswith("@"):
         if "@" not in text and os.path.isfile(text):
             if Path(text).suffix == ".toml":
                 raise UsageError(
-                    f"{text} is a manifest, it seems, and a run address is needed here: the one that `atoll bootstrap` "
-                    "printed for whoever started the run"
+                    f"{text} looks like a manifest, but a run address is needed; use the one that `atoll bootstrap` "
+                    "printed for the run's organiser"
                 )
             raise UsageError(f"{text} is a file; write @{text} to read the run address from it")
-        return text.strip()
+        return trimmed
     path = Path(text[1:])
-    wanted = "@FILE reads the run address that `atoll bootstrap --address-file` wrote there; or give it (atoll:…)"
+    wanted = (
+        "@FILE reads the run address that `atoll bootstrap --address-file` wrote, or you can give the atoll:… address"
+    )
     if not text[1:]:
         raise UsageError(f"there is no file name after the @; {wanted}")
-    from atoll.protocol.wire.address import read_address_file
 
     try:
         content = read_address_file(path).split()
@@ -146,16 +171,29 @@ def read_address(text: str) -> str:
     return content[0]
 
 
-def print_json(value: dict[str, Any]) -> None:
-    """One object on one line of standard output."""
+def warn_unused(ctx: typer.Context, reason: str, *names: str) -> None:
+    """Warn that the named parameters have no effect, if they were given on the command line.
+
+    Environment variables are not reported, because a container sets them for several commands at once.
+    """
+    for parameter in ctx.command.params:
+        source = ctx.get_parameter_source(parameter.name or "")
+        if parameter.name in names and getattr(source, "name", "") == "COMMANDLINE":
+            typer.echo(f"atoll: warning: {parameter.opts[0]} has no effect {reason}", err=True)
+
+
+def print_json(value: dict[str, Any], indent: int | None = None) -> None:
+    """Print one JSON object on standard output, on one line unless ``indent`` is given."""
     import json as codec
 
-    typer.echo(codec.dumps(value))
+    typer.echo(codec.dumps(value, indent=indent))
 
 
 def run_state(address: str, state: Path | None, prefix: str = "", data: Path | list[Path] | None = None) -> Path:
-    """The state folder to use, which is none in the training text. Reads the address, so a malformed one is refused
-    before anything is created."""
+    """Return the state folder to use, after checking that it is not inside the training data.
+
+    The address is parsed first, so a malformed one is refused before anything is created.
+    """
     from atoll.protocol.base.state_folder import default_state
     from atoll.protocol.wire.address import RunAddress
 

@@ -9,6 +9,7 @@ import typer
 
 from .arguments import (
     JsonOption,
+    warn_unused,
 )
 
 
@@ -23,12 +24,13 @@ def compare(
         typer.Option(
             "--study",
             metavar="FILE",
-            help="Rows as changes to one manifest, with circumstances (lost messages, speeds, deaths) and sweeps.",
+            help="A study file: variants of one manifest, with sweeps and scenarios such as slow or failing peers.",
             show_default=False,
         ),
     ] = None,
     seeds: Annotated[
-        int | None, typer.Option("--seeds", min=1, max=1000, help="Seeds a row. \\[default: 3]", show_default=False)
+        int | None,
+        typer.Option("--seeds", min=1, max=1000, help="Seeds for each row. \\[default: 3]", show_default=False),
     ] = None,
     max_seeds: Annotated[
         int | None,
@@ -36,7 +38,7 @@ def compare(
             "--max-seeds",
             min=1,
             max=1000,
-            help="Add seeds up to so many where the 95 % interval is wider than the margin.",
+            help="Add seeds, up to this number, while a row's confidence interval is too wide for its margin.",
             show_default=False,
         ),
     ] = None,
@@ -45,7 +47,7 @@ def compare(
         typer.Option(
             "--tokens",
             min=1,
-            help="Tokens a run, in whole rounds. \\[default: as the manifests say]",
+            help="Tokens in each run, such as 1M, rounded to whole rounds. \\[default: from the manifests]",
             show_default=False,
         ),
     ] = None,
@@ -56,7 +58,7 @@ def compare(
             "-n",
             min=1,
             max=64,
-            help="Peers of a run. \\[default: as the study says, or 4]",
+            help="Peers in each run. \\[default: from the study, or 4]",
             show_default=False,
         ),
     ] = None,
@@ -64,10 +66,10 @@ def compare(
         bool, typer.Option("--real", help="Run real nodes on this machine, over loopback, instead of simulated peers.")
     ] = False,
     out: Annotated[
-        Path, typer.Option("--out", "-o", metavar="DIR", help="Where runs, table and plot go; the same folder resumes.")
+        Path, typer.Option("--out", "-o", metavar="DIR", help="The output folder. Use the same one again to resume.")
     ] = Path("runs/compare"),
     baseline: Annotated[
-        bool, typer.Option("--baseline", help="Add synchronous data-parallel training, its learning rate swept.")
+        bool, typer.Option("--baseline", help="Add synchronous data-parallel training with a learning-rate sweep.")
     ] = False,
     margin: Annotated[
         float | None,
@@ -76,16 +78,17 @@ def compare(
             min=0,
             max=1000,
             metavar="PERCENT",
-            help="How much worse than the reference a row may be, 0: it is to be better; asks for a verdict.",
+            help="Test whether each row is at most this much worse than the reference, such as 1%; 0 means better.",
             show_default=False,
         ),
     ] = None,
     aa: Annotated[
         bool,
-        typer.Option("--aa/--no-aa", help="Add the reference on other text: less than its difference means nothing."),
+        typer.Option("--aa/--no-aa", help="Run an A/A test, the reference on other samples, to measure the noise."),
     ] = True,
     link: Annotated[
-        str, typer.Option("--link", metavar="RATE,LATENCY", help="Link of each peer, for the simulated wall time.")
+        str,
+        typer.Option("--link", metavar="RATE,LATENCY", help="Each peer's network link, for the simulated wall time."),
     ] = "20mbit,50ms",
     step_time: Annotated[
         float | None,
@@ -93,8 +96,8 @@ def compare(
             "--step-time",
             min=1e-6,
             metavar="SECONDS",
-            help="Of one inner step, for the simulated wall time, and for rounds by time, in rows without a "
-            "scenario.step_time. \\[default: as measured here]",
+            help="The duration of an inner step, for the simulated wall time and rounds by time, unless a row sets "
+            "scenario.step_time. \\[default: measured on this machine]",
             show_default=False,
         ),
     ] = None,
@@ -106,40 +109,44 @@ def compare(
             min=1,
             max=1024,
             show_default=False,
-            help="Simulated runs at a time; one with real nodes is alone. \\[default: one a core]",
+            help="Simulated runs in parallel. Runs with real nodes go one at a time. \\[default: one per core]",
         ),
     ] = None,
     minutes: Annotated[
         float | None,
-        typer.Option("--minutes", min=0.0, help="Start no run after so many minutes.", show_default=False),
+        typer.Option("--minutes", min=0.0, help="Start no new run after this many minutes.", show_default=False),
     ] = None,
     only: Annotated[
         str | None,
-        typer.Option("--only", metavar="REGEX", help="Only rows whose names match.", show_default=False),
+        typer.Option("--only", metavar="REGEX", help="Run only the rows whose names match.", show_default=False),
     ] = None,
     any_code: Annotated[
-        bool, typer.Option("--any-code", help="Count runs that were made by other versions of the code, too.")
+        bool, typer.Option("--any-code", help="Also use stored runs from other versions of the code.")
     ] = False,
     run: Annotated[
-        bool, typer.Option("--run/--no-run", help="Run what is missing, or only show what is there.")
+        bool, typer.Option("--run/--no-run", help="Make the missing runs, or only show the stored results.")
     ] = True,
     json: JsonOption = False,
 ) -> int:
-    """Train manifests side by side with simulated peers, and say what can be concluded.
+    """Train several manifests with simulated peers and compare their validation loss.
 
     Each run is one process without a network, or with --real a swarm of nodes on this machine. Rows are compared seed
-    by seed: mean difference, its 95 % interval, and a verdict against a margin. What has finished is kept: the same
-    command goes on where it was interrupted.
+    by seed. The table shows the mean difference, its 95 % confidence interval and a verdict against the margin.
+    Finished runs are stored, so repeating an interrupted command resumes it.
 
     Examples:
 
-      atoll compare int8.toml int4.toml --seeds 5 --tokens 1000000 --margin 1 --baseline
+      atoll compare int8.toml int4.toml --seeds 5 --tokens 1M --margin 1% --baseline
 
       atoll compare --study study.toml --out runs/study --minutes 60
     """
     from atoll.node.compare.command import CompareOptions, run_compare
     from atoll.node.compare.link import Link
 
+    if not run:
+        warn_unused(ctx, "with --no-run", "jobs", "minutes")
+    elif real and study is None and not baseline:
+        warn_unused(ctx, "with --real, whose runs are made one at a time", "jobs")
     options = CompareOptions(
         manifests=tuple(manifests or ()),
         study=study,

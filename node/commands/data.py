@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 import time
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from atoll.node.monitor.console import human_bytes, several
+from atoll.node.organiser.spellings import as_choice
 from atoll.protocol.base.printable import harmless, printable
 
 if TYPE_CHECKING:
@@ -89,6 +91,11 @@ def show(
     if survey.first is not None:
         typer.echo(f"first document:\n{harmless(survey.first[:1000])}{'…' * (len(survey.first) > 1000)}")
     return 0
+
+
+def source_names(paths: list[str]) -> list[str]:
+    """Return ``paths`` with ``stdlib`` and ``private`` in lower case, unless a file has exactly the given name."""
+    return [path if os.path.lexists(path) else as_choice(path, ("stdlib", "private")) for path in paths]
 
 
 @contextlib.contextmanager

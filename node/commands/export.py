@@ -13,13 +13,14 @@ from atoll.node.monitor.console import describe, human_bytes
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import run_to_end
 
-from .arguments import JsonOption, TimeoutOption, read_address
+from .arguments import JsonOption, TimeoutOption, read_address, warn_unused
 
 if TYPE_CHECKING:
     from atoll.node.models.export import Checkpoint
 
 
 def export(
+    ctx: typer.Context,
     source: Annotated[
         str,
         typer.Argument(
@@ -60,12 +61,16 @@ def export(
     """
     from atoll.node.organiser.model_export import check_target, export_model
     from atoll.node.organiser.saved_weights import read_weights
+    from atoll.protocol.wire.address import trim_address
 
     check_target(output, force=force)
-    if not os.path.isdir(source) and ("atoll:" in source or source.startswith("@")):
+    if not os.path.isdir(source) and ("atoll:" in source or trim_address(source).startswith("@")):
         checkpoint = _download(read_address(source), state, timeout)
     else:
+        warn_unused(ctx, "unless SOURCE is a run address", "state", "timeout")
         checkpoint = read_weights(Path(source))
+    if "lora_rank" not in checkpoint.model.to_table():
+        warn_unused(ctx, "on a model without LoRA adapters", "merge")
     typer.echo(f"writing outer step {checkpoint.metadata.outer_step} to {output} ...", err=True)
     record = export_model(checkpoint, output, merge=merge, force=force)
     if json:

@@ -29,27 +29,31 @@ def generate(
     prompt: Annotated[str, typer.Option("--prompt", "-p", help="Text to continue.")] = "def ",
     length: Annotated[int, typer.Option("--length", "-n", min=1, max=100_000, help="Tokens to generate.")] = 400,
     temperature: Annotated[
-        float, typer.Option("--temperature", min=0, max=10, help="0: the likeliest each time.")
+        float, typer.Option("--temperature", min=0, max=10, help="Sampling temperature; 0 picks the likeliest token.")
     ] = 0.7,
-    seed: Annotated[int, typer.Option("--seed", min=0, help="Same seed, same text.")] = 0,
+    seed: Annotated[
+        int, typer.Option("--seed", min=0, help="The sampling seed. The same seed gives the same text.")
+    ] = 0,
     device: DeviceOption = "auto",
     json: JsonOption = False,
 ) -> int:
-    """Continue a text with a trained checkpoint.
+    """Generate text from a prompt with a trained model.
 
-    `atoll swarm` leaves one in its folder, and each node in its state folder under checkpoints.
+    `atoll swarm` saves a checkpoint in its output folder, and a node saves them under checkpoints/ in its state folder.
 
     Example:  atoll generate runs/demo-20260131-120000/checkpoint --prompt 'import os' --length 200
     """
     from atoll.node.organiser.saved_weights import read_weights
     from atoll.node.training.generate import sample
 
+    if seed and not temperature:
+        typer.echo("atoll: warning: --seed has no effect with --temperature 0", err=True)
     prompt = repair_text(prompt)
     found = read_weights(checkpoint)
     text = sample(found.params, found.model, prompt, length, temperature, seed, device)
     if json:
         print_json({"checkpoint": str(checkpoint), "prompt": prompt, "text": text})
     else:
-        # A model may have learned any byte, and those of a terminal's commands are for nobody's terminal.
+        # A model can produce any byte, so keep escape sequences away from the terminal.
         typer.echo(harmless(text) if sys.stdout.isatty() else text)
     return 0

@@ -1,4 +1,4 @@
-"""``atoll manifest``: write, show, sign and check the constitution of a run."""
+"""``atoll manifest``: shows, signs and checks a run's manifest. :mod:`.manifest_new` creates one."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import typer
 from atoll.node.monitor.console import human_bytes
 from atoll.protocol.base.printable import printable
 
+from .arguments import print_json
 from .data import reporting
 from .manifest_new import Average, By, Codec, Optimizer, Weights, new
 from .manifest_output import describe, shell_word
@@ -36,7 +37,7 @@ __all__ = [
 ]
 
 manifest_app = typer.Typer(
-    help="Write, show, sign and check a run's manifest: `new` writes one, edit it, `sign` completes it, and "
+    help="Create, show, sign and check a run's manifest. Write a draft with `new`, edit it and `sign` it; then "
     "`atoll bootstrap` starts the run.",
     no_args_is_help=True,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
@@ -51,19 +52,30 @@ manifest_app.command()(new)
 @manifest_app.command()
 def show(
     file: FileArgument,
-    json: Annotated[bool, typer.Option("--json", help="As JSON.")] = False,
+    json: Annotated[bool, typer.Option("--json", help="Print one JSON object, for scripts.")] = False,
 ) -> int:
-    """Show what a manifest says, its run id, and whether its signature is good."""
-    manifest = _load(file)
-    if json:
-        import json as json_module
+    """Show a manifest's fields, its run id and whether its signature is valid.
 
-        whole = {"run_id": manifest.run_id.hex(), "signed": _signature(manifest) == "good"} | manifest.model_dump()
-        typer.echo(json_module.dumps(whole, indent=2))
+    In a large draft, values that are slow to compute are shown as "auto", and so is the run id. Signing computes
+    them.
+    """
+    from atoll.node.organiser.manifest_draft import naming
+    from atoll.node.organiser.manifest_preview import preview
+    from atoll.protocol.rules.manifest import AUTO
+
+    with naming(file):
+        values = preview(_read(file))
+    if values is None:
+        manifest = _load(file)
+        values, run_id, signature = manifest.model_dump(), manifest.run_id.hex(), _signature(manifest)
+    else:
+        run_id, signature = AUTO, "missing"
+    if json:
+        print_json({"run_id": run_id, "signed": signature == "good"} | values, indent=2)
         return 0
-    typer.echo(f"{manifest.name}: protocol {manifest.protocol}, run id {manifest.run_id.hex()}")
-    typer.echo(f"owner {manifest.owner or '-'}, signature {_signature(manifest)}")
-    for key, value in manifest.model_dump().items():
+    typer.echo(printable(f"{values['name']}: protocol {values['protocol']}, run id {run_id}"))
+    typer.echo(printable(f"owner {values['owner'] or '-'}, signature {signature}"))
+    for key, value in values.items():
         if isinstance(value, dict):
             fields = ", ".join(f"{name} {_brief(item)}" for name, item in value.items())
             typer.echo(f"  {key:<8}{fields or '-'}")
@@ -74,12 +86,13 @@ def show(
 def sign(
     file: FileArgument,
     key: Annotated[
-        Path, typer.Option("--key", "-k", metavar="KEYFILE", help="The owner's key; made when there is none.")
+        Path, typer.Option("--key", "-k", metavar="KEYFILE", help="The owner's key file. It is created if missing.")
     ],
 ) -> int:
-    """Fill in what is missing and sign. Comments and the order of FILE stay; KEYFILE makes you the owner.
+    """Compute the missing and "auto" values of a manifest, and sign it with your key.
 
-    Keep KEYFILE: whoever has it can sign as you, and nobody else ever can.
+    FILE is updated in place and keeps its comments and order. KEYFILE makes you the run's owner. Keep it safe:
+    anyone who has it can sign as you, and it cannot be recovered.
 
     Example:
 
@@ -90,6 +103,7 @@ def sign(
     from atoll.node.models.files import looking_in, publish
     from atoll.node.organiser.manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
     from atoll.node.organiser.manifest_edit import filled_fields, with_values, write_manifest
+    from atoll.node.organiser.unused_settings import unused_settings, warn
     from atoll.protocol.base.errors import ManifestError, UsageError
     from atoll.protocol.rules.manifest import Manifest, read_manifest_file, read_toml
     from atoll.protocol.sync.files import files_beside
@@ -105,41 +119,42 @@ def sign(
         with reporting():
             full = complete(raw)
         unsigned = Manifest.from_dict(full | {"owner": "", "signature": ""})
-        tables = verify(unsigned)
+        tables = verify(unsigned, digest=_has_digest(raw))  # A digest that was just computed needs no check.
         difference = data_here(tables.data, tables.model.context, files_beside(file))
         if difference is not None and any(map(os.path.exists, folders)):
-            raise ManifestError(
-                f"{difference}; if its files are to be those that are there now, {anew(unsigned, 'data')}"
-            )
+            raise ManifestError(f"{difference}; to use the files that are there now, {anew(unsigned, 'data')}")
     fresh = not os.path.lexists(key)
     if fresh and raw.get("owner") not in (None, ""):
         raise UsageError(
             f"{file} belongs to {raw['owner']}, and there is no key in {key}; use the owner's key, or set "
-            'owner = "" to make another run of it'
+            'owner = "" to make a new run from it'
         )
     owner = load_or_create_identity(key)
     if raw.get("owner") not in (None, "", owner.peer_id):
         raise UsageError(
             f"{file} belongs to {raw['owner']}, and {key} is the key of {owner.peer_id}; use the owner's key, or set "
-            'owner = "" to make another run of it'
+            'owner = "" to make a new run from it'
         )
     signed = unsigned.sign(owner)
     served = publish(list(tables.model.pins().values()), files_beside(file))
     pinning.publish(tables.data, files_beside(file))
     write_manifest(file, with_values(text.decode(), signed))
     if fresh:
-        typer.echo(f"made a new key in {key}: keep it, only with it can you sign as {owner.peer_id}")
+        typer.echo(f"made a new key in {key}: keep it safe, because you need it to sign as {owner.peer_id}")
     filled = filled_fields(raw, signed)
     if filled:
         typer.echo(f"filled in {', '.join(filled)}")
     describe(signed, tables)
+    warn(unused_settings(signed), file)
     if difference is not None:
         typer.echo(f"atoll: warning: data here: {difference}", err=True)
     if raw.get("signature") and (kept := unusual(unsigned, ROUNDS)):
         values = ", ".join(
-            f"{key} = {unsigned.model_dump()[table][key]} (usual: {new})" for (table, key), new in kept.items()
+            f"{key} = {unsigned.model_dump()[table][key]} (default: {new})" for (table, key), new in kept.items()
         )
-        typer.echo(f"atoll: warning: as before: {values}; to have what is usual, {anew(unsigned, 'round')}", err=True)
+        typer.echo(
+            f"atoll: warning: kept the previous {values}; to use the defaults, {anew(unsigned, 'round')}", err=True
+        )
     if served:
         typer.echo(
             f"{files_beside(file)} holds {human_bytes(served)} of model files for the bootstrap peer to serve; keep it "
@@ -154,28 +169,33 @@ def sign(
 
 @manifest_app.command()
 def check(file: FileArgument) -> int:
-    """Say what is wrong with a manifest (exit code 3), or that it is ready, and what it resolves to.
+    """Check that a manifest is ready to run, and summarise its model and data.
 
-    A manifest that is not signed yet is not ready.
+    The exit code is 3 if the manifest has a problem or is not signed. Settings that have no effect produce a
+    warning.
     """
     from atoll.node.models.files import looking_in
     from atoll.node.organiser.manifest_draft import data_here, verify
+    from atoll.node.organiser.unused_settings import unused_settings, warn
     from atoll.protocol.base.errors import ManifestError
     from atoll.protocol.sync.files import files_beside
 
-    manifest = _load(file)
+    raw = _read(file)
+    digest = _has_digest(raw) or bool(raw.get("signature"))
+    manifest = _load(file, digest=digest)
     problems = []
     tables: Tables | None = None
     try:
         with looking_in(files_beside(file)):
-            tables = verify(manifest)
+            tables = verify(manifest, digest=digest)
+        warn(unused_settings(manifest), file)
     except ManifestError as error:
         problems.append(str(error))
     try:
         manifest.check_signature(file)
     except ManifestError as error:
         if not problems and not manifest.signature:
-            # Nothing is wrong with it; it is where it should be between `new` and `sign`.
+            # The manifest is valid and only needs signing.
             raise type(error)(f"{file} is complete, but {str(error).removeprefix('the manifest is ')}") from None
         problems.append(str(error))
     if problems or tables is None:
@@ -202,18 +222,34 @@ def _data_paths(raw: Mapping[str, Any]) -> list[str]:
     return fields if table.get("source") == "text" else [path for field in fields for path in split_paths(field)]
 
 
-def _load(file: Path) -> Manifest:
+def _read(file: Path) -> dict[str, Any]:
+    from atoll.node.organiser.manifest_draft import naming
+    from atoll.protocol.rules.manifest import read_manifest_file, read_toml
+
+    with naming(file):
+        return read_toml(read_manifest_file(file))
+
+
+def _has_digest(raw: Mapping[str, Any]) -> bool:
+    """Return whether a manifest gives the digest of its initial state instead of leaving it to signing."""
+    from atoll.protocol.rules.manifest import AUTO
+
+    state = raw.get("state")
+    return isinstance(state, Mapping) and state.get("theta0", AUTO) != AUTO
+
+
+def _load(file: Path, *, digest: bool = True) -> Manifest:
     from atoll.node.organiser.manifest_draft import read_draft
     from atoll.protocol.base.errors import ManifestError
     from atoll.protocol.rules.manifest import SIGNING
 
     try:
-        return read_draft(file)
+        return read_draft(file, digest=digest)
     except ManifestError as error:
         if SIGNING in str(error):
             _check_completed(file)
         hint = (
-            f"; fill in what follows from the rest with: atoll manifest sign {shell_word(file)} --key owner.key"
+            f"; compute the missing fields with: atoll manifest sign {shell_word(file)} --key owner.key"
             if ": missing; expected" in str(error) and "unknown key" not in str(error)
             else ""
         )
@@ -221,14 +257,14 @@ def _load(file: Path) -> Manifest:
 
 
 def _check_completed(file: Path) -> None:
-    """Raise what signing would say of a manifest once the shapes that it lacks are in it."""
+    """Raise the error that signing would report after adding the missing tensor shapes, if there is one."""
     from atoll.node.organiser.manifest_draft import complete, naming, verify
     from atoll.protocol.base.errors import DataError
-    from atoll.protocol.rules.manifest import Manifest, read_manifest_file, read_toml
+    from atoll.protocol.rules.manifest import Manifest
 
     with naming(file), contextlib.suppress(DataError):  # the data need not be on this machine
-        full = complete(read_toml(read_manifest_file(file)))
-        verify(Manifest.from_dict(full | {"owner": "", "signature": ""}))
+        full = complete(_read(file), digest=False)
+        verify(Manifest.from_dict(full | {"owner": "", "signature": ""}), digest=False)
 
 
 def _signature(manifest: Manifest) -> str:

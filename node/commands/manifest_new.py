@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from enum import StrEnum
 from pathlib import Path
@@ -10,9 +11,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from atoll.node.monitor.console import several
+from atoll.node.organiser.spellings import as_count
 from atoll.protocol.base.printable import repair_text
 
-from .data import TextFieldOption, ValDataOption, reporting, summary
+from .data import TextFieldOption, ValDataOption, reporting, source_names, summary
 from .manifest_output import describe_model, shell_word
 from .model_options import (
     BaseDtypeOption,
@@ -62,12 +64,23 @@ class Codec(StrEnum):
     lowrank = "lowrank"
 
 
+def _interval(every: str | float | None, *, is_tokens: bool) -> float | None:
+    """Parse ``--every``. Only tokens may have a suffix, because ``5m`` of time must not become five million seconds."""
+    if every is None:
+        return None
+    with contextlib.suppress(ValueError):
+        if (value := float(as_count(every) if is_tokens else every)) >= 0:
+            return value
+    expected = "a number of tokens, such as 500k" if is_tokens else "a number of seconds, or of tokens with --by tokens"
+    raise typer.BadParameter(f"{str(every)[:40]!r} is not {expected}", param_hint="'--every'")
+
+
 def new(
-    output: Annotated[Path, typer.Option("--output", "-o", metavar="FILE", help="Where to write it.")] = Path(
+    output: Annotated[Path, typer.Option("--output", "-o", metavar="FILE", help="The file to write.")] = Path(
         "run.toml"
     ),
     name: Annotated[
-        str | None, typer.Option(help="Name of the run. \\[default: the file's]", show_default=False)
+        str | None, typer.Option(help="The run's name. \\[default: the file's name]", show_default=False)
     ] = None,
     preset: PresetOption = None,
     data: Annotated[
@@ -92,47 +105,54 @@ def new(
             show_default=False,
         ),
     ] = None,
-    batch: Annotated[int | None, typer.Option(help="Sequences in a step of one peer.", show_default="4")] = None,
+    batch: Annotated[int | None, typer.Option(help="Sequences in one step of one node.", show_default="4")] = None,
     inner_steps: Annotated[
         int | None, typer.Option("--inner-steps", "-H", help="Inner steps in a round.", show_default="50")
     ] = None,
     fragments: Annotated[
         int | None,
-        typer.Option(metavar="P", help="Parts of the model that are averaged in turn.", show_default="1"),
+        typer.Option(metavar="P", help="Split the model into P fragments that are averaged in turn.", show_default="1"),
     ] = None,
     overlap: Annotated[
         int | None,
         typer.Option(
             metavar="STEPS",
-            help="Inner steps made while a round is in flight; above H/P: several at once.",
+            help="Inner steps to train while a round is in flight. Above H/P, several rounds run at once.",
             show_default="0",
         ),
     ] = None,
     by: Annotated[
-        By | None, typer.Option(help="What makes a round due; with tokens or time give --every.", show_default="steps")
+        By | None, typer.Option(help="What starts a round. Tokens and time need --every.", show_default="steps")
     ] = None,
     every: Annotated[
-        float | None,
-        typer.Option(metavar="N", help="Tokens of all peers together, or seconds, from round to round.", min=0),
+        str | None,
+        typer.Option(metavar="N", help="The interval between rounds: tokens from all peers, such as 1M, or seconds."),
     ] = None,
-    quorum: Annotated[int | None, typer.Option(help="Peers that make a round.", show_default="2")] = None,
+    quorum: Annotated[int | None, typer.Option(help="Peers needed to start a round.", show_default="2")] = None,
     max_group: Annotated[
-        int | None, typer.Option(help="Most peers in a round: as many as may come, up to 256.", show_default="16")
+        int | None,
+        typer.Option(help="Maximum peers in a round, up to 256. Allow for all that may join.", show_default="16"),
     ] = None,
-    average: Annotated[Average | None, typer.Option(help="How contributions become one.", show_default="mean")] = None,
+    average: Annotated[
+        Average | None, typer.Option(help="How contributions are averaged.", show_default="mean")
+    ] = None,
     weights: Annotated[
-        Weights | None, typer.Option(help="What a contribution weighs in the average.", show_default="tokens")
+        Weights | None, typer.Option(help="How contributions are weighted in the average.", show_default="tokens")
     ] = None,
     codec: Annotated[
         Codec,
         typer.Option(
-            help="How pseudo-gradients are packed. A round of 4 peers moves 3.9 (int8), 7.5 (int4) or 57 (sparse) "
-            "times less than with float32."
+            help="How pseudo-gradients are compressed. With 4 peers, a round sends 3.9 (int8), 7.5 (int4) or 57 "
+            "(sparse) times less data than with float32."
         ),
     ] = Codec.int8,
-    rank: Annotated[int | None, typer.Option(help="Rank of the factors of --codec lowrank.", show_default="8")] = None,
-    rounds: Annotated[int | None, typer.Option("--rounds", "-r", help="Rounds of the run.", show_default="60")] = None,
-    seed: Annotated[int | None, typer.Option(help="Seed of the initial parameters.", show_default="0")] = None,
+    rank: Annotated[
+        int | None, typer.Option(help="The rank of the factors with --codec lowrank.", show_default="8")
+    ] = None,
+    rounds: Annotated[
+        int | None, typer.Option("--rounds", "-r", help="The length of the run in rounds.", show_default="60")
+    ] = None,
+    seed: Annotated[int | None, typer.Option(help="The seed of the initial weights.", show_default="0")] = None,
     force: Annotated[bool, typer.Option("--force", help="Overwrite FILE.")] = False,
     model: ModelOption = None,
     from_scratch: FromScratchOption = False,
@@ -153,11 +173,11 @@ def new(
     val_data: ValDataOption = None,
     text_field: TextFieldOption = None,
 ) -> int:
-    """Write a new manifest, with comments.
+    """Write a draft manifest with a comment on every field.
 
-    Edit it to taste, then sign it. What is "auto" there follows from the rest (the model's shape from its preset, the
-    hash of the data from the files): signing puts it in. Write a value to choose it yourself. `atoll manifest show`
-    lists the fields that it leaves at their defaults, too.
+    Edit the draft, then sign it. Signing computes the "auto" values, such as the model's shape and the hash of the
+    data. Replace an "auto" to set a value yourself. `atoll manifest show` also lists the fields that the draft
+    omits.
 
     Examples:
 
@@ -171,6 +191,7 @@ def new(
     from atoll.node.organiser.manifest_draft import Tables, draft, new_manifest
     from atoll.node.organiser.manifest_edit import write_manifest
     from atoll.node.organiser.model_choice import ModelChoice
+    from atoll.node.organiser.unused_settings import unused_settings, warn
     from atoll.protocol.base.errors import UsageError
 
     if tokens is not None and rounds is not None:
@@ -179,7 +200,8 @@ def new(
         raise UsageError("--peers only divides a token budget into rounds; give --tokens too, or leave it out")
     if os.path.lexists(output) and not force:
         raise UsageError(f"{output} exists; name another file with -o, or overwrite it with --force")
-    paths = as_list(data) or ["stdlib"]
+    interval = _interval(every, is_tokens=by is By.tokens)
+    paths = source_names(as_list(data)) or ["stdlib"]
     is_named = paths in (["stdlib"], ["private"])
     folders = [] if is_named else paths + as_list(val_data)
     for folder in folders:
@@ -204,7 +226,7 @@ def new(
             overlap=overlap,
             fragments=fragments,
             by=by.value if by is not None else None,
-            every=every,
+            every=interval,
             quorum=quorum,
             max_group=max_group,
             average=average.value if average is not None else None,
@@ -212,11 +234,19 @@ def new(
             codec=codec.value,
             rank=rank,
             rounds=rounds,
+            digest=False,  # The draft leaves the digest to signing.
         )
     if manifest.data["source"] == "text" and "|" not in absolute(paths)[0]:
         surveys = [survey_of(DataConfig.from_table(sharded_table(absolute(paths))), None)]
     write_manifest(output, draft(manifest))
     typer.echo(f"wrote {output}: {manifest.state.parameters:,} parameters, {several(manifest.budget.rounds, 'round')}")
+    warn(unused_settings(manifest))
+    if tokens is not None and by is By.steps:
+        warn(["--by steps has no effect with --tokens, which starts rounds by tokens"])
+    if peers is not None and interval:
+        warn(["--peers has no effect with --every, which already sets the tokens in a round"])
+    elif peers is not None and peers > manifest.round.max_group:
+        warn([f"--peers has no effect above --max-group, which is {manifest.round.max_group}; raise --max-group too"])
     for survey in surveys[-1:]:
         typer.echo(summary(survey))
     if manifest.protocol > 1:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 
 def describe_model(manifest: Manifest, tables: Tables) -> None:
+    """Print the model and its training settings."""
     from atoll.node.models.catalog import spec_of
 
     model, inner = spec_of(tables.model), tables.inner
@@ -30,6 +31,7 @@ def describe_model(manifest: Manifest, tables: Tables) -> None:
 
 
 def describe(manifest: Manifest, tables: Tables) -> None:
+    """Print the model, its training settings and the data."""
     data = tables.data
     describe_model(manifest, tables)
     if data.source == "private":
@@ -39,5 +41,5 @@ def describe(manifest: Manifest, tables: Tables) -> None:
 
 
 def shell_word(path: Path) -> str:
-    """A path as a shell takes it for one word."""
+    """Return a path quoted for a shell."""
     return shlex.quote(str(path))

@@ -19,13 +19,21 @@ class BaseDtype(StrEnum):
     nf4 = "nf4"
 
 
+def _lower(name: str | None) -> str | None:
+    return name and name.lower()
+
+
 def _option(name: str, text: str, **settings: Any) -> Any:
     return typer.Option(name, help=text, show_default=False, rich_help_panel="Model", **settings)
 
 
 PresetOption = Annotated[
     str | None,
-    _option("--preset", "The size of the built-in model: demo, tiny, 10m, 60m, 150m, 400m or 1b. \\[default: demo]"),
+    _option(
+        "--preset",
+        "The size of the built-in model: demo, tiny, 10m, 60m, 150m, 400m or 1b. \\[default: demo]",
+        callback=_lower,
+    ),
 ]
 ModelOption = Annotated[
     str | None,

@@ -38,7 +38,7 @@ def node(
         typer.Option(
             "--name",
             envvar="ATOLL_NAME",
-            help="Public name shown to others; '' for none. \\[default: two words made from the peer id]",
+            help="The name that other peers see; '' for none. \\[default: two words made from the peer id]",
             show_default=False,
         ),
     ] = None,
@@ -49,7 +49,7 @@ def node(
         typer.Option(
             "--encode",
             envvar="ATOLL_ENCODE",
-            help="Where contributions are encoded, with the same bytes; auto: on CUDA devices there, else on the host.",
+            help="Where to encode contributions; the result is the same. auto uses a CUDA device, else the host.",
         ),
     ] = Encode.auto,
     data: DataOption = None,
@@ -60,7 +60,7 @@ def node(
             "--announce",
             envvar="ATOLL_ANNOUNCE",
             metavar="MULTIADDR",
-            help="Address under which others reach this machine, if it is not the one it listens on.",
+            help="The address at which others reach this machine, if it differs from --listen; repeatable.",
             show_default=False,
         ),
     ] = None,
@@ -76,9 +76,7 @@ def node(
     timeout: TimeoutOption = 60.0,
     finish: Annotated[
         Finish,
-        typer.Option(
-            "--finish", envvar="ATOLL_FINISH", help="When the run's budget is used up: exit, or stay and serve."
-        ),
+        typer.Option("--finish", envvar="ATOLL_FINISH", help="When the run ends: exit, or stay and serve the weights."),
     ] = Finish.exit,
     keep_every: Annotated[
         float | None,
@@ -87,8 +85,8 @@ def node(
             envvar="ATOLL_KEEP_EVERY",
             metavar="SECONDS",
             min=0,
-            help="Save what was trained since the last commit so often, 4 bytes a parameter; 0: never. "
-            "\\[default: 5 s to 15 min, by the size of the model]",
+            help="How often to save uncommitted progress, at 4 bytes per parameter; 0 disables it. "
+            "\\[default: 5 s to 15 min, depending on the model's size]",
         ),
     ] = None,
     keep_contributions: Annotated[
@@ -99,11 +97,11 @@ def node(
     val_data: ValDataOption = None,
     data_cache: DataCacheOption = 4.0,
 ) -> int:
-    """Join a run and train: this is what a volunteer starts.
+    """Join a run and train on this machine.
 
-    The node fetches the signed manifest, downloads the run's current state, trains on its own and meets the others
-    every round. While nobody answers it says what it tries, and ends after --timeout. Ctrl-C leaves cleanly; started
-    again, it goes on with the same identity.
+    The node fetches the signed manifest, downloads the run's current state, trains locally and averages with the
+    other peers in every round. If no peer answers, it reports its attempts and exits after --timeout. Ctrl-C leaves the
+    run cleanly, and a restarted node continues with the same identity.
 
     Examples:
 

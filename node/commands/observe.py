@@ -40,7 +40,7 @@ def observe(
     seed: SeedOption = None,
     timeout: TimeoutOption = 60.0,
     every: Annotated[
-        int, typer.Option("--every", envvar="ATOLL_EVERY", min=1, help="Evaluate every so many commits.")
+        int, typer.Option("--every", envvar="ATOLL_EVERY", min=1, help="The number of commits between evaluations.")
     ] = 1,
     log: LogOption = LogStyle.auto,
     max_tokens: Annotated[
@@ -57,9 +57,9 @@ def observe(
     val_data: ValDataOption = None,
     data_cache: DataCacheOption = 4.0,
 ) -> int:
-    """Follow a run without training: score the global parameters of its commits on the held-out text.
+    """Follow a run without training, and evaluate its global weights on the validation data.
 
-    Writes `evaluation` events into events.jsonl of its state folder; `atoll swarm` runs one of these.
+    The observer writes `evaluation` events to events.jsonl in its state folder. `atoll swarm` starts one for you.
 
     Example:  atoll observe ADDRESS --state ./observer --every 5
     """

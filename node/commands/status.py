@@ -13,6 +13,7 @@ from atoll.protocol.base.shutdown import run_to_end
 from .arguments import (
     JsonOption,
     read_address,
+    warn_unused,
 )
 
 
@@ -23,7 +24,7 @@ def status(
         typer.Argument(
             metavar="ADDRESS",
             envvar="ATOLL_ADDRESS",
-            help="Run address, or @FILE; not needed with --state.",
+            help="The run address, or @FILE. It is not needed with --state.",
             show_default=False,
         ),
     ] = None,
@@ -37,7 +38,7 @@ def status(
             "--state",
             envvar="ATOLL_STATE",
             metavar="DIR",
-            help="Look at a node of this machine by its event log.",
+            help="Show the local node with this state folder, from its event log.",
             show_default=False,
         ),
     ] = None,
@@ -47,17 +48,20 @@ def status(
             "--max-age",
             min=0,
             metavar="SECONDS",
-            help="Health check of --state: exit 0 only if its head is newer.",
+            help="With --state: exit with 0 only if the node's last commit is at most this old.",
             show_default=False,
         ),
     ] = None,
 ) -> int:
-    """Show who takes part in a run and how far it is, or check one node's health.
+    """Show a run's peers and progress, or check one node's health.
 
-    With an address: asks the DHT, as a client that stores and trains nothing. Exit code 4 when nobody answers.
-    With --state and --max-age: reads that node's event log only, for container health checks; exit code 0 when it has
-    seen a commit within that many seconds, else 1; also 1 when it has committed alone for longer beside others.
-    After the run's end: 0 while the node is alive.
+    With an address, the command queries the run's DHT and neither stores nor trains anything. The exit code is 4 if
+    no peer answers.
+
+    With --state and --max-age, it is a health check for containers and reads only that node's event log. The exit
+    code is 0 if the node has seen a commit within that many seconds, and otherwise 1. It is also 1 if the node has
+    made only single-peer commits for longer than that while other peers are present. After the run has ended, it is
+    0 as long as the node is alive.
 
     Examples:
 
@@ -70,17 +74,22 @@ def status(
     from atoll.node.monitor import status as status_module
     from atoll.protocol.base.disk import temporary_folder
 
+    if not watch and max_age is None:
+        warn_unused(ctx, "without --watch", "every")
     if max_age is not None:
         if state is None:
             raise UsageError("--max-age needs --state DIR, the state folder of the node to check")
+        warn_unused(ctx, "with --max-age", "watch", "every", "timeout")
         return status_module.check_health(state, max_age, as_json=json)
     given = {name: ctx.get_parameter_source(name) for name in ("address", "state")}
     if given["address"] is not given["state"] and getattr(given["state"], "name", "") == "COMMANDLINE":
-        address = None  # which a container has in its environment
+        address = None  # An explicit --state overrides the ATOLL_ADDRESS that a container sets.
     if address is None and state is not None:
+        warn_unused(ctx, "with --state", "timeout")
         return status_module.show_local(state, as_json=json, watch=watch, every=every)
     if address is None:
-        raise UsageError("give a run address, or --state DIR to look at a node of this machine")
+        raise UsageError("give a run address, or --state DIR to show a node on this machine")
+    warn_unused(ctx, "with a run address", "state")
     address = read_address(address)
     with temporary_folder("atoll-status-") as folder:
         return run_to_end(

@@ -14,7 +14,7 @@ from .arguments import (
     DeviceOption,
     JsonOption,
 )
-from .data import TextFieldOption, ValDataOption, reporting
+from .data import TextFieldOption, ValDataOption, reporting, source_names
 from .model_options import (
     BaseDtypeOption,
     ContextOption,
@@ -39,7 +39,7 @@ def swarm(
             "--manifest",
             "-m",
             metavar="FILE",
-            help="Start from this manifest (signed anew by the swarm) instead of the demonstration's.",
+            help="Use this manifest instead of the demo's. The swarm signs a copy with its own key.",
             show_default=False,
         ),
     ] = None,
@@ -50,7 +50,7 @@ def swarm(
             "-r",
             min=1,
             max=1_000_000,
-            help="Rounds of the run; not together with --minutes. \\[default: as many as fit into --minutes]",
+            help="The length of the run in rounds, instead of --minutes. \\[default: as many as fit into --minutes]",
             show_default=False,
         ),
     ] = None,
@@ -60,7 +60,7 @@ def swarm(
             "--minutes",
             min=0.5,
             max=100_000,
-            help="How long it may take, all in all; not together with --rounds. \\[default: 4; with --manifest as long "
+            help="The total time to aim for, instead of --rounds. \\[default: 4; with --manifest, as long "
             "as its rounds take]",
             show_default=False,
         ),
@@ -75,12 +75,12 @@ def swarm(
             "--out",
             "-o",
             metavar="DIR",
-            help="Where everything goes. \\[default: ./runs/NAME-TIME]",
+            help="The output folder. \\[default: ./runs/NAME-TIME]",
             show_default=False,
         ),
     ] = None,
     seed: Annotated[
-        int | None, typer.Option("--seed", min=0, help="Seed of the nodes' random choices.", show_default=False)
+        int | None, typer.Option("--seed", min=0, help="The seed of the nodes' random choices.", show_default=False)
     ] = None,
     device: DeviceOption = "cpu",
     data: Annotated[
@@ -122,11 +122,11 @@ def swarm(
     val_data: ValDataOption = None,
     text_field: TextFieldOption = None,
 ) -> int:
-    """Run a whole swarm on this machine and show it: a bootstrap peer, N nodes and an observer, all real processes.
+    """Run a whole swarm on this machine: a bootstrap peer, several nodes and an observer.
 
-    They are the very processes that volunteers run, bound to 127.0.0.1. It shows the command that adds one by hand in
-    another terminal. At the end: a summary, loss.png, sample.txt, the final checkpoint and
-    report.json. Ctrl-C stops everything within ten seconds.
+    These are the same processes as in a real run, listening on 127.0.0.1. The swarm shows its progress and the command
+    that adds a node from another terminal. At the end it prints a summary and writes loss.png, sample.txt, report.json
+    and the final checkpoint. Ctrl-C stops everything within ten seconds.
 
     Examples:
 
@@ -139,9 +139,7 @@ def swarm(
       atoll swarm --json --rounds 4 > report.json
     """
     if rounds is not None and minutes is not None:
-        raise UsageError(
-            "--rounds says how long the run is, and --minutes has as many rounds made as fit; leave one of them out"
-        )
+        raise UsageError("--rounds and --minutes both set the length of the run; leave one of them out")
     if tokens is not None and (rounds is not None or minutes is not None):
         raise UsageError("--tokens, --rounds and --minutes each set the length of the run; give only one of them")
     from atoll.node.organiser.model_choice import ModelChoice
@@ -180,6 +178,6 @@ def swarm(
 def _paths(ctx: typer.Context, data: list[str] | None) -> Path | tuple[str, ...] | None:
     if data and "ENVIRONMENT" in str(ctx.get_parameter_source("data")):
         data = [os.environ["ATOLL_DATA"]]  # The variable holds one path, which may contain spaces.
-    if not data or data == ["stdlib"]:
+    if not data or source_names(data) == ["stdlib"]:
         return None
     return Path(data[0]) if len(data) == 1 and "://" not in data[0] else tuple(data)

@@ -1,4 +1,4 @@
-"""What ``atoll anchor`` does: finds the commit, checks it, signs for it, and brings the anchor to the run's peers."""
+"""Implements ``atoll anchor``: finds and verifies a commit, signs an anchor for it, and sends that to the peers."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from atoll.protocol.wire.transport import Transport
 
 ASKED = 8
-"""Peers who are asked for their heads, and whose logs are looked through for a commit."""
+"""The maximum number of peers that are asked for their heads and commit logs."""
 NOTHING = "nothing has been committed yet; anchor a commit once there is one"
 AT_ONCE = 16
-"""Peers who are brought the anchor at once."""
+"""The number of peers that the anchor is sent to concurrently."""
 
 
 @dataclass(frozen=True)
@@ -34,16 +34,26 @@ class Found:
 
     head: Head
     reported: int
-    """Those of the peers asked whose head it is."""
+    """The number of queried peers whose head is this commit."""
     asked: int
-    """Peers who said what head they have."""
+    """The number of peers that reported a head."""
 
 
 async def anchor_run(text: str, folder: Path, key: Path, commit: str | None, *, as_json: bool, timeout: float) -> int:
-    """The command. folder: for an identity that lives as long as it does.
+    """Run ``atoll anchor`` and return its exit code.
 
-    Raises :class:`UsageError` (exit code 2), :class:`StateError` for a key file that cannot be used (6),
-    :class:`NetworkError` when nobody answers or takes the anchor (4).
+    Args:
+        text: The run address.
+        folder: A temporary folder for this process's peer identity.
+        key: The owner's key file.
+        commit: A prefix of the commit id, or None for the most common head.
+        as_json: Whether to print the result as JSON.
+        timeout: Seconds to wait for each answer.
+
+    Raises:
+        UsageError: The key is not the owner's, or the commit is not found.
+        StateError: The key file is unusable.
+        NetworkError: No peer answers or accepts the anchor.
     """
     address = RunAddress.parse(text)
     owner = load_identity(key)
@@ -67,7 +77,7 @@ async def anchor_run(text: str, folder: Path, key: Path, commit: str | None, *, 
         await client.close()
     if not given:
         raise NetworkError(
-            f"none of {len(everyone)} peers took the anchor; check that the bootstrap peer is up, and try again"
+            f"none of {len(everyone)} peers accepted the anchor; check that the bootstrap peer is up, and try again"
         )
     _tell(anchor, found, given, snapshot, len(everyone), as_json)
     return 0
@@ -77,10 +87,14 @@ async def find(
     transport: Transport, manifest: Manifest, signer: Signer, snapshot: Snapshot, commit: str | None,
     timeout: float,
 ) -> Found:  # fmt: skip
-    """The commit whose id begins with ``commit``, or the head that most of those asked have, out of a verified log.
+    """Find the commit whose id begins with ``commit``, or else the most common head, in a verified commit log.
 
-    In a run that admits only listed peers nobody gives its log to this one; the listed peers' own records must do.
-    Raises :class:`UsageError` when there is no such commit, :class:`NetworkError` when nobody can be asked.
+    If the run admits only listed peers, they do not serve their logs to this process, so their signed records are
+    used.
+
+    Raises:
+        UsageError: There is no such commit.
+        NetworkError: No peer can be asked.
     """
     from atoll.protocol.sync.fetcher import Fetcher
     from atoll.protocol.sync.server import GetHeads, Heads, ask
@@ -104,12 +118,12 @@ async def find(
             return None
         return peer, answer.best
 
-    # Records are some seconds old; in a quick run what they name may have left the logs, or be less than there is.
+    # Peer records are seconds old, so in a fast run their heads are outdated or already pruned from the logs.
     asked = [PeerId(record.peer) for record in records if record.reachable][:ASKED]
     found = [answer for answer in await asyncio.gather(*map(head_of, asked)) if answer is not None]
     if not found:
-        why = "; ".join(reasons) or "none that can be reached takes part"
-        raise NetworkError(f"no peer says what head it has: {why}")
+        why = "; ".join(reasons) or "no participating peer is reachable"
+        raise NetworkError(f"no peer reported its head: {why}")
     heads = Counter(head for _, head in found if head.height)
     if not heads:
         raise UsageError(NOTHING)
@@ -123,14 +137,14 @@ async def find(
             async with asyncio.timeout(timeout):
                 steps = await fetcher.log(peer, head)
         except (TransportError, TimeoutError) as error:
-            reasons.append(str(error) or f"{peer} does not answer in time")
+            reasons.append(str(error) or f"{peer} did not answer in time")
             continue
         logs += 1
         fits = [step.position.head for step in steps if step.position.head.id.hex().startswith(wanted)]
         if fits:
             return _only(fits, heads, wanted, "")
     if not logs:
-        raise NetworkError(f"no peer gave its log, so the commit cannot be checked: {'; '.join(reasons)}")
+        raise NetworkError(f"no peer sent its commit log, so the commit cannot be checked: {'; '.join(reasons)}")
     raise UsageError(
         f"commit {wanted} is not in the logs of {logs} peers, which reach back to the older of two checkpoints; "
         "anchor a newer one, or check the id"
@@ -138,7 +152,7 @@ async def find(
 
 
 def _first(heads: Counter[Head]) -> Head:
-    """The head that most have, of those as frequent the better one."""
+    """Return the most common head. A tie goes to the better head."""
     return min(heads, key=lambda head: (-heads[head], -head.weight, -head.height, head.id))
 
 
@@ -153,7 +167,7 @@ def _only(fits: list[Head], reported: Counter[Head], wanted: str, otherwise: str
 async def _newest_of(
     transport: Transport, manifest: Manifest, signer: Signer, snapshot: Snapshot, address: RunAddress
 ) -> Anchor | None:
-    """The newest anchor that records and well-known peers tell of: the new one has to have a greater number."""
+    """Return the newest anchor in peer records or at bootstrap peers. A new anchor needs a higher number."""
     from atoll.protocol.sync.anchor_gossip import exchange
 
     newest = snapshot.anchor
@@ -169,7 +183,7 @@ async def _newest_of(
 
 
 async def bring(transport: Transport, sealed: bytes, peers: list[PeerId], timeout: float) -> int:
-    """Bring an anchor to peers; how many have it then."""
+    """Send a signed anchor to ``peers``, and return how many of them hold it afterwards."""
     from atoll.protocol.sync.anchor_gossip import exchange
 
     places = asyncio.Semaphore(AT_ONCE)
@@ -179,7 +193,7 @@ async def bring(transport: Transport, sealed: bytes, peers: list[PeerId], timeou
             try:
                 return await exchange(transport, peer, sealed, timeout=min(timeout, 10.0)) == sealed
             except TransportError:
-                return False  # others bring it
+                return False  # The peer will get the anchor by gossip.
 
     return sum(await asyncio.gather(*(one(peer) for peer in peers)))
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Mapping
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,6 +41,7 @@ from atoll.protocol.rules.manifest import (
 from atoll.protocol.wire.messages import NO_DIGEST
 
 from .model_pins import inner_defaults, pin_model
+from .spellings import normalised
 
 DERIVED = (
     ("round", "weight_cap"),
@@ -52,11 +56,11 @@ DERIVED = (
     ("state", "columns"),
     ("state", "theta0"),
 )
-"""Fields of a manifest that follow from others, but for the training data's and the preset's."""
+"""The fields that are computed from other fields, apart from the data's hash and the preset's sizes."""
 ROUNDS = (("round", "weight_cap"), ("round", "first_lease"), ("round", "max_lease"))
-"""Those of them that go by the length of a round, and may be others."""
+"""The derived fields that depend on the length of a round. An author may override them."""
 PINNED = (("data", "files"), ("data", "python"), ("data", "count"), ("data", "revision"))
-"""What the training data that is here gives."""
+"""The fields that are computed from the training data."""
 CHOSEN = (
     ("round", "grace"),
     ("outer", "optimizer"),
@@ -65,28 +69,32 @@ CHOSEN = (
     ("codec", "error_feedback"),
     ("codec", "rank"),
 )
-"""What a new manifest has by others (the codec, what makes a round due), though it does not follow from them."""
+"""The fields whose defaults depend on the codec or on what starts a round."""
 CAP_ROUNDS = 8
-"""A contribution weighs at most the tokens of this many rounds: who returns after a long time alone does not swamp
-the average."""
+"""The default weight cap, in rounds of tokens. It keeps a peer that trained alone for long from dominating the
+average.
+"""
 SQUARED_CAP_ROUNDS = 3
-"""… where weights go by the square of the tokens, so that the most is nine usual ones, not 64."""
+"""The same when weights are squared tokens, so that a contribution weighs at most 9 normal ones, not 64."""
 LEASE_ROUNDS = 2
-"""A newcomer is leased the samples of this many rounds."""
+"""The size of a new peer's first lease, in rounds of samples."""
 LOW_RANK = 8
-"""The rank of "lowrank" where none is given; as high as the model's matrices allow, if that is less."""
+"""The default rank of the "lowrank" codec. It is lowered if the model's matrices are too small for it."""
 LOW_RANK_FEEDBACK = 0.9
-"""The residual of "lowrank" is many rounds old; let it fade (docs/decisions-codecs.md)."""
+"""The default error feedback of "lowrank". Its residual is many rounds old, so it should decay."""
 SPARSE_FEEDBACK = 0.95
 SPARSE_OUTER = {"lr": 1.0, "momentum": 0.0}
-"""SparseLoCo's (arXiv 2508.15706): error feedback is in place of outer momentum."""
+"""The outer optimizer of SparseLoCo (arXiv 2508.15706), in which error feedback replaces outer momentum."""
 LEASE_GROWTH = 4
-"""The largest lease, in first leases: four devices' worth of speed between slowest and fastest, or a lost round."""
+"""The largest lease as a multiple of the first. It allows for a peer four times as fast, or a failed round."""
+SLOW_PARAMETERS = 50_000_000
+"""The model size from which hashing the initial weights reports its progress."""
+REPORT_EVERY = 5.0
 
 
 @dataclass(frozen=True)
 class Tables:
-    """The node's tables of a manifest, typed."""
+    """The typed ``[model]``, ``[data]`` and ``[inner]`` tables of a manifest."""
 
     model: AnyModelConfig
     data: DataConfig
@@ -94,7 +102,7 @@ class Tables:
 
     @classmethod
     def of(cls, raw: Mapping[str, Any]) -> Tables:
-        """Raises :class:`ManifestError`, naming what is wrong in all three in one line."""
+        """Validate the three tables. Raises one :class:`ManifestError` that lists the problems of all of them."""
         found: list[Any] = []
         problems = []
         readers: dict[str, Callable[[Mapping[str, Any]], Any]] = {
@@ -116,20 +124,23 @@ class Tables:
         return cls(*found)
 
 
-def complete(raw: Mapping[str, Any]) -> dict[str, Any]:
-    """``raw`` with every field that is missing or "auto": derived from the others, or as usual. What is there stays,
-    but for the initial state's digest where the shapes are missing by which the model is cut.
+def complete(raw: Mapping[str, Any], *, digest: bool = True) -> dict[str, Any]:
+    """Return a copy of ``raw`` in which every missing or "auto" field has its derived or default value.
 
-    ``name`` is never made up. Raises as :func:`new_manifest`; fields of the protocol's own tables are not validated
-    here, and what depends on a wrong one is left out.
+    Given values are kept, with one exception: the digest of the initial state is computed again when tensor shapes
+    have to be added. ``name`` has no default. The protocol's own tables are not validated here, and a field that
+    depends on an invalid one is left out.
+
+    Args:
+        raw: The tables of a draft.
+        digest: Whether to compute a missing ``state.theta0``, which builds the initial weights. If false, the field
+            is all zeros, and the result must not be signed.
+
+    Raises:
+        ManifestError: A field of ``[model]``, ``[data]`` or ``[inner]`` is invalid.
+        DataError: There is no usable text.
     """
-    known = descriptions()
-    unknown = [(name, key) for name, key in automatic(raw) if key in known.get(name, ())]
-    raw = without(raw, unknown)
-    full: dict[str, Any] = {"protocol": PROTOCOL, **raw}
-    if isinstance(full.get("model"), Mapping) and isinstance(inner := full.get("inner", {}), Mapping):
-        full["inner"] = {**inner_defaults(full["model"]), **inner}
-    tables = Tables.of(full)
+    raw, full, tables = prepare(raw)
     # The data comes first: its errors are found quickly, and the model may be a long download.
     data = tables.data
     if data.files is None and data.source in ("stdlib", "text", "private"):
@@ -143,6 +154,26 @@ def complete(raw: Mapping[str, Any]) -> dict[str, Any]:
     tables = Tables(model, data, tables.inner)
     if full["protocol"] == PROTOCOL:
         full["protocol"] = protocol_needed(tables)
+    complete_rules(raw, full, tables)
+    if isinstance(full["state"], dict):
+        _complete_state(full["state"], spec_of(tables.model), full["round"], full["codec"], digest)
+    return full
+
+
+def prepare(raw: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any], Tables]:
+    """Return the fields that a draft sets, a copy of them to complete, and its typed tables. No file is read."""
+    known = descriptions()
+    unknown = [(name, key) for name, key in automatic(raw) if key in known.get(name, ())]
+    raw = normalised(without(raw, unknown))
+    full: dict[str, Any] = {"protocol": PROTOCOL, **raw}
+    if isinstance(full.get("model"), Mapping) and isinstance(inner := full.get("inner", {}), Mapping):
+        full["inner"] = {**inner_defaults(full["model"]), **inner}
+    tables = Tables.of(full)
+    return raw, full, tables
+
+
+def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables) -> None:
+    """Add to ``full`` the defaults that need neither the model's files nor the data. ``raw`` has the given fields."""
     full["model"] = {**tables.model.to_table(), **full["model"]}
     full["data"] = {**tables.data.to_table(), **full.get("data", {})}
     full["inner"] = {**tables.inner.to_table(), **full.get("inner", {})}
@@ -169,9 +200,6 @@ def complete(raw: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(full["round"], dict):
         _complete_round(full["round"], tables)
         _complete_stale(full["round"])
-    if isinstance(full["state"], dict):
-        _complete_state(full["state"], spec_of(tables.model), full["round"], full["codec"])
-    return full
 
 
 def protocol_needed(tables: Tables) -> int:
@@ -180,7 +208,7 @@ def protocol_needed(tables: Tables) -> int:
 
 
 def without(raw: Mapping[str, Any], fields: Collection[tuple[str, str]]) -> dict[str, Any]:
-    """``raw`` without these fields of its tables."""
+    """Return a copy of ``raw`` without the given (table, key) fields."""
     return {
         name: {key: value for key, value in table.items() if (name, key) not in fields}
         if isinstance(table, Mapping)
@@ -202,15 +230,15 @@ def _complete_round(section: dict[str, Any], tables: Tables) -> None:
 
 
 def _complete_stale(section: dict[str, Any]) -> None:
-    """What is late is shortened (docs/learning.md) where the protocol can: with one round in flight at a time."""
+    """Shorten stale contributions by default (docs/learning.md), which requires a single round in flight."""
     overlap, fragments, steps = (section.get(key) for key in ("overlap", "fragments", "inner_steps"))
     if not (isinstance(overlap, int) and isinstance(fragments, int) and isinstance(steps, int)) or steps < 1:
-        return  # refused elsewhere
+        return  # Validation reports these fields.
     if rounds_in_flight(overlap, fragments, steps) == 1:
         section.setdefault("stale", "shorten")
 
 
-def _complete_state(section: dict[str, Any], model: ModelSpec, rules: Any, codec: Any) -> None:
+def _complete_state(section: dict[str, Any], model: ModelSpec, rules: Any, codec: Any, digest: bool) -> None:
     parameters = model.parameters
     several = dict(rules) if isinstance(rules, Mapping) else {}
     packed = codec if isinstance(codec, dict) else {}
@@ -223,7 +251,7 @@ def _complete_state(section: dict[str, Any], model: ModelSpec, rules: Any, codec
         section.setdefault("layers", ())
     elif not section.get("layers"):
         section["layers"] = model.layer_sizes
-        section.pop("theta0", None)  # that of a model cut otherwise
+        section.pop("theta0", None)  # The digest depends on the layout, which has changed.
     section.setdefault("embeddings", model.embedding_numbers if radial else ())
     if not factors:
         section.setdefault("columns", ())
@@ -236,8 +264,8 @@ def _complete_state(section: dict[str, Any], model: ModelSpec, rules: Any, codec
     if "theta0" not in section:
         section["theta0"] = NO_DIGEST.hex()
         fragments = several.get("fragments")
-        # Where something does not fit, the manifest is refused for that, and not for the digest.
-        if isinstance(fragments, int) and 0 < fragments <= MAX_FRAGMENTS:
+        # If the layout is invalid, keep the placeholder, so that validation reports the real cause.
+        if digest and isinstance(fragments, int) and 0 < fragments <= MAX_FRAGMENTS:
             with contextlib.suppress(ValueError, TypeError, KeyError):
                 state = StateSection.model_validate(section)
                 layout = make_layout(
@@ -248,7 +276,31 @@ def _complete_state(section: dict[str, Any], model: ModelSpec, rules: Any, codec
 
 
 def initial_digest(model: AnyModelConfig, layout: ChunkLayout) -> str:
-    """Return the hex digest of the state that a run of ``model`` starts from. It takes eight bytes a parameter."""
+    """Return the hex digest of the state that a run of ``model`` starts from. This needs 8 bytes per parameter."""
     from atoll.protocol.diloco.global_state import GlobalState
 
-    return GlobalState.fresh(layout, spec_of(model).initial()).digest().hex()
+    spec = spec_of(model)
+    with _progress(spec.parameters):
+        return GlobalState.fresh(layout, spec.initial()).digest().hex()
+
+
+@contextlib.contextmanager
+def _progress(parameters: int) -> Iterator[None]:
+    """Report on standard error, every few seconds, that the initial weights of a large model are being hashed."""
+    if parameters < SLOW_PARAMETERS:
+        yield
+        return
+    what, done, start = f"hashing the {parameters:,} initial weights", threading.Event(), time.monotonic()
+    print(f"{what}, which needs up to {8 * parameters / 1e9:.1f} GB of memory", file=sys.stderr, flush=True)
+
+    def report() -> None:
+        while not done.wait(REPORT_EVERY):
+            print(f"{what}: {time.monotonic() - start:.0f} s so far", file=sys.stderr, flush=True)
+
+    thread = threading.Thread(target=report, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()

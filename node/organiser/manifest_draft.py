@@ -1,7 +1,7 @@
-"""What a manifest's author need not write: derived fields, and what is usual for the rest.
+"""Creates and reads drafts: unsigned manifests whose derived fields may be "auto".
 
-``atoll manifest new`` and ``atoll swarm`` make manifests here, ``manifest sign`` completes hand-written ones, and
-``manifest check`` compares what stands in one with what it must be.
+:mod:`.manifest_defaults` computes those fields, and :mod:`.manifest_verify` checks them. This module also exports
+the main names of both.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ from .manifest_defaults import (
 )
 from .manifest_verify import anew, data_here, verify
 from .model_pins import MODEL_PINS, inner_defaults
+from .unused_settings import unused_settings, warn
 
 __all__ = [
     "CAP_ROUNDS",
@@ -105,19 +106,30 @@ def new_manifest(
     peers: int | None = None,
     model: Mapping[str, Any] | None = None,
     inner: Mapping[str, Any] | None = None,
+    digest: bool = True,
     **sections: Mapping[str, Any],
 ) -> Manifest:
-    """A complete, unsigned manifest. What is left out is as usual.
+    """Return a complete, unsigned manifest, with defaults for whatever is not given.
 
-    data: ``"stdlib"``, ``"private"``, or one or more folders, files or ``hf://`` names.
-    val_data: the validation data; text_field: the column that holds the text.
-    lr: peak rate of the chosen optimizer (Muon's rate of the matrices, or AdamW's).
-    tokens: the token budget of the run, instead of ``rounds``; peers: how many nodes are expected to share it.
-    model, inner, sections (round, outer, codec, state, budget, access): further fields of these tables.
+    Arguments that are not listed here set the manifest field of the same name.
+
+    Args:
+        data: ``"stdlib"``, ``"private"``, or one or more folders, files or ``hf://`` names.
+        val_data: The validation data.
+        text_field: The column that holds the text.
+        lr: The peak learning rate of the chosen optimizer: Muon's rate for the matrices, or AdamW's.
+        codec: The name of the codec.
+        tokens: The token budget of the run, instead of ``rounds``.
+        peers: The number of nodes that are expected to share the token budget.
+        model: Further fields of ``[model]``.
+        inner: Further fields of ``[inner]``.
+        digest: Whether to compute ``state.theta0``. Pass False only if the result is just written with
+            :func:`draft`.
+        sections: Further fields of ``round``, ``outer``, ``state``, ``budget`` and ``access``.
 
     Raises:
-        ManifestError: a field is wrong.
-        DataError: there is no usable text.
+        ManifestError: A field is invalid.
+        DataError: There is no usable text.
     """
     rates = dict(inner or {})
     table = _given(seed=seed) | dict(model or {})
@@ -145,7 +157,7 @@ def new_manifest(
     }
     for key, values in sections.items():
         raw[key] = {**raw.get(key, {}), **values}
-    manifest = Manifest.from_dict(complete(raw))
+    manifest = Manifest.from_dict(complete(raw, digest=digest))
     return manifest if tokens is None else with_token_budget(manifest, tokens, peers or manifest.round.quorum)
 
 
@@ -177,8 +189,7 @@ def with_token_budget(manifest: Manifest, tokens: int, peers: int) -> Manifest:
 
 
 def draft(manifest: Manifest) -> str:
-    """An unsigned manifest as a file to be edited: what follows from other fields is "auto" there, so that it follows
-    from what they are changed to, too."""
+    """Return a manifest as editable TOML. Derived fields are written as "auto", so they follow later edits."""
     preset = PRESETS.get(str(manifest.model.get("preset")), {})
     sized = [("model", key) for key, value in preset.items() if manifest.model.get(key) == value]
     chosen = CHOSEN - unusual(manifest, CHOSEN).keys()
@@ -186,18 +197,25 @@ def draft(manifest: Manifest) -> str:
 
 
 def unusual(manifest: Manifest, fields: Collection[tuple[str, str]]) -> dict[tuple[str, str], Any]:
-    """Those of these fields, of other tables than [state], that have not what a new manifest would have for the rest,
-    and what that is."""
+    """Return the default of each of ``fields`` that has another value in ``manifest``. ``[state]`` is not supported."""
     raw = manifest.model_dump(exclude={"owner", "signature"})
-    usual = complete(without(raw, fields))
+    usual = complete(without(raw, fields), digest=False)
     return {(t, key): usual[t].get(key) for t, key in fields if usual[t].get(key, raw[t][key]) != raw[t][key]}
 
 
-def read_draft(path: str | os.PathLike[str], data: Paths | None = None) -> Manifest:
-    """A manifest file, which may be a draft: what is "auto" there is computed. data: where the text is, instead of
-    where a draft says.
+def read_draft(path: str | os.PathLike[str], data: Paths | None = None, *, digest: bool = True) -> Manifest:
+    """Read a manifest file and compute its "auto" values, if it has any.
 
-    Errors as :meth:`Manifest.load`, and :class:`DataError` where the training data of a draft cannot be read."""
+    Args:
+        path: The manifest or draft.
+        data: The location of the training data, which replaces the one in a draft.
+        digest: Whether to compute an "auto" ``state.theta0``; see :func:`complete`.
+
+    Raises:
+        ManifestError: The file is unreadable or invalid.
+        VersionError: It needs another version of atoll.
+        DataError: The training data of a draft cannot be read.
+    """
     with naming(path):
         raw = read_toml(read_manifest_file(path))
     if not automatic(raw):
@@ -205,23 +223,26 @@ def read_draft(path: str | os.PathLike[str], data: Paths | None = None) -> Manif
     if data is not None and isinstance(table := raw.get("data"), dict) and "path" in table:
         table["path"] = str(data) if table.get("source") == "text" and isinstance(data, Path) else join_paths(data)
     with naming(path):
-        return Manifest.from_dict(complete(raw))
+        return Manifest.from_dict(complete(raw, digest=digest))
 
 
 def read_template(path: str | os.PathLike[str], data: Paths | None = None) -> Manifest:
-    """A manifest file, or a draft, that trials start from: their number of rounds is their own, so all is checked but
-    what depends on that. An edited file whose other fields are still of the earlier model would give wrong results.
+    """Read and verify a manifest or draft that a local swarm or a comparison starts from.
 
-    Arguments as of :func:`read_draft`, and errors as of that and :func:`verify`."""
+    These commands choose their own number of rounds, so checks that depend on it are skipped. The other checks catch
+    an edited file whose derived fields still describe another model. Settings without effect produce a warning. The
+    arguments and errors are those of :func:`read_draft`.
+    """
     manifest = read_draft(path, data)
     with naming(path), looking_in(files_beside(Path(path))):
         verify(manifest, trial=True)
+    warn(unused_settings(manifest), path)
     return manifest
 
 
 @contextlib.contextmanager
 def naming(file: str | os.PathLike[str]) -> Iterator[None]:
-    """Puts the file's name in front of what is wrong in it."""
+    """Prefix manifest errors raised within the block with the file's name."""
     try:
         yield
     except (ManifestError, VersionError) as error:

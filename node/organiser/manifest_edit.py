@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def filled_fields(raw: dict[str, Any], signed: Manifest) -> list[str]:
-    """The fields that did not stand in the file, or with another value. (Those that were "auto" there are no news.)"""
+    """Return the fields that signing added or changed, except those that were "auto"."""
     from atoll.protocol.rules.manifest import AUTO
 
     found = []
@@ -20,7 +20,7 @@ def filled_fields(raw: dict[str, Any], signed: Manifest) -> list[str]:
         if isinstance(value, dict):
             had = raw.get(key, {})
             found += [f"{key}.{name}" for name in value if name not in had]
-            # Such as a rank of 0, which is none.
+            # Signing replaces some given values, such as a rank of 0 or a count written as "1M".
             found += [
                 f"{key}.{name} = {value[name]} (it was {had[name]})" for name in had
                 if had[name] != AUTO and name in value and _listed(value[name]) != had[name]
@@ -31,7 +31,7 @@ def filled_fields(raw: dict[str, Any], signed: Manifest) -> list[str]:
 
 
 def with_values(text: str, manifest: Manifest) -> str:
-    """``text`` with the values of ``manifest``, its comments and order kept."""
+    """Return the TOML ``text`` with the values of ``manifest``, keeping its comments and order."""
     import tomlkit
     from tomlkit.exceptions import TOMLKitError
 
@@ -46,9 +46,9 @@ def with_values(text: str, manifest: Manifest) -> str:
         document: Any = tomlkit.parse(re.sub(r" \(now [^()\n]*\)(?=\r?$)", "", text, flags=re.MULTILINE))
         for name, key in automatic(document):
             if key not in manifest.written()[name]:
-                del document[name][key]  # it would say nothing
-        if _has_nothing_beside(tomlkit.dumps(document), whole):
-            return whole  # as `new` wrote it, but for values, by which its comments stand
+                del document[name][key]  # The signed manifest omits this field.
+        if _has_generated_layout(tomlkit.dumps(document), whole):
+            return whole  # Only values were edited, so write the file afresh with aligned comments.
         for key, value in manifest.written().items():
             if not isinstance(value, dict):
                 if document.get(key) != value:
@@ -64,7 +64,7 @@ def with_values(text: str, manifest: Manifest) -> str:
         if Kind.from_toml(edited) == manifest:
             return edited
     except (TOMLKitError, ManifestError):
-        pass  # an unusual layout, such as dotted keys: written anew, the values are what matters
+        pass  # An unusual layout, such as dotted keys, cannot be edited in place, so it is replaced.
     return whole
 
 
@@ -72,9 +72,8 @@ def _listed(value: Any) -> Any:
     return [_listed(item) for item in value] if isinstance(value, tuple) else value
 
 
-def _has_nothing_beside(text: str, whole: str) -> bool:
-    """Whether a manifest's text begins as ``whole``, has its keys in the same order, and no other comments than are
-    written to fields."""
+def _has_generated_layout(text: str, whole: str) -> bool:
+    """Return whether ``text`` has the heading and key order of ``whole``, and only generated comments."""
     from atoll.node.models.config import descriptions
 
     if text.partition("\n")[0] != whole.partition("\n")[0]:
@@ -88,6 +87,7 @@ def _has_nothing_beside(text: str, whole: str) -> bool:
 
 
 def write_manifest(path: Path, text: str) -> None:
+    """Replace the file at ``path`` atomically. Raises :class:`AtollError` if it cannot be written."""
     from atoll.protocol.base.disk import replace_file
 
     try:

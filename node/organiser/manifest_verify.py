@@ -23,11 +23,16 @@ from .manifest_defaults import DERIVED, PINNED, ROUNDS, Tables, initial_digest, 
 from .model_pins import check_model
 
 
-def verify(manifest: Manifest, *, trial: bool = False) -> Tables:
-    """Check what the protocol cannot: the node's tables, and the fields derived from them.
+def verify(manifest: Manifest, *, trial: bool = False, digest: bool = True) -> Tables:
+    """Check the node's tables and the fields derived from them. :func:`data_here` checks the training data.
 
-    trial: whether it will have another number of rounds. Raises :class:`ManifestError` naming every contradiction. Does
-    not look at the training data (:func:`data_here`).
+    Args:
+        manifest: The manifest to check.
+        trial: Skip the checks that depend on the number of rounds, because the caller will change it.
+        digest: Whether to check ``state.theta0``, which builds the initial weights.
+
+    Raises:
+        ManifestError: The manifest is inconsistent. The message lists every problem.
     """
     tables = Tables.of(manifest.model_dump())
     problems = []
@@ -46,7 +51,9 @@ def verify(manifest: Manifest, *, trial: bool = False) -> Tables:
                 f'"{other}", or {anew(manifest, "model", "state")}'
             )
     if tables.data.source == "text" and tables.data.python is not None:
-        problems.append(f'data.files with source = "text" is still of the standard library; {anew(manifest, "data")}')
+        problems.append(
+            f'data.files with source = "text" is still the hash of the standard library; {anew(manifest, "data")}'
+        )
     if state.parameters != parameters:
         problems.append(
             f"state.parameters: the model has {parameters}, found {state.parameters}; if you have changed the model, "
@@ -55,12 +62,14 @@ def verify(manifest: Manifest, *, trial: bool = False) -> Tables:
     elif state.layers and state.layers != model.layer_sizes:
         problems.append("state.layers: these are not the sizes of the model's tensors; delete the line and sign again")
     elif state.columns and state.columns != model.columns:
-        problems.append("state.columns: these are not the model's; delete the line and sign again")
-    else:
-        digest = initial_digest(tables.model, manifest.layout)
-        if state.theta0 != digest:
+        problems.append(
+            "state.columns: these are not the columns of the model's tensors; delete the line and sign again"
+        )
+    elif digest:
+        expected = initial_digest(tables.model, manifest.layout)
+        if state.theta0 != expected:
             problems.append(
-                f"state.theta0: the model's initial state has the digest {digest}, found {state.theta0}; if you have "
+                f"state.theta0: the model's initial state has the digest {expected}, found {state.theta0}; if you have "
                 f"changed the model, {anew(manifest, 'state')}"
             )
     if round_.average == "radial" and state.embeddings != model.embedding_numbers:
@@ -89,26 +98,26 @@ def verify(manifest: Manifest, *, trial: bool = False) -> Tables:
     if round_.weight_cap < (tokens := units * tables.model.context):
         problems.append(
             f"round.weight_cap = {round_.weight_cap} is below inner_steps × batch × context = {tokens}, the tokens of "
-            f"one round: all would weigh the same, whatever they have done; the least is {tokens}"
+            f"one round: all contributions would have the same weight; the minimum is {tokens}"
         )
     if round_.first_lease // 2 < tables.inner.batch:
         problems.append(
             f"round.first_lease = {round_.first_lease} is below two steps of batch = {tables.inner.batch} samples: a "
-            "newcomer might never take one"
+            "new peer might never take a step"
         )
     if len(problems) > before:
-        problems[-1] += f". To have what is usual, {anew(manifest, 'round')}"
-    # Not rules of the protocol: a shorter trial of the same run is none the worse for them.
+        problems[-1] += f". To use the defaults, {anew(manifest, 'round')}"
+    # The protocol allows the following, so that a trial can shorten the run.
     rounds, codec = manifest.budget.rounds, manifest.codec
     if manifest.outer.period > rounds and not trial:
         problems.append(
             f"outer.period = {manifest.outer.period} exceeds budget.rounds = {rounds}: the run would end before its "
-            f"momentum moves once; the most is {rounds}"
+            f"momentum is first updated; the maximum is {rounds}"
         )
     if codec.window >= rounds and not trial:
         problems.append(
             f"codec.window = {codec.window} with budget.rounds = {rounds}: the run would end before its rank is "
-            f"estimated once; {f'the most is {rounds - 1}' if rounds > 1 else 'leave it out, with codec.kept'}"
+            f"first estimated; {f'the maximum is {rounds - 1}' if rounds > 1 else 'leave it out, with codec.kept'}"
         )
     try:
         manifest.check_data()
@@ -120,7 +129,7 @@ def verify(manifest: Manifest, *, trial: bool = False) -> Tables:
 
 
 def anew(manifest: Manifest, *sections: str) -> str:
-    """How to have the fields of some tables that follow from others computed once more."""
+    """Return the advice, for an error message, on how to recompute the derived fields of the given tables."""
     sizes = [("model", key) for key in PRESETS[DEFAULT_PRESET]]
     written = manifest.written()
     parts = []
@@ -132,9 +141,13 @@ def anew(manifest: Manifest, *sections: str) -> str:
 
 
 def data_here(config: DataConfig, context: int, folder: Path | None = None) -> str | None:
-    """Why this machine could not train on the pinned data; None when it could.
+    """Return why this machine cannot train on the pinned data, or None if it can.
 
-    folder: the manifest's folder of pinned files, which may hold the list of data files."""
+    Args:
+        config: The ``[data]`` table.
+        context: The number of tokens in one sequence.
+        folder: The manifest's folder of pinned files, which may hold the list of data files.
+    """
     listed = read_pinned(config, *([folder / str(config.files)] if folder is not None else []))
     roots = [Path(path) for path in split_paths(config.path) + split_paths(config.val_path)]
     try:

@@ -17,6 +17,7 @@ from atoll.protocol.base.errors import ConfigError, UsageError
 
 from .model_export import export_model
 from .saved_weights import read_weights
+from .unused_settings import warn
 
 UNSUPPORTED_ADAPTER_SETTINGS = ("use_dora", "use_rslora", "rank_pattern", "alpha_pattern", "modules_to_save")
 
@@ -49,6 +50,8 @@ class ModelChoice:
             table = {"preset": self.preset} if self.preset is not None else {}
         if self.base_dtype is not None and self.lora is None and "lora_rank" not in table:
             raise UsageError("--base-dtype sets how frozen weights are held, so it needs --lora RANK")
+        if self.context == 0:
+            warn(["--context 0 has no effect, so the model's default context is used"])
         given = {"tokenizer": self.tokenizer, "context": self.context, "lora_rank": self.lora}
         return table | {key: value for key, value in (given | {"base_dtype": self.base_dtype}).items() if value}
 

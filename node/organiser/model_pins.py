@@ -45,8 +45,12 @@ def inner_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
         rate = 3e-4
     else:
         return {}
-    # Muon's rate applies only if the organiser chooses Muon. The factor is the one between the demo's two rates.
-    return {"optimizer": "adamw", "adamw_lr": rate, "lr": round(7 * rate, 6)}
+    return {"optimizer": "adamw", "adamw_lr": rate, "lr": muon_rate(rate)}
+
+
+def muon_rate(adamw_rate: float) -> float:
+    """Return the Muon rate to use if the organiser switches to Muon. The factor is that of the demo's two rates."""
+    return round(7 * adamw_rate, 6)
 
 
 def pin_model(table: Mapping[str, Any]) -> dict[str, Any]:

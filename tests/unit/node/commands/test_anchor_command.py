@@ -85,7 +85,7 @@ def test_a_claim_of_weight_alone_is_not_the_default() -> None:
     heavy = Head(b"\1" * 32, 99, 2**60, 99, 99)
     assert search(None, {"a": TIP, "b": TIP, "liar": heavy}) == Found(TIP, 2, 3)
     # Where it stands alone it is not signed for: nobody has such a log.
-    with pytest.raises(NetworkError, match="no peer gave its log"):
+    with pytest.raises(NetworkError, match="no peer sent its commit log"):
         search(None, {"liar": heavy})
 
 
@@ -109,9 +109,9 @@ def test_another_peer_is_asked_when_one_does_not_answer() -> None:
 def test_nothing_is_committed_yet() -> None:
     with pytest.raises(UsageError, match="nothing has been committed yet"):
         search(None, {"a": GENESIS})
-    with pytest.raises(NetworkError, match="no peer says what head it has"):
+    with pytest.raises(NetworkError, match="no peer reported its head"):
         search(None, {})
-    with pytest.raises(NetworkError, match="no peer says what head it has"):
+    with pytest.raises(NetworkError, match="no peer reported its head"):
         search(None, {"a": TIP}, serving=False)
 
 

@@ -113,7 +113,7 @@ def test_what_the_protocol_cannot_see(corpus: Path) -> None:
     verify(manifest.replace(round={"weight_cap": 3200}))
     with pytest.raises(ManifestError, match=r"weight_cap = 3199 is below inner_steps × batch × context = 3200"):
         verify(manifest.replace(round={"weight_cap": 3199}))
-    with pytest.raises(ManifestError, match=r"weight_cap = 25600 is below .* = 51200, .*; the least is 51200"):
+    with pytest.raises(ManifestError, match=r"weight_cap = 25600 is below .* = 51200, .*; the minimum is 51200"):
         verify(manifest.replace(model={"context": 256}))
     with pytest.raises(ManifestError, match=r"first_lease = 7 is below two steps of batch = 4"):
         verify(manifest.replace(round={"first_lease": 7}))
@@ -133,12 +133,12 @@ def test_what_a_whole_run_would_never_come_to(corpus: Path) -> None:
     """Refused where it is signed or checked. A short trial of such a run may end before it."""
     slow = new_manifest(data=corpus, model=SMALL, rounds=20, outer={"optimizer": "delayed-nesterov", "period": 20})
     verify(slow)
-    with pytest.raises(ManifestError, match=r"outer.period = 20 exceeds budget.rounds = 19: .* the most is 19"):
+    with pytest.raises(ManifestError, match=r"outer.period = 20 exceeds budget.rounds = 19: .* the maximum is 19"):
         verify(slow.replace(budget={"rounds": 19}))
     lowrank = new_manifest(data=corpus, model=SMALL, rounds=20, codec="lowrank", rank=2)
     estimated = lowrank.replace(codec={"window": 19, "kept": 0.9})
     verify(estimated)
-    with pytest.raises(ManifestError, match=r"codec.window = 19 with budget.rounds = 19: .* the most is 18"):
+    with pytest.raises(ManifestError, match=r"codec.window = 19 with budget.rounds = 19: .* the maximum is 18"):
         verify(estimated.replace(budget={"rounds": 19}))
     with pytest.raises(ManifestError, match=r"budget.rounds = 1: .* leave it out, with codec.kept"):
         verify(estimated.replace(budget={"rounds": 1}))
@@ -283,17 +283,17 @@ def test_what_follows_from_a_change_after_signing(hand: Path, corpus: Path, caps
 
     hand.write_text(hand.read_text().replace("inner_steps = 20", "inner_steps = 5"))
     assert run(sign) == 0
-    assert "weight_cap = 20480 (usual: 5120), first_lease = 160 (usual: 40)" in capsys.readouterr().err
+    assert "weight_cap = 20480 (default: 5120), first_lease = 160 (default: 40)" in capsys.readouterr().err
     hand.write_text(hand.read_text().replace("inner_steps = 5", "inner_steps = 500"))
     assert run(sign) == 3
-    assert 'To have what is usual, write weight_cap = "auto", first_lease = "auto"' in capsys.readouterr().err
+    assert 'To use the defaults, write weight_cap = "auto", first_lease = "auto"' in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("old", "new", "remedy"),
     [
         ('preset = "demo"', 'preset = "tiny"', 'write preset = "demo", or write vocab = "auto"'),
-        ('source = "stdlib"', 'source = "text"', 'is still of the standard library; write files = "auto"'),
+        ('source = "stdlib"', 'source = "text"', 'is still the hash of the standard library; write files = "auto"'),
         ("mix = 0.5", "mix = 0.9", 'with round.merge = "carry" does nothing; set merge = "mix", or leave mix = 0.5'),
     ],
 )
@@ -343,7 +343,7 @@ def test_signing_keeps_the_order_of_tables_and_line_ends(tmp_path: Path) -> None
 def test_signing_a_short_manifest_keeps_its_text(hand: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["manifest", "check", str(hand)]) == 3
     err = capsys.readouterr().err
-    assert f"fill in what follows from the rest with: atoll manifest sign {hand} --key owner.key" in err
+    assert f"compute the missing fields with: atoll manifest sign {hand} --key owner.key" in err
     assert err.count("\n") == 1
     key = hand.with_name("owner.key")
     hand.chmod(0o640)
@@ -519,5 +519,5 @@ def test_what_factors_need_is_filled_in(tmp_path: Path, corpus: Path, capsys: py
     other = new_manifest("other", data=corpus, codec="lowrank", model=SMALL)
     assert other.codec.rank == 7  # the most by which its embedding gains
     wrong = other.replace(state={"columns": [n if n != 24 else 12 for n in other.state.columns]})
-    with pytest.raises(ManifestError, match=r"state\.columns: these are not the model's"):
+    with pytest.raises(ManifestError, match=r"state\.columns: these are not the columns"):
         verify(wrong)

@@ -1,0 +1,57 @@
+"""Finds manifest settings that are valid but have no effect, and warns about them.
+
+The manifest's own validation refuses most such settings. The ones here cannot be refused, because signed manifests may
+contain them. A field that has its default value is never reported.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+
+from atoll.node.models.config import InnerConfig
+from atoll.protocol.base.printable import printable
+from atoll.protocol.codecs import get_codec
+from atoll.protocol.rules.manifest import Manifest
+
+from .model_pins import inner_defaults, muon_rate
+
+
+def unused_settings(manifest: Manifest) -> list[str]:
+    """Return one message for each setting of ``manifest`` that has no effect."""
+    inner, default = InnerConfig.from_table(manifest.inner), InnerConfig()
+    found = []
+    if inner.optimizer != "muon":
+        reason = f'has no effect with optimizer = "{inner.optimizer}"'
+        harmless = [default.lr, inner.adamw_lr]
+        if chosen := inner_defaults(manifest.model):
+            harmless += [chosen["lr"], muon_rate(inner.adamw_lr)]
+        if inner.lr not in harmless:
+            found.append(
+                f"inner.lr = {inner.lr:g} {reason}, which trains with adamw_lr = {inner.adamw_lr:g}; set adamw_lr "
+                "instead, and remove lr"
+            )
+        if inner.momentum != default.momentum:
+            found.append(f"inner.momentum = {inner.momentum:g} {reason}; set beta1 instead, and remove momentum")
+    if inner.final_lr == 1 and inner.decay != default.decay:
+        found.append(f'inner.decay = "{inner.decay}" has no effect with final_lr = 1; lower final_lr, or remove decay')
+    codec = manifest.codec
+    if get_codec(codec.name).lossless and codec.error_feedback not in (0, 1) and not codec.rank:
+        found.append(
+            f'codec.error_feedback = {codec.error_feedback:g} has no effect with the lossless codec "{codec.name}"; '
+            "remove it"
+        )
+    if manifest.data.get("source") == "private":
+        found += [
+            f'data.{key} has no effect with source = "private", where each node names its own files; remove it'
+            for key in ("path", "val_path")
+            if key in manifest.data
+        ]
+    return found
+
+
+def warn(messages: Iterable[str], where: object = None) -> None:
+    """Print each message as a warning on standard error, after the name of the file or row ``where``."""
+    for message in messages:
+        prefix = "" if where is None else f"{where}: "
+        print(f"atoll: warning: {printable(prefix + message)}", file=sys.stderr, flush=True)

@@ -1,0 +1,211 @@
+"""Values as people type them, warnings about settings without effect, and quick answers on large drafts."""
+
+import json
+from enum import Enum
+from pathlib import Path
+from typing import get_args, get_type_hints
+
+import pytest
+import typer.main
+
+from atoll.__main__ import app, run
+from atoll.node.commands.arguments import read_address
+from atoll.node.compare.study import read_study
+from atoll.node.organiser import manifest_defaults, manifest_verify
+from atoll.node.organiser.manifest_draft import draft, new_manifest, read_draft
+from atoll.node.organiser.unused_settings import unused_settings
+from atoll.node.swarm.options import SwarmOptions
+from atoll.node.swarm.template import template
+from atoll.protocol.rules.manifest import Manifest
+from tests.reference import commands
+
+ADDRESS = f"atoll:{'0' * 64}@/ip4/127.0.0.1/tcp/9/p2p/12D3KooWEf4pGWFL3233RVpMdZF32GuJjH7D7JWxJkCqX7qxVgxq"
+ADAMW_LR = 'protocol = 1\nname = "run"\n[model]\npreset = "demo"\n[inner]\noptimizer = "adamw"\nlr = 3e-4\n'
+SIGN = ["manifest", "sign", "run.toml", "--key", "owner.key"]
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def parsed(name, *words):
+    command = dict(commands(typer.main.get_command(app), "atoll"))[f"atoll {name}"]
+    return command.make_context(name, list(words)).params
+
+
+def test_every_integer_and_choice_option_is_lenient():
+    seen = 0
+    for name, command in commands(typer.main.get_command(app), "atoll"):
+        hints = get_type_hints(command.callback) if command.callback else {}
+        context = typer.Context(command)
+        for option in command.params:
+            kind = next(iter(get_args(hints.get(option.name))), hints.get(option.name))
+            if kind is int:
+                assert option.process_value(context, "0.002K") == 2, (name, option.name)
+                seen += 1
+            elif isinstance(kind, type) and issubclass(kind, Enum):
+                assert [option.process_value(context, item.value.upper()) for item in kind] == list(kind)
+                seen += 1
+    assert seen > 30
+
+
+@pytest.mark.parametrize("text", ["1M", "1e6", "1,000,000", "1_000_000", "1000000"])
+def test_counts(text):
+    assert parsed("compare", "--tokens", text)["tokens"] == 1_000_000
+
+
+def test_variables_percentages_and_names(monkeypatch):
+    for name, value in {"DEVICE": "CUDA:1", "LOG": "Json", "SEED": "1k", "THREADS": "0"}.items():
+        monkeypatch.setenv(f"ATOLL_{name}", value)
+    found = parsed("node", ADDRESS)
+    assert [found[key] for key in ("device", "log", "seed", "threads")] == ["cuda:1", "json", 1000, 0]
+    assert parsed("compare", "--margin", "1.5%")["margin"] == 1.5
+    assert parsed("swarm", "--preset", "1B")["preset"] == "1b"
+    assert list(parsed("bootstrap", "-m", "x", "--peer", "</ip4/127.0.0.1/tcp/9>.")["peer"]) == ["/ip4/127.0.0.1/tcp/9"]
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "swarm --nodes 1k",
+        "swarm --nodes 0,001",
+        "compare --tokens 0",
+        "compare --tokens 1.5",
+        "compare --tokens 1e99t --margin 2000%",
+        "manifest new --by time --every 5m",
+        "manifest new --by tokens --every -1",
+    ],
+)
+def test_limits_still_apply(words):
+    assert run(words.split()) == 2
+
+
+def test_a_quoted_plain_number_is_signed_as_written():
+    assert new_manifest(data="private", inner={"batch": "4"}, digest=False).inner["batch"] == "4"
+
+
+def test_drafts_and_studies():
+    text = 'name = "run"\n[model]\npreset = "DEMO"\n[round]\nby = "Tokens"\nevery = "50k"\n[budget]\nrounds = 1e3\n'
+    Path("run.toml").write_text(text, "utf-8-sig")
+    assert run(SIGN) == 0
+    signed = Manifest.load("run.toml")
+    assert (signed.model["preset"], signed.round.every, signed.budget.rounds) == ("demo", 50_000, 1000)
+    study = 'tokens = "1M"\nmargin = "2%"\n[[row]]\nname = "a"\n[[row]]\nname = "b"\nmanifest.codec.name = "INT4"\n'
+    for encoding in ("utf-8-sig", "utf-16"):
+        Path("study.toml").write_text(study, encoding)
+        found = read_study(Path("study.toml"), signed, {})
+        assert (found.tokens, found.rows[1].margin, found.rows[1].manifest.codec.name) == (10**6, 2, "int4")
+
+
+@pytest.mark.parametrize("form", ['"{}"', "'{}'", "`{}`", "<{}>", "{}.", "`{}`."])
+@pytest.mark.parametrize("command", ["node", "observe", "status", "anchor --key k", "export -o out"])
+def test_pasted_addresses_reach_every_command(form, command, monkeypatch):
+    class Reached(KeyboardInterrupt):
+        pass
+
+    def stop(text):
+        found.append(read_address(text))
+        raise Reached
+
+    found = []
+    Path("address").write_text(ADDRESS + "\r\n", "utf-8-sig")
+    monkeypatch.setattr(f"atoll.node.commands.{command.split()[0]}.read_address", stop)
+    for text in (ADDRESS, "@address"):
+        run([*command.split(), form.format(text)])
+    assert found == [ADDRESS, ADDRESS]
+
+
+def test_an_unused_rate_is_reported_by_every_command(capsys):
+    Path("run.toml").write_text(ADAMW_LR)
+    for words in (SIGN, ["manifest", "check", "run.toml"], ["compare", "run.toml", "--no-run"]):
+        assert run(words) == 0
+        assert capsys.readouterr().err.count("inner.lr = 0.0003 has no effect") == 1
+    template(SwarmOptions(manifest=Path("run.toml")))
+    assert "which trains with adamw_lr = 0.003" in capsys.readouterr().err
+    assert Manifest.load("run.toml").inner["lr"] == 3e-4
+
+
+@pytest.mark.parametrize(
+    ("changes", "field"),
+    [
+        ({"inner": {"optimizer": "adamw8bit", "momentum": 0.8}}, "inner.momentum"),
+        ({"inner": {"final_lr": 1, "decay": "linear"}}, "inner.decay"),
+        ({"codec": {"name": "float32", "error_feedback": 0.5}}, "codec.error_feedback"),
+        ({"data": {"path": "corpus"}}, "data.path"),
+    ],
+)
+def test_other_unused_fields(changes, field):
+    manifest = new_manifest(data="private", digest=False).replace(**changes)
+    assert [message.split()[0] for message in unused_settings(manifest)] == [field]
+
+
+def test_generated_defaults_get_no_warning(capsys):
+    options = "--data PRIVATE --optimizer AdamW --lr 3e-4 --codec float32 --by tokens --every 9k"
+    assert run(["manifest", "new", *options.split()]) == 0
+    assert run(SIGN) == 0
+    assert "warning" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("words", "option"),
+    [
+        ("manifest new --data private --tokens 1M --by steps", "--by steps"),
+        ("manifest new --data private --tokens 1M --peers 2 --by tokens --every 9k", "--peers"),
+        ("manifest new --data private --tokens 1M --peers 99", "--peers"),
+        ("manifest new --data private --context 0", "--context 0"),
+        ("status --state missing --every 3", "--every"),
+        ("status --state missing --max-age 3 --watch", "--watch"),
+        ("export missing -o out --timeout 5", "--timeout"),
+        ("generate missing --temperature 0 --seed 1", "--seed"),
+        ("compare base.toml --no-run --jobs 2", "--jobs"),
+        ("compare base.toml --no-run --no-aa --margin 1", "--margin"),
+        ("compare base.toml --no-run --max-seeds 9", "--max-seeds"),
+    ],
+)
+def test_unused_options(words, option, capsys):
+    if "base.toml" in words:
+        Path("base.toml").write_text(draft(new_manifest()))
+    run(words.split())
+    assert f"atoll: warning: {option} " in capsys.readouterr().err
+
+
+def forbid(monkeypatch, *names):
+    for name in names:
+        monkeypatch.setattr(manifest_defaults, name, lambda *_, name=name: pytest.fail(f"{name} was called"))
+
+
+def test_a_large_draft_is_written_and_shown_without_slow_work(monkeypatch, capsys):
+    fields = new_manifest().model_dump()
+    forbid(monkeypatch, "initial_digest")
+    assert run(["manifest", "new", "--preset", "1B"]) == 0
+    forbid(monkeypatch, "pin", "pin_sharded")
+    capsys.readouterr()
+    assert run(["manifest", "show", "run.toml", "--json"]) == 0
+    shown = json.loads(capsys.readouterr().out)
+    assert shown.keys() == {"run_id", "signed", *fields}
+    assert all(shown[name].keys() >= table.keys() for name, table in fields.items() if isinstance(table, dict))
+    assert shown["state"]["parameters"] > 9e8
+    assert (shown["run_id"], shown["state"]["theta0"], shown["data"]["files"]) == ("auto",) * 3
+
+
+@pytest.mark.parametrize("codec", ["int8", "lowrank"])
+def test_showing_a_draft_downloads_nothing(codec, monkeypatch, capsys):
+    forbid(monkeypatch, "pin_model", "survey_hub", "pin_sharded")
+    text = f'name = "run"\ncodec.name = "{codec}"\nmodel = {{source = "hf", name = "a/b", weights_hash = "auto"}}\n'
+    Path("run.toml").write_text(text + 'data = {source = "hub", path = "hf://a/b"}\n')
+    assert run(["manifest", "show", "run.toml", "--json"]) == 0
+    shown = json.loads(capsys.readouterr().out)
+    assert (shown["protocol"], shown["state"]["parameters"], shown["round"]["quorum"]) == (2, "auto", 2)
+    Path("run.toml").write_text(text + "round.quorum = 0\n")
+    assert run(["manifest", "show", "run.toml"]) == 3
+
+
+def test_signing_hashes_once_and_reports_it(monkeypatch, capsys):
+    assert run(["manifest", "new", "--data", "private"]) == 0
+    expected = read_draft("run.toml").state.theta0
+    monkeypatch.setattr(manifest_defaults, "SLOW_PARAMETERS", 1)
+    assert run(SIGN) == 0
+    assert capsys.readouterr().err.count("GB of memory") == 1
+    assert manifest_verify.verify(Manifest.load("run.toml"))
+    assert Manifest.load("run.toml").state.theta0 == expected
