@@ -16,6 +16,7 @@ from rich.console import Console
 from atoll.node.data.apart import check_apart
 from atoll.node.monitor.console import several
 from atoll.node.monitor.terminal import LastingConsole
+from atoll.node.organiser.unused_settings import unused_settings, warn
 from atoll.node.swarm.launch import text_of
 from atoll.node.swarm.processes import Family, Interrupts
 from atoll.protocol.base.errors import ConfigError, StateLocked, UsageError
@@ -35,6 +36,7 @@ from .study import check_rows, read_study, with_measures
 from .supported import read_manifest
 
 INTERRUPTED = 130
+MUON_KEYS = ("inner.lr", "inner.momentum")
 DEFAULT_LINK = Link(20e6 / 8, 0.05)
 
 
@@ -73,6 +75,7 @@ def run_compare(options: CompareOptions) -> int:
         check_apart(text, options.out, "--out", folder=True)
     seeds = options.seeds or study.seeds or 3
     terms = Terms(options.tokens or study.tokens, seeds, options.max_seeds or study.max_seeds or 0)
+    _warn_unused(rows, terms, options)
     console = LastingConsole(stderr=options.as_json, markup=False, emoji=False)
     with writing(options.out):
         options.out.mkdir(parents=True, exist_ok=True)
@@ -104,6 +107,32 @@ def run_compare(options: CompareOptions) -> int:
     if missing:
         console.print(f"{several(len(missing), 'run')} missing; repeat the command to continue", highlight=False)
     return 0 if complete else INTERRUPTED
+
+
+def _warn_unused(rows: list[Row], terms: Terms, options: CompareOptions) -> None:
+    """Warn about options and study settings that have no effect. Manifest files are checked when they are read."""
+    has_margin = any(row.margin is not None for row in rows)
+    if options.margin is not None and not has_margin:
+        warn(["--margin has no effect, because there is no second manifest or row to test against the reference"])
+    if terms.max_seeds and not has_margin:
+        warn(["--max-seeds (max_seeds in a study) has no effect without a margin; add --margin"])
+    elif terms.max_seeds and all(terms.max_seeds <= (row.seeds or terms.seeds) for row in rows):
+        warn(["--max-seeds (max_seeds in a study) has no effect unless it exceeds the number of seeds"])
+    named = {row.name: row.manifest for row in rows}
+    reported: set[str] = set()
+    for row in rows:
+        found = unused_settings(row.manifest) if options.study is not None else []
+        if options.study is not None and row.manifest.inner["optimizer"] != "muon":
+            found += [f"the sweep of {key} has no effect without Muon" for key in row.sweep if key in MUON_KEYS]
+        if row.against in named and not row.scenario.real:
+            own, other = row.manifest.model_dump(), named[row.against].model_dump()
+            found += [
+                f"{table}.{key} differs from the reference, but has no effect on simulated peers"
+                for table, key in (("round", "silence"), ("round", "grace"), ("state", "checkpoint_every"))
+                if own[table][key] != other[table][key] and (key != "grace" or own[table]["by"] == other[table]["by"])
+            ]
+        warn((message for message in found if message not in reported), f"row {row.name!r}")
+        reported.update(found)
 
 
 def _note_other_versions(

@@ -9,6 +9,7 @@ from typing import Any
 
 from atoll.node.models.presets import PRESETS
 from atoll.node.organiser.manifest_draft import DERIVED, PINNED, complete
+from atoll.node.organiser.spellings import normalised
 from atoll.protocol.rules.manifest import Manifest, RoundSection
 
 from .link import Link
@@ -91,6 +92,7 @@ def changed(manifest: Manifest, changes: Mapping[str, Any]) -> Manifest:
     Raises:
         ManifestError: The changed manifest is invalid, or ``atoll compare`` does not support it.
     """
+    changes = normalised(changes)
     check_supported(changes)
     raw = manifest.model_dump(exclude={"owner", "signature"})
     bare = {key: dict(value) if isinstance(value, Mapping) else value for key, value in raw.items()}

@@ -27,12 +27,14 @@ A study file is TOML::
 
 from __future__ import annotations
 
+import codecs
 import tomllib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from atoll.node.organiser.spellings import as_count, as_percent
 from atoll.protocol.base.errors import ConfigError, why_unreadable
 from atoll.protocol.rules.manifest import Manifest
 
@@ -78,7 +80,7 @@ def read_study(
             :class:`ManifestError`.
     """
     try:
-        raw = tomllib.loads(path.read_text("utf-8"))
+        raw = tomllib.loads(_text(path.read_bytes()))
     except OSError as error:
         raise ConfigError(f"{why_unreadable(path, error)}; expected a study, a TOML file (docs/compare.md)") from None
     except (UnicodeError, tomllib.TOMLDecodeError) as error:
@@ -107,6 +109,11 @@ def read_study(
     return Study(rows, *(_whole(raw.get(key), key) for key in ("tokens", "seeds", "max_seeds")))
 
 
+def _text(data: bytes) -> str:
+    """Decode UTF-8 with or without a byte-order mark, or UTF-16 with one."""
+    return data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+
+
 def _row(
     table: Any, number: int, base: Manifest, study: Mapping[str, Any], first: str, defaults: Mapping[str, Any]
 ) -> Row:
@@ -116,7 +123,7 @@ def _row(
     name = _typed(table.get("name"), str, f"{where}: name")
     where = f"row {name!r}"
     against = _typed(table.get("against", first if name != first else ""), str, f"{where}: against")
-    margin = table.get("margin", study.get("margin") if against else None)
+    margin = as_percent(table.get("margin", study.get("margin") if against else None))
     if margin is not None and (
         isinstance(margin, bool) or not isinstance(margin, int | float) or not 0 <= margin < 1000
     ):
@@ -289,6 +296,7 @@ def _typed(value: Any, kind: type[Any], where: str) -> Any:
 
 
 def _whole(value: Any, where: str) -> int | None:
+    value = as_count(value)
     if value is not None and (not isinstance(value, int) or isinstance(value, bool) or value < 1):
         raise ConfigError(f"{where}: expected a whole number of at least 1, found {value!r}")
     return value

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.organiser.manifest_draft import naming, read_template
+from atoll.node.organiser.spellings import normalised
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.manifest import Manifest, read_manifest_file, read_toml
 
@@ -47,5 +48,5 @@ def read_manifest(path: Path) -> Manifest:
         ConfigError: The file is unreadable, invalid or not supported.
     """
     with naming(path):
-        check_supported(read_toml(read_manifest_file(path)))
+        check_supported(normalised(read_toml(read_manifest_file(path))))
     return read_template(path)

@@ -7,6 +7,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.organiser.manifest_draft import new_manifest, read_template, with_inner_steps, with_token_budget
 from atoll.node.organiser.model_choice import ModelChoice
+from atoll.node.organiser.unused_settings import warn
 from atoll.protocol.base.errors import ManifestError, UsageError
 from atoll.protocol.rules.manifest import Manifest
 
@@ -32,6 +33,8 @@ def template(options: SwarmOptions) -> Manifest:
                 f"{options.manifest}: quorum = {manifest.round.quorum} exceeds --nodes {options.nodes}; "
                 "start more nodes, or lower the quorum"
             )
+        if manifest.access.admit != "open":
+            warn(["[access] has no effect in a local swarm, which admits any peer on this machine"], options.manifest)
         # The nodes of this swarm get new identities, which no list of peers can contain.
         return manifest.replace(access={"admit": "open", "peers": []})
     manifest = _new(options, options.model.table(), options.batch)
