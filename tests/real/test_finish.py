@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.node.monitor.status import check_health
+from atoll.node.monitor.health import check_health
 
 from .harness import Swarm, place, small_manifest, text_folder
 

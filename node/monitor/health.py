@@ -1,0 +1,76 @@
+"""TODO."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from atoll.protocol.base.errors import StateError, why_unreadable
+from atoll.protocol.base.printable import printable
+
+from .console import below_quorum
+from .events import EVENT_FILE, Alone, last_event, last_head_time, lone_commits
+
+if TYPE_CHECKING:
+    pass
+
+
+def in_a_row(commits: int) -> str:
+    """So many commits up to the head, as the beginning of a sentence about them."""
+    return "the last commit is" if commits == 1 else f"the last {commits} commits are"
+
+
+def event_log_of(state: Path) -> Path:
+    """The event log in a state folder, there or not. Raises :class:`StateError` where it may not be read."""
+    path = state / EVENT_FILE
+    try:
+        with path.open("rb"):
+            pass
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        raise StateError(f"{why_unreadable(path, error)}; give the state folder of a node that you may read") from None
+    return path
+
+
+def _time_of(event: dict[str, Any]) -> float:
+    return float(event.get("t") or 0)
+
+
+def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
+    """0 when the node's event log shows a head newer than ``max_age`` seconds, else 1; also 1 when for longer than that
+    it has committed alone though others are in the run. Once the run is over no head will come: then it counts that the
+    node was alive as lately."""
+    path, now = event_log_of(state), time.time()
+    newest = last_event(path, ["state", "progress"])
+    over = newest.get("state") == "finished"
+    # Who serves the state of a run that is over says so every second, and for days nothing else.
+    latest = None if over else last_head_time(path)
+    age = None if latest is None else max(0.0, now - latest)
+    alone = Alone(0) if latest is None else lone_commits(path, now)
+    apart = None if alone.since is None else max(0.0, now - alone.since)
+    healthy = age is not None and age <= max_age and (apart is None or apart <= max_age)
+    told = {} if over else last_event(path, ["state"])
+    if over:
+        alive = max(0.0, now - _time_of(newest))
+        healthy = alive <= max_age
+    lacking = below_quorum(told)
+    if as_json:
+        fields = {"healthy": healthy, "head_age": age, "max_age": max_age, "below_quorum": lacking, "finished": over}
+        print(json.dumps({**fields, "lone_commits": alone.commits, "apart": apart}))
+        return 0 if healthy else 1
+    if over:
+        text = f"the run is over, and the node was alive {alive:.0f} s ago"
+    elif latest is None:
+        text = f"{path} tells of no head yet" if path.exists() else f"there is no {path}"
+    else:
+        text = f"the head is {age:.0f} s old, {max_age:.0f} s are allowed"
+    if alone.commits:
+        text += f"; {in_a_row(alone.commits)} of one peer alone, "
+        text += "and no other is known" if apart is None else f"for {apart:.0f} s, though others are in the run"
+    if lacking:
+        text += f"; {printable(str(told['reason']))}"
+    print(f"{'healthy' if healthy else 'unhealthy'}: {text}")
+    return 0 if healthy else 1
