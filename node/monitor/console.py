@@ -1,4 +1,4 @@
-"""What a node prints while it runs: its events in words, and on a terminal one line that is kept current."""
+"""Formats a node's events as console lines, and keeps one live progress line on a terminal."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ if TYPE_CHECKING:
     from rich.live import Live
 
 PROGRESS_EVERY = 10.0
-"""Seconds between two progress lines where the line cannot be kept current."""
-BELOW_QUORUM = "until then nothing is committed; who has samples trains on, and brings that into the next round"
-ALONE = "that weighs nothing against what several peers commit, and whoever has made it goes over to theirs"
-"""What it means that a run is below its quorum, and that a commit is of one peer alone."""
+"""Seconds between progress lines when the output is not a terminal."""
+BELOW_QUORUM = "nothing is committed until more arrive; nodes that have samples keep training for the next round"
+ALONE = "such commits are discarded if other peers have committed together in the meantime"
+"""Explains a single-peer commit to the user, as :data:`BELOW_QUORUM` explains a missing quorum."""
 
 
 def short(id: Any) -> str:
-    """The end of a peer id, the beginning of anything else."""
+    """Abbreviate an id. Peer ids all begin alike, so they keep their end; other ids keep their beginning."""
     text = str(id or "?")
     return f"…{text[-6:]}" if text.startswith("12D3KooW") else text[:10]
 
 
 def human_bytes(count: float) -> str:
-    """Bytes with a decimal unit: 532 B, 1.2 MB."""
+    """Format a byte count with a decimal unit, such as ``532 B`` or ``1.2 MB``."""
     for unit in ("B", "kB", "MB", "GB"):
         if count < 1000:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -45,7 +45,7 @@ def human_bytes(count: float) -> str:
 
 
 def several(count: int, what: str) -> str:
-    """1 node, 2 nodes."""
+    """Format a count with its noun, such as ``1 node`` or ``2 nodes``."""
     return f"{count} {what}" + ("" if count == 1 else "s")
 
 
@@ -55,16 +55,19 @@ def _number(event: dict[str, Any], key: str, form: str, missing: str = "-") -> s
 
 
 def outer_step(event: dict[str, Any], of: Any = None) -> str:
-    """How far the run is, the same everywhere: outer steps taken, of those that it has, if that is known."""
+    """Format an event's outer step, such as ``outer step 3/24``. ``of`` is the run's total, if known."""
     total = f"/{of}" if isinstance(of, int) and not isinstance(of, bool) and of > 0 else ""
     return f"outer step {event.get('outer_step', '?')}{total}"
 
 
 def describe(event: dict[str, Any], of: Any = None) -> str | None:
-    """An event in words; None for those that are not worth a line (progress has :func:`describe_progress`).
+    """Return the console line for an event, or None if it has none.
 
-    of: outer steps of the whole run, from the node's ``start`` event. Progress is told in outer steps; a round's number
-    names an attempt, and stands where that attempt is spoken of.
+    Progress is shown in outer steps. A round number appears only in lines about that particular round.
+
+    Args:
+        event: The event. Use :func:`describe_progress` for ``progress`` events.
+        of: The run's total number of outer steps, from the node's ``start`` event.
     """
     kind = event["event"]
     if kind == "looking":
@@ -82,17 +85,17 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         means = f"; {BELOW_QUORUM}" if below_quorum(event) else ""
         return f"now {event.get('state')}" + (f": {reason}{means}" if reason else "")
     if kind == "resumed":
-        return f"the state folder has {outer_step(event, of)} of the run; going on from there"
+        return f"resuming from {outer_step(event, of)} in the state folder"
     if kind == "download":
         total = f" of {human_bytes(event['total'])}" if event.get("total") else ""
         return f"downloading {event.get('file')}: {human_bytes(event.get('done') or 0)}{total}"
     if kind == "verifying":
         return f"checking the data: {human_bytes(event.get('done') or 0)} of {human_bytes(event.get('total') or 0)}"
     if kind == "reading":
-        return f"the trainer reads {_number(event, 'bytes', '.3g')} bytes of text first"
+        return f"the trainer is reading {_number(event, 'bytes', '.3g')} bytes of text before it starts"
     if kind == "ended":
         return (
-            f"the trainer {'hung' if event.get('hung') else 'ended'}, another is started; lost: "
+            f"the trainer {'hung' if event.get('hung') else 'exited'} and is being restarted; lost: "
             f"{event.get('lost_steps', '?')} inner steps ({event.get('lost_tokens', '?')} tokens), "
             f"{event.get('lost_units', '?')} samples"
         )
@@ -100,10 +103,12 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         members = event.get("members") or []
         return (
             f"round {event.get('round')}: in a group of {len(members)}, led by {short(event.get('coordinator'))}, "
-            f"at most {_number(event, 'deadline', '.0f')} s"
+            f"deadline {_number(event, 'deadline', '.0f')} s"
         )
     if kind == "void":
-        return f"round {event.get('round')}: void ({event.get('reason')}); everybody keeps what was not averaged"
+        return (
+            f"round {event.get('round')}: aborted ({event.get('reason')}); each node keeps its work for the next round"
+        )
     if kind == "commit":
         return _describe_commit(event, of)
     if kind == "resync":
@@ -123,44 +128,44 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
     if kind == "warning":
         return f"warning: {event.get('message')}"
     if kind == "exit":
-        return f"ends: {event.get('reason') or 'done'}"
+        return f"exiting: {event.get('reason') or 'done'}"
     return None
 
 
 def describe_reachable(event: dict[str, Any]) -> str:
-    """Whether others can open connections to this node, and what to do where they cannot."""
+    """Describe a ``reachable`` event, with instructions if other peers cannot connect to this node."""
     ports = " and ".join(str(port) for port in event.get("ports") or [])
     if event.get("reachable"):
         return f"peers can open connections to this node, at TCP port {ports}"
     answers, seen = event.get("answers", "?"), " or ".join(event.get("seen") or ["its address"])
     return (
-        f"peers cannot open connections to this node: {answers} tried it in vain, at {seen}, TCP port {ports}. It "
-        "takes part all the same, through those that can be reached, and averages no part for others. To be reached, "
-        "let incoming TCP connections to that port through: forward it in the router, open it in the firewall; "
-        "--listen /ip4/0.0.0.0/tcp/31337 makes it the same port at every start. Nothing else is wrong"
+        f"peers cannot open connections to this node: {answers} tried and failed at {seen}, TCP port {ports}. It "
+        "still takes part through reachable peers, which do its share of the averaging. To make it reachable, "
+        "allow incoming TCP connections to that port: forward it in the router and open it in the firewall. "
+        "--listen /ip4/0.0.0.0/tcp/31337 keeps the port the same at every start"
     )
 
 
 def below_quorum(event: dict[str, Any]) -> bool:
-    """Whether a ``state`` event says that too few peers for a round are there."""
+    """Return whether a ``state`` event reports too few peers for a round."""
     return is_missing(str(event.get("reason") or ""))
 
 
 def describe_resync(event: dict[str, Any], of: Any = None) -> str:
-    """Going over to another head, and what that cost."""
+    """Describe a switch to another head, and the work that was lost by it."""
     commits, averaged, dropped = (int(event.get(f"lost_{what}") or 0) for what in ("commits", "averaged", "tokens"))
     lost = []
     if commits:
         more = " or more" if event.get("lost_more") else ""
-        lost.append(f"{commits}{more} commits that the others do not have, with {averaged:,} tokens of this node's")
+        lost.append(f"{commits}{more} commits that the others do not have, with {averaged:,} of this node's tokens")
     elif event.get("lost_more"):
         lost.append("commits that the others do not have")
     if dropped:
-        lost.append(f"{dropped:,} tokens that this node had not brought yet")
+        lost.append(f"{dropped:,} tokens that this node had not contributed yet")
     if event.get("left_round") == 0:
         did = "fetched the state of the others"
     else:
-        did = f"went over to the others' {'chain' if commits or event.get('lost_more') else 'head'}"
+        did = f"switched to the others' {'chain' if commits or event.get('lost_more') else 'head'}"
     return f"{outer_step(event, of)}: {did}" + (f"; lost: {' and '.join(lost)}" if lost else "")
 
 
@@ -169,7 +174,7 @@ def _describe_commit(event: dict[str, Any], of: Any) -> str:
     who = f"{len(members)} member{'' if len(members) == 1 else 's'}"
     took_part = event.get("took_part", True)
     if not event.get("averaged", event.get("outer_step") != 0):
-        # Of leases alone: a run, or a joiner, begins so.
+        # The commit only grants leases, as the first one of a run or of a new peer does.
         later = "" if took_part else " (caught up)"
         alone = "; alone, no other peer is here" if event.get("lone") and took_part else ""
         return f"round {event.get('round')}: hands out samples to {who}, no outer step{later}{alone}"
@@ -186,8 +191,8 @@ def _describe_commit(event: dict[str, Any], of: Any) -> str:
 
 
 def describe_progress(event: dict[str, Any], of: Any = None) -> str:
-    """A progress event in one short line."""
-    skipped = f", {event['skipped']} steps in vain" if event.get("skipped") else ""
+    """Describe a ``progress`` event in one short line."""
+    skipped = f", {event['skipped']} steps skipped (gradient not finite)" if event.get("skipped") else ""
     return (
         f"{event.get('state', '?')}: {outer_step(event, of)}, step {event.get('steps', 0)}, "
         f"loss {_number(event, 'loss', '.3f')}, {_number(event, 'tokens_per_s', ',.0f')} tokens/s{skipped}, "
@@ -197,7 +202,7 @@ def describe_progress(event: dict[str, Any], of: Any = None) -> str:
 
 
 def describe_use(event: dict[str, Any]) -> str:
-    """What a trainer has spent its time on, by a progress event; empty where that does not tell."""
+    """Describe how the trainer spent its time, or return "" if the ``progress`` event does not say."""
     try:
         seconds = [float(event[name]) for name in ("trained", "held", "waited")]
     except (KeyError, TypeError, ValueError):
@@ -205,24 +210,23 @@ def describe_use(event: dict[str, Any]) -> str:
     if (total := sum(seconds)) <= 0:
         return ""
     trained, held, waited = (f"{100 * part / total:.0f} %" for part in seconds)
-    return f"of {total:.0f} s {trained} inner steps, {held} kept by rounds, {waited} without samples"
+    return f"of {total:.0f} s: {trained} training, {held} paused for rounds, {waited} without samples"
 
 
 class LogStyle(StrEnum):
-    """What a process prints while it runs; the event log is written in any case."""
+    """The format of a process's console output. The event log is written in every case."""
 
     auto = "auto"
-    """console on a terminal, plain elsewhere."""
+    """Use ``console`` on a terminal, and ``plain`` elsewhere."""
     console = "console"
     plain = "plain"
     json = "json"
-    """The events themselves, one JSON object a line, on standard output."""
+    """Print each event to standard output as one line of JSON."""
     quiet = "quiet"
 
 
 class ConsoleEcho:
-    """Prints events; give it to an :class:`~atoll.protocol.base.event_log.EventLog` as ``echo``, and close it at the
-    end."""
+    """Prints events. Pass it to an ``EventLog`` as ``echo``, and close it after use."""
 
     def __init__(
         self,
@@ -236,11 +240,11 @@ class ConsoleEcho:
         self._quiet = style is LogStyle.quiet
         self._next_progress = 0.0
         self._of: Any = None
-        """Outer steps of the run, once its ``start`` has told them."""
+        """The run's total number of outer steps, known after the ``start`` event."""
         self._missing = ""
-        """How many peers there are for a round, while these are too few."""
+        """The reason from the last ``state`` event while the run is below its quorum, or else ""."""
         self._lone = False
-        """Whether the newest commit is of one peer alone."""
+        """Whether the newest commit is a single-peer commit."""
         self._live: Live | None = None
         self._console = console
         if not self._json and not self._quiet and console is None:
@@ -255,21 +259,23 @@ class ConsoleEcho:
 
     def __call__(self, event: dict[str, Any]) -> None:
         if not self._quiet:
-            self._careful(lambda: self._show(event))
+            self._write_safely(lambda: self._show(event))
 
-    def _careful(self, write: Callable[[], None]) -> None:
-        """The reader of a pipe ends before us, a terminal is closed, a disk is full: no reason for a node to end, or to
-        leave in another way than it would have. The event log tells everything anyway."""
+    def _write_safely(self, write: Callable[[], None]) -> None:
+        """Call ``write`` and ignore output errors.
+
+        A closed pipe, a closed terminal or a full disk must not stop the node or change its exit code.
+        """
         try:
             write()
-        except (OSError, ValueError, SystemExit) as error:  # the last is rich's word for a pipe without a reader
+        except (OSError, ValueError, SystemExit) as error:  # rich raises SystemExit on a broken pipe.
             if isinstance(error, UnicodeEncodeError) or getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
-                return  # the next may do
+                return  # The next write may succeed.
             self._quiet = True
-            self._to_nobody()
+            self._discard_output()
 
-    def _to_nobody(self) -> None:
-        """What lies in buffers must not fail again when the process ends."""
+    def _discard_output(self) -> None:
+        """Redirect the output to the null device, so that flushing its buffers at exit cannot fail."""
         with contextlib.suppress(OSError, ValueError):
             nobody = os.open(os.devnull, os.O_WRONLY)
             os.dup2(nobody, (sys.stdout if self._console is None else self._console.file).fileno())
@@ -287,10 +293,10 @@ class ConsoleEcho:
             self._lone = bool(event.get("lone"))
         if event["event"] == "progress":
             more = [self._missing] if self._missing else []
-            more += ["the last commit is of one peer alone"] if self._lone else []
+            more += ["the last commit was made by a single peer"] if self._lone else []
             self._progress("; ".join([describe_progress(event, self._of), *more]))
         elif event["event"] == "exit" and event.get("code") not in (None, 0, 130):
-            pass  # the command that ends tells the error
+            pass  # The command prints the error when it exits.
         elif (text := describe(event, self._of)) is not None:
             self._print(text, self._style(event))
 
@@ -320,11 +326,11 @@ class ConsoleEcho:
         return "green" if kind == "commit" and event.get("took_part", True) else None
 
     def close(self) -> None:
-        """Take the current line away. Idempotent."""
+        """Remove the live progress line. This may be called more than once."""
         live, self._live = self._live, None
         if live is not None:
-            self._careful(live.stop)
+            self._write_safely(live.stop)
         try:
             (sys.stdout if self._console is None else self._console.file).flush()
         except (OSError, ValueError):
-            self._to_nobody()
+            self._discard_output()

@@ -1,70 +1,58 @@
 """The events of a node, and a reader that follows a growing event log.
 
-Every line has ``t``, ``event`` and ``peer`` (see :mod:`atoll.protocol.base.event_log`).
+Every line has the fields ``t``, ``event`` and ``peer`` (see :mod:`atoll.protocol.base.event_log`). Readers must ignore
+unknown events and fields, because newer nodes may write more.
 
-Rounds and outer steps: ``outer_step`` is how far the run is, 0 before the first and at its end what ``start`` calls
-``rounds``. ``round`` is the number of an attempt, from 1 on; a void one and one that only hands out samples
-(``averaged`` false) take no outer step, so it runs ahead.
+``outer_step`` measures the run's progress, from 0 to the ``rounds`` of the ``start`` event. ``round`` numbers the
+attempts to commit, from 1. It runs ahead, because aborted rounds and rounds that only grant leases take no outer step.
 
-The events:
-
-``looking``     run, at (multiaddresses of the run's address); the first event of a start
-``unreached``   reasons ({peer: what was tried and what came of it}): no peer of the run answers yet; again when that
-                changes, and without any once one answers
-``start``       run, name, version, pid, addresses, device, rounds (outer steps of the run)
-``trainer``     pid, device, name, threads, precision, micro_batch, encode: a trainer child is ready
-``download``    file, done, total (bytes; 0 if unknown): progress of a model file that comes from the Hub or from a peer
-``verifying``   done, total: bytes of the node's own data files that have been read and hashed
-``reading``     bytes: a trainer child reads that much text first, which may take minutes
-``ended``       reason, hung (whether it was ended for its silence; then silent, limit: seconds), lost_steps,
-                lost_tokens, lost_units: a trainer child has ended, and another is being started; what was trained and
-                went with it, and the samples of that and of the step that was cut off
-``state``       state: starting | joining | training | averaging | waiting | finished | leaving;
-                reason: why it waits, or trains in vain for now, or (starting) what its trainer waits for
-``progress``    state, round, outer_step, steps, tokens, contributed, loss, tokens_per_s (0 while it waits), step_time
-                (seconds), leased (sample units), bytes_sent, bytes_received,
-                peers, skipped, trained, held, waited; about every second. steps and tokens since the last contribution;
-                contributed: tokens averaged since the process began; bytes: payload bytes of streams since then;
-                skipped: inner steps since then that changed nothing, for their gradient was not finite, and have no
-                tokens; the last three: seconds from when the trainer was ready to the end of the run, in inner steps,
-                kept from them by rounds (frozen, at the limit of the overlap, to copy or move parameters; also to save
-                what it has done, and to begin anew at another head), and without samples or a trainer
-``seal``        round, fragment, roster, members, deadline, bound (seconds until a commit at most), coordinator; rank of
-                the factors (codec lowrank); device_bytes: what a device that encodes has handed over; with overlap
-                stopped: seconds for which training stood still to copy its parameters
-``reassign``    round, parts ([peer, first chunk, count]): what a reducer that has died had to reduce goes to others
-``void``        round, roster, reason
-``commit``      round, fragment, outer_step, height, id, parent, votes, cursor (the next sample unit to lease),
-                members (peer ids), contributors ({peer: share 0 … 1}), tokens and weight (along the chain), seconds
-                (from the seal on), bytes_sent (by this peer, in this round), lone, took_part (false: made without this
-                process, which has only caught up with it), averaged (false: of leases alone, outer_step stays),
-                trained, held, waited (as in progress); with overlap stopped: seconds for which training has stood
-                still since the seal, at the limit of the overlap and to move its parameters; with overwrite
-                lost_tokens: of the steps made since the freeze; stale_tokens: dropped, for they had missed too many
-                rounds
-``digest``      round, outer_step, commit, digest: the state digest after that commit, hex
-``resync``      round, outer_step, left (commit), left_round: the node has gone over to another chain, or to a head from
-                which what is between is kept no more; lost_commits: those it had followed that are not in that chain
-                (lost_more: as many at least),
-                lost_averaged: its own tokens in them, lost_tokens: those that it had not brought yet; kept: whether
-                these came along instead, with its samples
-``resumed``     round, outer_step, height: the state on the disk that the node begins with
-``restored``    inner steps saved before a restart were taken up
-``transfer``    done, total: bytes of a download of state, about every second
-``checkpoint``  round, outer_step, path: parameters were exported for people
-``anchor``      number, commit, round, outer_step, height: the organiser's newest anchor; held: whether it is in this
-                peer's chain (a bootstrap peer has none); again when that changes
-``evaluation``  round, outer_step, tokens, bytes, val_loss (nats per token); an observer's
-``ngrams``      val_loss of n-gram models of the same text, by name: an observer's, for comparison
-``probe``       upload, download: bytes per second that the link alone was found to carry, stated: the two that the
-                node states now, partners (peer ids) that it was measured with
-``reachable``   reachable: whether others can open connections to this node, as those found who tried (answers: how
-                many, seen: the IP addresses at which, ports: TCP); once it is known, and again when it changes
-``refused``     from, reason, fault (hostile, slow, gone): a peer that was not listened to
-``warning``     message
-``exit``        code, reason
-
-Unknown events and unknown fields are to be ignored by readers: newer nodes may write more.
+``looking``     The first event of a start: run, at (the multiaddresses in the run address).
+``unreached``   No peer answers: reasons (by peer id). It repeats when they change, and is empty once a peer answers.
+``start``       run, name, version, pid, addresses, device, rounds (the run's total outer steps).
+``trainer``     A trainer process is ready: pid, device, name, threads, precision, micro_batch, encode.
+``download``    A model file is being downloaded: file, done, total (bytes; 0 if unknown).
+``verifying``   The node is hashing its own data files: done, total (bytes).
+``reading``     The trainer is reading text before it starts, which may take minutes: bytes.
+``ended``       A trainer exited and is being replaced: reason, hung (then also silent and limit, in seconds),
+                lost_steps, lost_tokens, lost_units (the samples of the lost steps and of the interrupted one).
+``state``       state (starting, joining, training, averaging, waiting, finished or leaving), and a reason if the node
+                or its trainer is waiting, or its work cannot be committed at present.
+``progress``    About every second: state, round, outer_step, loss, tokens_per_s (0 while waiting), step_time (seconds),
+                leased (sample units), peers. Since the last contribution: steps, tokens. Since the process started:
+                contributed (averaged tokens), bytes_sent and bytes_received (stream payload), skipped (inner steps
+                whose gradient was not finite; they change nothing and count no tokens). The trainer's seconds until the
+                run's end: trained (in inner steps), held (paused for rounds, at the overlap limit, or to copy, save or
+                replace weights), waited (without samples or a trainer).
+``seal``        A roster is final: round, fragment, roster, members, coordinator, deadline, bound (the most seconds
+                until a commit), rank (with the lowrank codec), device_bytes (encoded on the device), stopped (with
+                overlap, the seconds that training paused to copy the weights).
+``reassign``    A dead reducer's chunks go to other members: round, parts ([peer, first chunk, count]).
+``void``        A round was aborted: round, roster, reason.
+``commit``      round, fragment, outer_step, height, id, parent, votes, cursor (the next sample unit to lease), members,
+                contributors (each peer's share, 0 to 1), tokens and weight (totals of the chain), seconds (since the
+                seal), bytes_sent (by this peer in this round), lone (a single-peer commit), took_part (false if the
+                node only caught up), averaged (false if it only grants leases), trained, held, waited, stopped (with
+                overlap, the seconds that training paused since the seal), lost_tokens (with the overwrite rule, those
+                trained during the round), stale_tokens (dropped because they missed too many rounds).
+``digest``      The state digest after a commit: round, outer_step, commit, digest (hex).
+``resync``      The node switched chains or fast-forwarded: round, outer_step, left and left_round (its previous head),
+                lost_commits (abandoned commits; a lower bound if lost_more is set), lost_averaged (its tokens in them),
+                lost_tokens (its uncommitted tokens), kept (whether those and their samples were carried over instead).
+``resumed``     The node starts from a stored state: round, outer_step, height.
+``restored``    Inner steps that were saved before a restart have been loaded.
+``transfer``    About every second while the state is downloaded: done, total (bytes).
+``checkpoint``  The weights were exported: round, outer_step, path.
+``anchor``      The organiser's newest anchor: number, commit, round, outer_step, height, held (whether this peer's
+                chain contains it; a bootstrap peer has no chain). It repeats when held changes.
+``evaluation``  An observer's score: round, outer_step, tokens, bytes, val_loss (nats per token).
+``ngrams``      An observer's baselines: the held-out loss of each n-gram model, by name.
+``probe``       A bandwidth measurement: upload, download (bytes per second), stated (the two rates that the node now
+                announces), partners (peer ids).
+``reachable``   Logged when first known and on a change: reachable (whether others can connect), answers (the number of
+                peers that tried), seen (the IP addresses that they tried), ports (TCP).
+``refused``     A peer was ignored: from, reason, fault (hostile, slow or gone).
+``warning``     message.
+``exit``        code, reason.
 """
 
 from __future__ import annotations
@@ -94,17 +82,17 @@ __all__ = [
 Event = dict[str, Any]
 
 REMEMBERED = 86400.0
-"""Seconds after which others that are neither heard nor in a commit count as gone for good."""
+"""Seconds after which peers that were neither heard nor in a commit no longer count as part of the run."""
 _MAX_LINE = 1 << 20
 _BLOCK = 1 << 16
 _DECODER = msgspec.json.Decoder(dict[str, Any])
 
 
 class EventTail:
-    """Follows one event log: :meth:`poll` returns what was appended since the last call.
+    """Follows one event log. :meth:`poll` returns the events appended since the last call.
 
-    The file may not exist yet, may be rotated (another inode) or truncated; half a line waits for its rest. Lines
-    that are no JSON objects are counted in ``malformed`` and skipped.
+    The file may be missing, rotated or truncated. An incomplete line is held until the rest arrives. Lines that are not
+    JSON objects are skipped and counted in ``malformed``.
     """
 
     def __init__(self, path: Path) -> None:
@@ -115,7 +103,7 @@ class EventTail:
         self._rest = b""
 
     def poll(self) -> list[Event]:
-        """New events, oldest first; empty when there are none. Never blocks on a regular file, never raises."""
+        """Return the new events, oldest first. This never raises, and never blocks on a regular file."""
         events: list[Event] = []
         try:
             stat = self.path.stat()
@@ -170,7 +158,7 @@ class EventTail:
 
 
 def read_events(path: Path) -> Iterator[Event]:
-    """All events of a log, the rotated part first."""
+    """Yield all events of a log, starting with its rotated part."""
     for part in (path.with_name(path.name + ".1"), path):
         tail = EventTail(part)
         try:
@@ -180,8 +168,8 @@ def read_events(path: Path) -> Iterator[Event]:
 
 
 def last_events(path: Path, kinds: Collection[str]) -> dict[str, Event]:
-    """The newest event of each of these kinds, as far as the log has them, read from its end."""
-    # With the comma, since "state" is a field's name in lines that come every second; ``peer`` follows in all lines.
+    """Return the newest event of each of ``kinds`` that occurs in the log. The log is read from its end."""
+    # The comma distinguishes the event "state" from the field "state" of the frequent progress events.
     wanted = {kind: b'"%s",' % kind.encode() for kind in kinds}
     found: dict[str, Event] = {}
     for line in _lines_backwards(path, wanted.values()):
@@ -198,7 +186,7 @@ def last_events(path: Path, kinds: Collection[str]) -> dict[str, Event]:
 
 
 def last_event(path: Path, kinds: Collection[str]) -> Event:
-    """The newest event of any of these kinds; empty where the log has none."""
+    """Return the newest event of any of ``kinds``, or an empty dictionary if there is none."""
     for line in _lines_backwards(path, [b'"%s",' % kind.encode() for kind in kinds]):
         with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             event = _DECODER.decode(line)
@@ -208,32 +196,32 @@ def last_event(path: Path, kinds: Collection[str]) -> Event:
 
 
 def last_head_time(path: Path) -> float | None:
-    """When (seconds since 1970) the log last tells of a commit, or of the digest of a state that is new to this node;
-    None when it never does."""
+    """Return the Unix time at which the node last applied a commit or fetched a state, or None if it never did."""
     for line in _lines_backwards(path, (b'"commit"', b'"digest"')):
         try:
             event = _DECODER.decode(line)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             continue
         if event.get("restored"):
-            continue  # each start tells what was on the disk, which says nothing about the run
+            continue  # Every start logs the stored state, which is no sign of progress.
         if event.get("event") in ("commit", "digest") and isinstance(event.get("t"), int | float):
             return float(event["t"])
     return None
 
 
 class Alone(NamedTuple):
-    """What a log says of the commits that its node's head ends in, since the node started."""
+    """The single-peer commits at the end of a node's chain, counted since the node started."""
 
     commits: int
-    """Those of one peer alone, in a row; 0 where the newest is of several."""
+    """The number of consecutive single-peer commits. It is 0 if the newest commit has several members."""
     since: float | None = None
-    """When (seconds since 1970) there was last a commit of several peers; where there was none, since when others have
-    been heard without a pause. None while nobody else is known to be in the run."""
+    """The Unix time of the last commit with several members or, without one, since which other peers have been heard
+    continuously. None if no other peer is known to be in the run.
+    """
 
 
 def lone_commits(path: Path, now: float) -> Alone:
-    """How many commits are of one peer alone, and whether others are in the run all the same."""
+    """Count the latest single-peer commits, and find out since when other peers have been left out of them."""
     commits, heard, listening = 0, None, True
     words = [b'"commit"', b'"start"', b'"progress"']
     if not (last_events(path, ["commit"]).get("commit") or {}).get("lone"):
@@ -254,16 +242,15 @@ def lone_commits(path: Path, now: float) -> Alone:
             listening = bool(event.get("peers"))
             heard = float(at) if listening else heard
             if not listening:
-                words.pop()  # there is one a second, and none says more
+                words.pop()  # Older progress events are numerous and no longer matter.
     return Alone(commits, heard if commits else None)
 
 
 def _lines_backwards(path: Path, words: Collection[bytes]) -> Iterator[bytes]:
-    """The lines of a log with one of these words, the newest first, then those of its rotated part. Holds a block in
-    memory, not the file.
+    """Yield the lines that contain one of ``words``, newest first, continuing into the rotated log.
 
-    Whoever has no use for a word any more takes it out of ``words``: most blocks have none that matters, and to look
-    is a hundred times cheaper than to decode.
+    Only one block is in memory at a time. The caller may remove words while iterating. That saves time, because
+    skipping a block without a match is much cheaper than decoding it.
     """
     for part in (path, path.with_name(path.name + ".1")):
         try:

@@ -1,11 +1,11 @@
-"""TODO."""
+"""The health check of a local node, which reads only the node's event log."""
 
 from __future__ import annotations
 
 import json
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from atoll.protocol.base.errors import StateError, why_unreadable
 from atoll.protocol.base.printable import printable
@@ -13,17 +13,14 @@ from atoll.protocol.base.printable import printable
 from .console import below_quorum
 from .events import EVENT_FILE, Alone, last_event, last_head_time, lone_commits
 
-if TYPE_CHECKING:
-    pass
-
 
 def in_a_row(commits: int) -> str:
-    """So many commits up to the head, as the beginning of a sentence about them."""
-    return "the last commit is" if commits == 1 else f"the last {commits} commits are"
+    """Return the start of a sentence about the latest commits, such as "the last 3 commits were"."""
+    return "the last commit was" if commits == 1 else f"the last {commits} commits were"
 
 
 def event_log_of(state: Path) -> Path:
-    """The event log in a state folder, there or not. Raises :class:`StateError` where it may not be read."""
+    """Return the path of the event log, which may not exist. Raises :class:`StateError` if it is unreadable."""
     path = state / EVENT_FILE
     try:
         with path.open("rb"):
@@ -46,7 +43,7 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     path, now = event_log_of(state), time.time()
     newest = last_event(path, ["state", "progress"])
     over = newest.get("state") == "finished"
-    # Who serves the state of a run that is over says so every second, and for days nothing else.
+    # After the run, the log may hold days of progress events, which are not worth searching.
     latest = None if over else last_head_time(path)
     age = None if latest is None else max(0.0, now - latest)
     alone = Alone(0) if latest is None else lone_commits(path, now)
@@ -64,11 +61,11 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     if over:
         text = f"the run is over, and the node was alive {alive:.0f} s ago"
     elif latest is None:
-        text = f"{path} tells of no head yet" if path.exists() else f"there is no {path}"
+        text = f"{path} shows no commit yet" if path.exists() else f"there is no {path}"
     else:
-        text = f"the head is {age:.0f} s old, {max_age:.0f} s are allowed"
+        text = f"the last commit is {age:.0f} s old (limit {max_age:.0f} s)"
     if alone.commits:
-        text += f"; {in_a_row(alone.commits)} of one peer alone, "
+        text += f"; {in_a_row(alone.commits)} made by a single peer, "
         text += "and no other is known" if apart is None else f"for {apart:.0f} s, though others are in the run"
     if lacking:
         text += f"; {printable(str(told['reason']))}"

@@ -1,4 +1,4 @@
-"""What stands in the way while no peer of the run answers, told within seconds: the wait itself may be a minute."""
+"""Reports within seconds why no peer of the run answers, because the wait itself can last a minute."""
 
 from __future__ import annotations
 
@@ -10,19 +10,21 @@ if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
 
 AFTER = 3.0
-"""Seconds after which a run that does not answer is worth a word."""
+"""Seconds without an answer before the first report."""
 PAUSE = 10.0
-"""Seconds between two words at least; the reasons may change with every try."""
+"""The minimum seconds between two reports, because the reasons may change with every attempt."""
 SHOWN = 4
-"""Reasons in one line: a node that was away for long knows many peers."""
+"""The maximum number of reasons in one line. A returning node may know many peers."""
 
 Reasons = Mapping[str, str]
-"""Peer id to the addresses that were tried, and what came of it."""
+"""Maps a peer id to the addresses that were tried and why they failed."""
 
 
 async def tell_reasons(transport: HivemindTransport, tell: Callable[[Reasons], None]) -> None:
-    """Until a peer of the run answers, tell at most every :data:`PAUSE` seconds what is in the way, when that is new.
-    Once one answers, what was told is taken back: by no reasons."""
+    """Call ``tell`` whenever the reasons change, until a peer of the run answers.
+
+    Calls are at least :data:`PAUSE` seconds apart. If any was made, a last one without reasons marks the success.
+    """
     told: Reasons = {}
     await asyncio.sleep(AFTER)
     while not transport.joined:
@@ -38,9 +40,9 @@ async def tell_reasons(transport: HivemindTransport, tell: Callable[[Reasons], N
 
 
 def in_words(reasons: Reasons) -> str:
-    """One line for people."""
+    """Format the reasons as one line."""
     if not reasons:
         return "a peer of the run answers"
     shown = list(reasons.values())[:SHOWN]
     more = f"; and {len(reasons) - SHOWN} more" if len(reasons) > SHOWN else ""
-    return f"no peer of the run answers yet, trying on: {'; '.join(shown)}{more}"
+    return f"no peer of the run answers yet, still trying: {'; '.join(shown)}{more}"

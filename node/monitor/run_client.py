@@ -1,4 +1,4 @@
-"""TODO."""
+"""Reads the state of a run from its DHT, without taking part in the run."""
 
 from __future__ import annotations
 
@@ -28,43 +28,42 @@ if TYPE_CHECKING:
     from atoll.protocol.wire.peer_records import Record
 
 TRAINERS = ("joining", "training", "averaging", "waiting", "finished", "leaving", "starting")
-"""States of peers that train; the others are bootstrap peers and observers."""
+"""The states of nodes, as opposed to bootstrap peers and observers."""
 LIVE = ("training", "averaging", "waiting")
-"""States of those that make up a quorum."""
+"""The states of nodes that count towards the quorum."""
 OVERDUE = 25.0
-"""Seconds after which a peer that is alive has published its record anew."""
+"""Seconds within which a running peer renews its record."""
 ASKED = 3
-"""Peers besides those of the address who are asked for the manifest, one after another."""
+"""The number of peers, besides those in the run address, that are asked in turn for the manifest."""
 PATIENCE = 10.0
-"""Seconds for one peer to give what the status can do without: the manifest, and a log."""
+"""Seconds to wait for one peer to send the manifest or its commit log. The status is shown without them."""
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """Who takes part in a run, by their own signed records, and the best head among them."""
+    """The peers of a run according to their signed records, and the best head among them."""
 
     address: RunAddress
     records: tuple[Record, ...]
     refused: int
-    """Records that were found and not believed."""
+    """The number of records that failed verification."""
     anchor: Anchor | None = None
-    """The organiser's newest anchor among them, checked."""
+    """The organiser's newest valid anchor in the records."""
     sealed: bytes = b""
-    """That anchor as it travels."""
+    """That anchor in its signed, encoded form."""
     quorum: int | None = None
-    """Peers that a round needs; None where nobody gave the manifest."""
+    """The number of peers that a round needs, or None if the manifest is unavailable."""
     capacity: int | None = None
-    """Peers that the run's outer steps are made for: ``round.max_group`` × ``outer.period``; None likewise."""
+    """The number of peers that the run is sized for (``round.max_group`` × ``outer.period``), if known."""
     admitted: frozenset[str] | None = None
-    """Those of the peers that the manifest admits; None where nobody gave it."""
+    """The ids of the peers in ``records`` that the manifest admits, if known."""
     over: bool = False
     """Whether all outer steps of the run have been taken."""
     lone: int | None = None
-    """Commits of one peer alone, in a row up to the best head, as far back as a log reaches; None where that is not
-    known."""
+    """The number of consecutive single-peer commits that end in the best head, as far as a log reaches, if known."""
 
     def holds(self, record: Record) -> bool:
-        """Whether a peer says that the anchor is behind its head."""
+        """Return whether a peer claims that its chain contains the anchor."""
         return self.anchor is not None and record.anchored and record.anchor == self.sealed
 
     @property
@@ -76,7 +75,7 @@ class Snapshot:
         return best
 
     def live(self, now: float) -> int:
-        """Peers that a round could be made of, by their own records."""
+        """Return the number of peers whose records show that they could join a round."""
         return sum(
             record.state in LIVE and now - record.issued <= OVERDUE
             for record in self.records
@@ -84,7 +83,7 @@ class Snapshot:
         )
 
     def below_quorum(self, now: float) -> bool | None:
-        """Whether too few are there for a round; None where the quorum is not known."""
+        """Return whether too few peers are present for a round, or None if the quorum is unknown."""
         return None if self.quorum is None else not self.over and self.live(now) < self.quorum
 
     def to_json(self, now: float) -> dict[str, Any]:
@@ -130,7 +129,7 @@ def _head(head: Head) -> dict[str, Any]:
 
 
 class RunClient:
-    """A client of the run's DHT, with an identity that lives as long as it does."""
+    """A read-only client of a run's DHT, with a temporary identity."""
 
     def __init__(self, address: RunAddress, transport: HivemindTransport, signer: Signer) -> None:
         self._address = address
@@ -138,28 +137,31 @@ class RunClient:
         self._signer = signer
         self._manifest: Manifest | None = None
         self._missing = ""
-        """Why nobody gave the manifest."""
+        """Why the manifest could not be fetched."""
         self._not_before = float("-inf")
         self._told = False
-        """Whether it was said that there is no manifest."""
+        """Whether the user has been warned that the manifest is unavailable."""
         self._lone: LoneCommits | None = None
         self._clock = ClockWatch(
             transport, lonely=lambda: True, corrected=lambda: None, warn=print_warning, admits=lambda _: True
         )
         self._asked = False
-        """Whether anybody has told the time."""
+        """Whether any peer has answered a request for its time."""
 
     @property
     def transport(self) -> HivemindTransport:
         return self._transport
 
     def wall(self) -> float:
-        """The time by which records are judged: others', where this machine's clock is wrong."""
+        """Return the Unix time for checking records, corrected by other peers' clocks if ours is wrong."""
         return self._transport.wall()
 
     async def manifest(self, timeout: float, records: Sequence[Record] = ()) -> Manifest:
-        """The run's manifest, checked, from a peer of the address or the owner of one of these records. Raises
-        :class:`NetworkError` when nobody gives it, and then again for a while without asking."""
+        """Fetch and verify the run's manifest, from a peer in the run address or in ``records``.
+
+        Raises:
+            NetworkError: No peer sent it. For a while, later calls then fail without asking again.
+        """
         from atoll.protocol.sync.server import manifest_of
 
         if self._manifest is not None:
@@ -182,7 +184,17 @@ class RunClient:
 
     @classmethod
     async def open(cls, address: RunAddress, folder: Path, timeout: float, *, quiet: bool = False) -> RunClient:
-        """Raises :class:`NetworkError` when no peer of the run answers in time. quiet: say nothing while waiting."""
+        """Connect to a run.
+
+        Args:
+            address: The run address.
+            folder: A folder for the temporary identity.
+            timeout: Seconds to wait for a peer.
+            quiet: Whether to omit the messages about unreachable peers while waiting.
+
+        Raises:
+            NetworkError: No peer of the run answered in time.
+        """
         from atoll.protocol.libp2p.transport import HivemindTransport
         from atoll.protocol.wire.identity import load_or_create_identity
         from atoll.protocol.wire.peer_records import RecordGate
@@ -208,7 +220,7 @@ class RunClient:
         return cls(address, transport, signer)
 
     async def read(self, timeout: float) -> Snapshot:
-        """All believable records; waits up to ``timeout`` seconds for the first."""
+        """Read all valid peer records, waiting up to ``timeout`` seconds for the first."""
         from atoll.protocol.wire.peer_records import BUCKETS, dht_key, open_record
 
         deadline = time.monotonic() + timeout
@@ -219,7 +231,7 @@ class RunClient:
                 keys = [dht_key(self._address.run_id, bucket) for bucket in range(BUCKETS)]
                 reading = [group.create_task(self._transport.dht.read(key)) for key in keys]
             if self._clock.applied != clock:
-                continue  # some of what was found has been judged by the wrong time
+                continue  # Some records were checked before the clock was corrected.
             records: dict[str, Record] = {}
             refused = 0
             for bucket in reading:
@@ -242,13 +254,12 @@ class RunClient:
         return await self._with_rules(Snapshot(self._address, tuple(order), refused), min(timeout, PATIENCE))
 
     async def _ask_time(self) -> None:
-        """A healthy run looks dead to whoever judges its records by a clock that is wrong by half a minute."""
-        if not self._asked or self._clock.applied:  # which somebody may set meanwhile
+        """Compare clocks with other peers. With a clock that is half a minute off, all records look invalid."""
+        if not self._asked or self._clock.applied:  # The user may have set the clock since.
             self._asked = await self._clock.measure()
 
     async def _with_rules(self, snapshot: Snapshot, timeout: float) -> Snapshot:
-        """The same with what only the manifest and a log tell: the organiser's anchor, whether a quorum is there, and
-        what the head is."""
+        """Add what needs the manifest or a commit log: the anchor, the quorum and the single-peer commits."""
         try:
             manifest = await self.manifest(timeout, snapshot.records)
         except NetworkError as error:
@@ -268,7 +279,7 @@ class RunClient:
         )  # fmt: skip
 
     def _newest(self, records: Sequence[Record], owner: PeerId) -> tuple[Anchor | None, bytes]:
-        """The newest anchor of the organiser that these peers tell of."""
+        """Return the organiser's newest valid anchor in ``records``, decoded and encoded."""
         from atoll.protocol.wire.anchor import newer, open_anchor
 
         newest: tuple[Anchor | None, bytes] = None, b""
@@ -290,6 +301,6 @@ def print_warning(message: str) -> None:
 
 
 def _print_reasons(reasons: Reasons) -> None:
-    """On standard error: what the command has found out is all that belongs on the other."""
+    """Print why no peer answers. Standard output is reserved for the command's result."""
     if reasons:
         print(f"atoll: {printable(in_words(reasons))}", file=sys.stderr, flush=True)

@@ -1,4 +1,4 @@
-"""How many commits up to a run's head are of one peer alone, for a command that looks at the run again and again."""
+"""Counts the single-peer commits at the end of a run's chain, for a command that polls the run."""
 
 from __future__ import annotations
 
@@ -18,14 +18,13 @@ if TYPE_CHECKING:
     from atoll.protocol.wire.transport import Transport
 
 ASKED = 3
-"""Peers who are asked for their log, one after another, until one gives it."""
+"""The maximum number of peers that are asked in turn for their commit log."""
 AGAIN = 60.0
-"""Seconds in which nobody is asked again after nobody has given what was asked for."""
+"""Seconds to wait before asking again after all peers have failed to answer."""
 
 
 class LoneCommits:
-    """Counts them out of verified logs: of one head all commits that somebody's log has, of what is built on it later
-    the new ones alone."""
+    """Counts single-peer commits in verified commit logs. After the first count, it fetches only newer commits."""
 
     def __init__(self, transport: Transport, manifest: Manifest, signer: Signer) -> None:
         from atoll.protocol.sync.fetcher import Fetcher
@@ -34,17 +33,22 @@ class LoneCommits:
         self._fetcher = Fetcher(transport, manifest, manifest.layout, signer)
         self._quorum = manifest.round.quorum
         self._counted: tuple[Head, int] | None = None
-        """A head, and how many commits of one peer alone, in a row, end in it."""
+        """The last head that was examined, and the number of consecutive single-peer commits that end in it."""
         self._not_before = float("-inf")
         self.verified = 0
-        """Commits that were fetched, in all."""
+        """The total number of commits fetched."""
 
     async def up_to(self, best: Head, records: Sequence[Record], patience: float) -> int | None:
-        """The count for the best head of these records, whose owners are asked, each for so many seconds at most.
+        """Return the number of consecutive single-peer commits that end in ``best``.
 
-        None where nobody gives it: in a run that admits only listed peers no stranger gets any log.
+        The result is None if no peer serves its log, as happens to outsiders in a run with an access list.
+
+        Args:
+            best: The best head among ``records``.
+            records: The records of the peers that may be asked.
+            patience: The timeout for each peer in seconds.
         """
-        if not best.height or self._quorum > 1:  # with a greater quorum there are no rosters of one
+        if not best.height or self._quorum > 1:  # A larger quorum rules out single-peer commits.
             return 0
         if self._counted is not None and self._counted[0] == best:
             return self._counted[1]
@@ -70,7 +74,7 @@ class LoneCommits:
                 return count
             if steps[0].commit.body.parent == known.id:
                 return before + count
-            # Another branch, or a log that begins later.
+            # The head is on another branch, or the peer's log starts later.
         return _at_the_end(await self._fetch(peer, best, 0))
 
     async def _fetch(self, peer: PeerId, best: Head, first: int) -> list[Step]:

@@ -1,4 +1,4 @@
-"""``atoll status``: what the DHT says about a run, or what an event log says about a node of this machine."""
+"""The output of ``atoll status``: a run's peers from the DHT, or a local node's latest events."""
 
 from __future__ import annotations
 
@@ -31,26 +31,27 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 
-BEGINS = "the run begins when they are; a node takes up to a minute to start"
-"""What it means that a run without a commit is below its quorum."""
+BEGINS = "the run begins when enough have joined; a node takes up to a minute to start"
+"""Explains a missing quorum in a run that has no commit yet."""
 
 CROWDED = (
-    "it takes too many outer steps, and may diverge; it needs fewer nodes, or a new run with a greater round.max_group"
+    "it takes too many outer steps, and may diverge; it needs fewer nodes, or a new run with a larger round.max_group"
 )
-"""What it means that more peers train than a run is made for."""
+"""Explains why a run should not have more nodes than it is sized for."""
 
 COLUMNS: Mapping[str, Literal["left", "right"]] = {
     "name": "left", "peer": "left", "state": "left", "outer step": "right", "head": "left", "step time": "right",
     "tokens since start": "right", "version": "left", "seen": "right",
 }  # fmt: skip
 NARROW = ("version", "tokens since start", "step time", "seen")
-"""Columns that a narrow terminal does without, in this order."""
+"""The columns that are dropped on a narrow terminal, in order."""
 
 
 async def show_status(text: str, folder: Path, *, as_json: bool, watch: bool, every: float, timeout: float) -> int:
-    """The command with an address. folder: for an identity that lives as long as it does.
+    """Show the status of the run at the address ``text``. ``folder`` holds a temporary identity.
 
-    Raises :class:`NetworkError` (exit code 4) when nobody answers. Once somebody has, that is something to watch.
+    Raises:
+        NetworkError: No peer answered the first request. With ``watch``, later failures are only displayed.
     """
     address = RunAddress.parse(text)
     session = await RunClient.open(address, folder, timeout, quiet=as_json)
@@ -77,12 +78,12 @@ async def show_status(text: str, folder: Path, *, as_json: bool, watch: bool, ev
 
 @contextlib.contextmanager
 def _display(watch: bool) -> Iterator[Callable[[RenderableType], None]]:
-    """Shows what it is given; watch: on a terminal in the place of the one before."""
+    """Yield a function that prints a view. With ``watch`` on a terminal, each view replaces the previous one."""
     from rich.console import Console
 
     console = Console(highlight=False, emoji=False)
     if not console.is_terminal:
-        console.width = 1000  # nobody's window: do not cut columns off
+        console.width = 1000  # A file or pipe has no width, so keep all columns.
     if not watch or not console.is_terminal:
         yield console.print
         return
@@ -93,7 +94,7 @@ def _display(watch: bool) -> Iterator[Callable[[RenderableType], None]]:
 
 
 def _with_warning(view: RenderableType, silent: str) -> RenderableType:
-    """What was seen last, and why there is nothing newer."""
+    """Append to the last view the reason why it could not be refreshed, if there is one."""
     from rich.console import Group
     from rich.text import Text
 
@@ -101,7 +102,7 @@ def _with_warning(view: RenderableType, silent: str) -> RenderableType:
 
 
 def render(snapshot: Snapshot, now: float) -> RenderableType:
-    """The peers as a table."""
+    """Render a summary of the run, its warnings and a table of its peers."""
     from rich.console import Group
     from rich.text import Text
 
@@ -115,7 +116,7 @@ def render(snapshot: Snapshot, now: float) -> RenderableType:
     head = f"best head {best.id.hex()[:12]}, outer step {best.outer_step} (round {best.round})"
     if not best.height:
         head = "nothing committed yet"
-    elif best.weight:  # commits of one peer alone weigh nothing
+    elif best.weight:  # Single-peer commits add no weight.
         head += f", {best.weight:,} tokens averaged together"
     anchor = snapshot.anchor
     if anchor is not None:
@@ -123,7 +124,7 @@ def render(snapshot: Snapshot, now: float) -> RenderableType:
         of = sum(record.head.height > 0 for record in snapshot.records)
         head += (
             f"\nanchor: commit {anchor.head.id.hex()[:12]}, outer step {anchor.head.outer_step} (round "
-            f"{anchor.head.round}), in the chains of {held} of {of}"
+            f"{anchor.head.round}), in the chains of {held} of {of} peers"
         )
     title = Text(
         f"run {snapshot.address.run_id.hex()[:12]}: {several(nodes, 'node')}, {training} of them training now, {head}"
@@ -157,23 +158,20 @@ def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:
 
 
 def shortcomings(snapshot: Snapshot, now: float) -> list[str]:
-    """That a run makes no rounds, has too many peers, or a head of one alone, and what it means; a line for each."""
+    """Return one line of explanation for each problem of the run."""
     lines = []
     if snapshot.quorum is not None and snapshot.below_quorum(now):
         means = BELOW_QUORUM if snapshot.best.height else BEGINS
         lines.append(f"{missing(snapshot.live(now), snapshot.quorum)}: {means}")
     if snapshot.capacity is not None and not snapshot.over and snapshot.live(now) > snapshot.capacity:
-        lines.append(f"{snapshot.live(now)} peers train in a run for {snapshot.capacity}: {CROWDED}")
+        lines.append(f"{snapshot.live(now)} peers train in a run sized for {snapshot.capacity}: {CROWDED}")
     if snapshot.lone:
-        lines.append(f"{in_a_row(snapshot.lone)} of one peer alone: {ALONE}")
+        lines.append(f"{in_a_row(snapshot.lone)} made by a single peer: {ALONE}")
     return lines
 
 
-# ---------------------------------------------------------------------- a node of this machine
-
-
 def show_local(state: Path, *, as_json: bool, watch: bool = False, every: float = 5.0) -> int:
-    """What the event log of a node of this machine says last; watch: again and again."""
+    """Show the latest events of a local node. With ``watch``, repeat this at intervals of ``every`` seconds."""
     from rich.text import Text
 
     path = event_log_of(state)
@@ -200,7 +198,7 @@ def _local_lines(fields: dict[str, dict[str, Any] | None], now: float) -> Sequen
     of = (fields.get("start") or {}).get("rounds")
     looked, started = (float((fields.get(kind) or {}).get("t") or 0) for kind in ("looking", "start"))
     for kind, event in fields.items():
-        # Who has started has found the run; and an end before the last start was that of another process.
+        # Hide the search for the run once the node has started, and the exit of a previous process.
         since = {"looking": started, "unreached": max(looked, started), "exit": max(looked, started)}.get(kind, 0.0)
         if event is None or float(event.get("t") or now) < since:
             continue

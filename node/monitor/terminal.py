@@ -1,7 +1,4 @@
-"""Tables for terminals of any width.
-
-A console for commands that go on, or have to leave in order, when nobody reads any more.
-"""
+"""Extensions of rich for terminals that are narrow or get closed."""
 
 from __future__ import annotations
 
@@ -13,9 +10,13 @@ from rich.table import Table
 
 
 class Columns:
-    """A table in as many columns as there is room for: fewer are better than all of them cut short.
+    """A table that drops whole columns to fit the terminal, instead of truncating all of them.
 
-    build: makes the table of these columns. narrow: those that a narrow terminal does without, in this order."""
+    Args:
+        build: Builds the table with the given columns.
+        columns: The names of all columns.
+        narrow: The columns that may be dropped, in the order in which they are dropped.
+    """
 
     def __init__(self, build: Callable[[Sequence[str]], Table], columns: Sequence[str], narrow: Sequence[str]) -> None:
         self._build = build
@@ -32,7 +33,10 @@ class Columns:
 
 
 class LastingConsole(Console):
-    """Falls silent when its reader has gone, as ``tee`` has at Ctrl-C; rich ends the process, and all its children."""
+    """A console that goes quiet on a broken pipe, such as when Ctrl-C ends ``tee``.
+
+    By default rich exits the process, which would prevent an orderly shutdown of its children.
+    """
 
     def on_broken_pipe(self) -> None:
         self.quiet = True

@@ -1,18 +1,17 @@
-"""What this node sent into each round and how it averaged its part, on disk: for whoever judges a run afterwards.
+"""Records what this node sent and averaged in each round, so that commits can be audited later.
 
-A developer's aid (``--keep-contributions N``): a node whose commits are to be judged by others must keep what it sent,
-since a commit holds the averages alone. One file a roster, ``contributions/<round, 12 digits>-<16 hex digits of the
-roster's id>-<end of the peer id>.kept``: "ATLKEPT1", then records, integers big-endian::
+This is a development aid (``--keep-contributions N``). A commit holds only the averages, so checking them needs the
+inputs. Each roster has one file, ``contributions/<round, 12 digits>-<16 hex digits of the roster id>-<end of the peer
+id>.kept``. It contains "ATLKEPT1" followed by records with big-endian integers::
 
-    kind u8, chunk u32, length u32, and so many bytes
-    0 the first one: what the node had at the freeze (:class:`Stated`, MessagePack)
-    1 a contribution to a chunk, as it travels, before it is sent; twice where a second version was
-    2 an average of a chunk, before it is sent: the hash that a commit names it by, and a byte for each contributor, its
-      number in the roster, in the order in which they were added
+    kind u8, chunk u32, length u32, then that many bytes
+    0 the first record: the size of the node's contribution (:class:`Stated`, MessagePack)
+    1 an encoded contribution to a chunk, written before it is sent; repeated if another version is sent
+    2 an averaged chunk, written before it is sent: its hash in the commit, then one byte per contributor with its
+      roster index, in the order of summation
 
-Each record is handed to the system in one piece, so that a killed process has written all that it has sent. It does not
-wait for the disk: this is no protection against a power cut. The files of the last N rosters stay, older ones are
-removed.
+Each record is written with one system call, so a killed process has recorded everything that it sent. The files are
+not synced, so a power cut can lose records. Only the files of the last N rosters are retained.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ _HASH = 32
 
 
 class Stated(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """What a node had frozen for a roster. steps, tokens: as its trainer had counted them, before any cap."""
+    """A node's contribution to a roster. ``steps`` and ``tokens`` are the trainer's counts, before any cap."""
 
     roster: bytes
     peer: str
@@ -51,10 +50,12 @@ class Stated(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 
 class Contributions:
-    """Makes the file of each roster that a node is in; called in the event loop.
+    """Creates the audit file for each roster that the node is in. Call it in the event loop.
 
-    count: rosters of which the files stay. warn: told once when the disk does not take them; nothing is kept from
-    then on.
+    Args:
+        folder: The folder for the files.
+        count: The number of rosters whose files are retained.
+        warn: Called once when a write fails. No more files are created after that.
     """
 
     def __init__(self, folder: Path, count: int, warn: Callable[[str], None]) -> None:
@@ -76,7 +77,7 @@ class Contributions:
         return file
 
     def _remove_old(self, newest: str) -> None:
-        """Those of later rounds first: they are of a chain that this peer has left."""
+        """Delete surplus files. Those of later rounds go first, since they belong to an abandoned chain."""
         others = [path for path in self._folder.glob(f"*{SUFFIX}") if path.name != newest]
         others.sort(key=lambda path: (path.name < newest, path.name))
         for path in others[: max(len(others) + 1 - self._count, 0)]:
@@ -89,7 +90,7 @@ class Contributions:
 
 
 class _File:
-    """A roster's file. Other threads write to it, and tell the event loop when that fails."""
+    """The audit file of one roster. Worker threads write to it and report failures to the event loop."""
 
     def __init__(self, path: Path, failed: Callable[[OSError], None], loop: asyncio.AbstractEventLoop) -> None:
         self._path = path
@@ -97,7 +98,7 @@ class _File:
         self._loop = loop
         self._guard = threading.Lock()
         self._written: dict[int, bytes] = {}
-        """Of each chunk the hash of the version that was written last."""
+        """The hash of the version of each chunk that was written last."""
         self._open = False
 
     def begin(self, stated: Stated) -> None:
@@ -130,7 +131,7 @@ class _File:
             try:
                 record = RECORD.pack(kind, index, len(data)) + data
                 if os.write(target, record) < len(record):
-                    raise OSError(f"{self._path} took a part of a record")
+                    raise OSError(f"{self._path} accepted only part of a record")
             finally:
                 os.close(target)
         except OSError as error:
@@ -140,21 +141,26 @@ class _File:
 
 @dataclass
 class Kept:
-    """What one node kept of one roster."""
+    """The contents of one audit file."""
 
     stated: Stated
     sent: dict[int, list[bytes]] = field(default_factory=dict)
-    """By chunk: its contribution, and further versions of it if there were any."""
+    """Maps a chunk index to each version of the node's contribution to it."""
     averaged: dict[bytes, list[int]] = field(default_factory=dict)
-    """By the hash of an averaged chunk: the members' numbers, in the order in which they were added."""
+    """Maps an averaged chunk's hash to the roster indices of its contributors, in the order of summation."""
 
 
 def read(path: Path) -> Kept | None:
-    """What stands in a file; None where its process died before it had said what it froze. The last record may have
-    been cut short: then nothing of it was sent. Raises :class:`ValueError` for a file of another kind."""
+    """Read an audit file, or return None if its writer died before the first record.
+
+    A truncated last record is ignored, because its data was never sent.
+
+    Raises:
+        ValueError: The file is not an audit file.
+    """
     data = path.read_bytes()
     if not MAGIC.startswith(data[: len(MAGIC)]):
-        raise ValueError(f"{path} is no file of kept contributions")
+        raise ValueError(f"{path} is not a file of kept contributions")
     found, at = None, len(MAGIC)
     while at + RECORD.size <= len(data):
         kind, index, length = RECORD.unpack_from(data, at)

@@ -1,4 +1,4 @@
-"""The daemon: owns the peer and its global state, starts the trainer child, writes the event log."""
+"""The node's main process. It runs the peer, starts the trainer process and writes the event log."""
 
 from __future__ import annotations
 
@@ -40,23 +40,28 @@ from .session import Session, open_session, started, telling_failure
 PROGRESS_EVERY = 1.0
 """Seconds between two ``progress`` events."""
 EXPORTS = 4
-"""Checkpoints for people that wait while another is written: where the disk is slower, the oldest are left out."""
+"""The maximum number of exports that wait to be written. On a slow disk the oldest are dropped."""
 MAX_CONTRIBUTORS = 10_000
 """The most contributors that a checkpoint names."""
 LEAVING = 3.0
-"""Seconds for which a node that was told to leave waits for them."""
+"""Seconds that a stopping node waits for pending exports."""
 IN_ORDER = 5.0
-"""Seconds in which a peer that was told to leave has to do so by itself: Ctrl-C ends a node within ten. Writing is
-given 4 of them; who takes longer has a trainer that hangs, or is in the middle of a long step or of computing θ₀."""
+"""Seconds that a peer gets to stop cleanly, so that Ctrl-C ends a node within ten.
+
+Up to 4 of them go to disk writes. A peer takes longer only if its trainer hangs, is in a long step, or is computing the
+initial weights.
+"""
 CUT_OFF = 2.0
-"""Seconds for what it then does before it ends."""
+"""Seconds that a peer gets to clean up after it has been cancelled."""
 
 Waiting = Callable[["asyncio.Future[None]", float], Coroutine[Any, Any, bool]]
-"""Waits for a task without ending it; from a signal on for so many seconds at most. Whether it has ended."""
+"""Waits for a task without cancelling it, and returns whether it finished. A signal limits the wait to the given
+seconds.
+"""
 
 
 async def run_node(options: NodeOptions) -> int:
-    """Take part in a run until its end or a signal. Returns the exit code; raises AtollError."""
+    """Take part in a run until it ends or a signal arrives, and return the exit code. Raises AtollError."""
     echo = ConsoleEcho(options.log)
     try:
         async with open_session(
@@ -71,7 +76,7 @@ async def run_node(options: NodeOptions) -> int:
 
 
 async def run_observer(options: ObserverOptions) -> int:
-    """Follow a run's commits and score them until its end or a signal. Returns the exit code; raises AtollError."""
+    """Evaluate a run's commits until it ends or a signal arrives, and return the exit code. Raises AtollError."""
     echo = ConsoleEcho(options.log)
     try:
         async with open_session(
@@ -85,7 +90,7 @@ async def run_observer(options: ObserverOptions) -> int:
 
 
 async def _logged(session: Session, work: Coroutine[Any, Any, None]) -> int:
-    """Await the work; whatever its end, the event log tells it. Returns the exit code."""
+    """Await ``work``, log an ``exit`` event however it ends, and return the exit code."""
     with telling_failure(session.log):
         await work
     session.event("exit", code=ending().code, reason=ending().reason)
@@ -102,7 +107,7 @@ async def _train_on(feed: DataFeed | None, session: Session, options: NodeOption
     from atoll.node.islands.process_island import TrainerProcess
 
     manifest = session.manifest
-    compiling = {"reason": "it compiles its kernels first, once on this machine"} if await aside(has_to_compile) else {}
+    compiling = {"reason": "compiling kernels, which happens once per machine"} if await aside(has_to_compile) else {}
     session.event("state", state="starting", **compiling)
     coding, why = coding_of(manifest, options.encode, options.device)
     if why:
@@ -121,7 +126,7 @@ async def _train_on(feed: DataFeed | None, session: Session, options: NodeOption
     try:
         await prepared
         if manifest.round.overlap and island.device == "cpu":
-            # A round in flight must not take the cores on which training goes on.
+            # A round that overlaps training must leave the trainer's cores alone.
             session.transport.use_threads(min(cores() - island.threads, 2))
         started(session, name, island.device)
         await _live(
@@ -143,8 +148,11 @@ async def _train_on(feed: DataFeed | None, session: Session, options: NodeOption
 
 
 def saving_every(parameters: int) -> float:
-    """Seconds between two times that what was trained since the last commit is saved, float32. It writes 1 MB/s at
-    most, 32 TB a year, which a small disk bears for years; from 225M parameters on more, every 15 minutes."""
+    """Return the default seconds between saves of uncommitted progress, which is stored as float32.
+
+    The interval limits writes to 1 MB/s (32 TB a year) to spare the disk. It is capped at 15 minutes, so models above
+    225M parameters write more.
+    """
     return min(max(4 * parameters / 1e6, 5.0), 900.0)
 
 
@@ -155,13 +163,13 @@ async def _live(
     on_head: Callable[[Position, NDArray[np.float32]], Coroutine[Any, Any, None]] | None = None,
     afterwards: Callable[[Waiting], Coroutine[Any, Any, None]] | None = None, over: Callable[[], None] | None = None,
 ) -> None:  # fmt: skip
-    """Run the peer, with its events, progress and exports, until the end of the run or a signal.
+    """Run the peer, with its events, progress and exports, until the run ends or a signal arrives.
 
-    beside: work without which the peer must not go on; it leaves when one fails, and that error is raised.
-    ask: let others find out whether they can reach this peer, where the user has not said it. Who cannot be reached is
-    a client of the DHT, an observer too.
-    afterwards: what is left to do once the peer has ended, and a signal may cut short.
-    over: called when the run is over, though the peer goes on.
+    Args:
+        beside: Tasks that the peer depends on. If one fails, the peer leaves and that error is raised.
+        ask: Whether to have other peers test our reachability. An unreachable peer becomes a DHT client.
+        afterwards: Final work after the peer has stopped. A signal may cut it short.
+        over: Called when the run finishes, even if the peer keeps serving.
     """
     manifest = session.manifest
     exporter = _Exporter(session, export) if export is not None else None
@@ -170,7 +178,7 @@ async def _live(
     def events(event: str, /, **fields: Any) -> None:
         nonlocal counted
         if event == "commit":
-            # What this peer has sent since its last commit: nearly all of it is this round's.
+            # Nearly all bytes sent since the previous commit belong to this round.
             sent = session.transport.bytes_sent
             fields["bytes_sent"], counted = sent - counted, sent
             fields |= use.of(peer)
@@ -204,7 +212,7 @@ async def _live(
 
     def ended(task: asyncio.Task[None]) -> None:
         nonlocal failure
-        # With the run over, all that is left to do is to serve its state, for which no trainer is needed.
+        # After the run the peer only serves its state, so a failed trainer does not matter.
         over = island is not None and peer.finished
         if not task.cancelled() and task.exception() is not None and failure is None and not over:
             failure = task.exception()
@@ -237,13 +245,13 @@ async def _live(
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        _tell_progress(session, peer, use)  # the last second's bytes and tokens
+        _tell_progress(session, peer, use)  # Log the final counters.
     if failure is not None:
         raise failure
 
 
 async def _leaves(peer: Peer, told: asyncio.Event) -> bool:
-    """Run the peer to its end; False when it had to be cut off after a signal. Raises what it raises."""
+    """Run the peer until it stops. Return False if it had to be cancelled after a signal."""
     running = asyncio.create_task(peer.run())
     try:
         if await _wait(told, running, IN_ORDER):
@@ -252,13 +260,13 @@ async def _leaves(peer: Peer, told: asyncio.Event) -> bool:
         return False
     finally:
         if not running.done():
-            running.add_done_callback(lambda task: task.cancelled() or task.exception())  # nobody asks for it any more
+            running.add_done_callback(lambda task: task.cancelled() or task.exception())  # Mark its error as seen.
             running.cancel()
             await asyncio.wait({running}, timeout=CUT_OFF)
 
 
 async def _wait(told: asyncio.Event, task: asyncio.Future[None], grace: float) -> bool:
-    """As :data:`Waiting`. told: set by a signal."""
+    """Implement :data:`Waiting`. ``told`` is set when a signal arrives."""
     telling: asyncio.Future[Any] = asyncio.create_task(told.wait())
     try:
         await asyncio.wait({task, telling}, return_when=asyncio.FIRST_COMPLETED)
@@ -278,7 +286,7 @@ async def _progress(session: Session, peer: Peer, use: UseOfTime) -> None:
 
 
 async def _watch_reachability(session: Session, peer: Peer) -> None:
-    """Be a client of the DHT, and say so, while others cannot open connections to this peer."""
+    """Test whether others can connect to this peer, log the result, and act as a DHT client if not."""
 
     async def told(finding: Finding) -> None:
         session.transport.reached_at(finding.outside)
@@ -294,7 +302,7 @@ async def _watch_reachability(session: Session, peer: Peer) -> None:
 
 
 IDLE = "waiting", "finished", "leaving"
-"""States in which nothing is trained: the speed of the last steps is not that of now."""
+"""The states in which the node does not train, and therefore reports a speed of zero."""
 
 
 def _tell_progress(session: Session, peer: Peer, use: UseOfTime) -> None:
@@ -312,14 +320,13 @@ def _tell_progress(session: Session, peer: Peer, use: UseOfTime) -> None:
 
 
 class UseOfTime:
-    """Seconds of a peer's trainer so far, by what it did with them. When the run is over they stand still: its trainer
-    stays frozen, and no round is to blame."""
+    """Reports how the trainer has spent its time. The totals freeze when the run finishes."""
 
     def __init__(self) -> None:
         self._final: dict[str, float] | None = None
 
     def of(self, peer: Peer) -> dict[str, float]:
-        """``trained``, ``held`` and ``waited``; empty where there is no trainer."""
+        """Return the seconds ``trained``, ``held`` and ``waited``, or nothing for a peer without a trainer."""
         if self._final is not None and peer.finished:
             return self._final
         fields = peer.progress.fields
@@ -331,7 +338,7 @@ class UseOfTime:
 
 
 class _Exporter:
-    """Writes the global parameters as safetensors, every K-th commit and at the end of the run."""
+    """Exports the global weights as safetensors, every ``checkpoint_every`` outer steps and at the run's end."""
 
     def __init__(self, session: Session, folder: Path) -> None:
         self._session = session
@@ -350,15 +357,15 @@ class _Exporter:
                 self._contributors[peer] = name or self._contributors.get(peer, "")
 
     async def head(self, position: Position, params: NDArray[np.float32]) -> None:
-        """A commit was applied; ``params`` are copied now, since the next one changes them in place."""
+        """Copy ``params`` if this commit is due for export, because the next commit changes them in place."""
         manifest, step = self._session.manifest, position.head.outer_step
         if step and (step % manifest.state.checkpoint_every == 0 or step >= manifest.outer_steps):
-            # Seconds for a large model, in which this peer would be silent.
+            # Copying a large model takes seconds, and must not block the event loop.
             self._waiting[position.head.id.hex()] = (position, await asyncio.to_thread(params.copy))
             self.digest(*self._digest)
 
     def digest(self, commit: str, digest: str) -> None:
-        """The digest of a head is known: what waits for it can be written."""
+        """Record a commit's digest, and start the export that was waiting for it."""
         self._digest = commit, digest
         waiting = self._waiting.pop(commit, None)
         if waiting is not None:
@@ -383,11 +390,12 @@ class _Exporter:
             session.event("warning", message=str(error))
 
     async def close(self, wait: Waiting) -> None:
-        """Wait for what is being written; where a signal ends this process, for a moment: its own state is saved, and
-        these are for others."""
+        """Wait for pending exports. After a signal the wait is short, since the node can resume without them."""
         if self._writing is not None and not await wait(self._writing, LEAVING):
             self._writing.cancel()
-            self._session.event("warning", message="the disk is slow: the newest checkpoint for people is not written")
+            self._session.event(
+                "warning", message="the disk is slow: the newest weights were not exported to checkpoints/"
+            )
 
 
 async def _fetch_and_observe(session: Session, options: ObserverOptions) -> None:
@@ -409,7 +417,7 @@ async def _observe(session: Session, options: ObserverOptions) -> None:
         step = position.head.outer_step
         if step % every == 0 or step >= rounds:
             copy = await asyncio.to_thread(params.copy)
-            # Evaluation lags behind a fast swarm; what is queued is bounded by dropping the oldest.
+            # Evaluation can lag behind a fast swarm, so drop the oldest entries to bound the queue.
             while due.qsize() > 2:
                 due.get_nowait()
             due.put_nowait((position, copy))
@@ -440,7 +448,7 @@ async def _observe(session: Session, options: ObserverOptions) -> None:
 
 
 async def _ends(task: asyncio.Task[None]) -> None:
-    """Wait for a task that goes on when the waiting is cancelled."""
+    """Wait for ``task``, which keeps running if the wait is cancelled."""
     await asyncio.shield(task)
 
 

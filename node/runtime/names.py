@@ -1,7 +1,4 @@
-"""A node's public name when its owner gives none: two words that follow from its peer id, which everybody knows anyway.
-
-The host's name would say more of a machine than the run needs.
-"""
+"""Derives a node's default public name from its peer id. The host name would reveal more than the run needs."""
 
 from __future__ import annotations
 
@@ -23,7 +20,7 @@ _SECOND = (
 
 
 def public_name(peer: str) -> str:
-    """Two words for a peer id, e.g. ``brisk-puffin``; the same for the same id, and not unique."""
+    """Return a two-word name such as ``brisk-puffin``. It is stable for a peer id, but not unique."""
     digest = blake3(peer.encode()).digest()
     first, second = _FIRST.split(), _SECOND.split()
     return f"{first[digest[0] % len(first)]}-{second[digest[1] % len(second)]}"

@@ -1,4 +1,4 @@
-"""What the command line hands to the daemon and to the observer."""
+"""The options that the command line passes to a node or an observer."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from atoll.protocol.libp2p.ports import ALL_INTERFACES
 
 
 class Finish(StrEnum):
-    """What a node does when the run's budget of rounds is used up."""
+    """What a node does when the run has taken all its outer steps."""
 
     exit = "exit"
-    """Write the last checkpoint, stay long enough for the others to fetch the last commit, end with code 0."""
+    """Write the last checkpoint, wait for the others to fetch the last commit, and exit."""
     stay = "stay"
-    """Go on serving the run's state to others."""
+    """Keep serving the run's state to other peers."""
 
 
 class Encode(StrEnum):
-    """Where contributions are encoded. The bytes are the same."""
+    """Where contributions are encoded. The choice does not affect the encoded bytes."""
 
     auto = "auto"
-    """On the device, where that is CUDA and the run's codec and rules allow for it."""
+    """On the device if it is a CUDA device and the run's codec and rules allow it, otherwise on the host."""
     host = "host"
     """On the host: parameters leave the device as float32."""
     device = "device"
-    """On the trainer's device, whatever it is."""
+    """On the trainer's device, of whatever type."""
 
 
 @dataclass(frozen=True)
@@ -38,30 +38,31 @@ class NodeOptions:
     address: str
     """Run address, as ``atoll bootstrap`` prints it."""
     state: Path | None = None
-    """State folder; None: one per run under the user's state folder."""
+    """The state folder. None selects a folder for this run under the user's state directory."""
     name: str | None = None
-    """Public name shown to others; None: two words that follow from the peer id. Empty: no name."""
+    """The public name. None derives one from the peer id, and "" publishes no name."""
     device: str = "auto"
     """auto | cpu | cuda | cuda:N"""
     threads: int = 0
-    """CPU threads of the trainer; 0: chosen by the node."""
+    """The trainer's CPU threads. With 0 the node chooses."""
     encode: Encode = Encode.auto
     data: Path | Sequence[Path] | None = None
-    """Where the run's text lies on this machine, for runs that train on a folder or file of text."""
+    """The local paths of the run's data, for runs that train on files."""
     listen: tuple[str, ...] = ALL_INTERFACES
     announce: tuple[str, ...] = ()
     client_mode: bool = False
     """Never accept connections from outside (behind a NAT without forwarding)."""
     seed: int | None = None
-    """Seed of what is random in this process; None: the system's."""
+    """The seed for this process's random choices. None uses system entropy."""
     timeout: float = 60.0
-    """Seconds within which the run must have answered once."""
+    """Seconds to wait for the first answer from a peer of the run."""
     finish: Finish = Finish.exit
     keep_every: float | None = None
-    """Seconds after which the inner steps since the last commit are saved to the disk; 0: never; None: as often as
-    :func:`atoll.node.runtime.daemon.saving_every` says."""
+    """Seconds between saves of uncommitted inner steps. 0 disables saving, and None uses
+    :func:`atoll.node.runtime.daemon.saving_every`.
+    """
     keep_contributions: int = 0
-    """Rosters of which what was sent is kept in the state folder, for a judge; 0: none."""
+    """The number of recent rosters whose contributions are stored for auditing."""
     log: LogStyle = LogStyle.auto
     val_data: tuple[str, ...] = ()
     """Where the validation data is on this machine."""
@@ -82,7 +83,7 @@ class ObserverOptions:
     seed: int | None = None
     timeout: float = 60.0
     every: int = 1
-    """Evaluate every so many commits (of each fragment, where there are several); the last one always."""
+    """The number of commits per fragment between evaluations. The last commit is always evaluated."""
     log: LogStyle = LogStyle.auto
     max_tokens: int | None = None
     """Score only about this many held-out tokens. None scores all of them."""

@@ -1,4 +1,4 @@
-"""Before a process takes part: compile the kernels, and prove that this machine computes the bits of the run."""
+"""Compiles the kernels, and checks that this machine computes the same bits as other peers."""
 
 from __future__ import annotations
 
@@ -9,20 +9,21 @@ from atoll.protocol.base.state_folder import state_home
 
 
 def has_to_compile() -> bool:
-    """Whether :func:`prepare` will take its time, as it does once on a machine: up to half a minute."""
+    """Return whether :func:`prepare` must compile. That takes up to half a minute, once per machine."""
     cache = _cache()
     try:
         return cache is None or not cache.is_dir() or not any(cache.iterdir())
-    except OSError:  # somebody else's home, as of a service that is started with root's
+    except OSError:  # The home folder is another user's, as for a service that inherits root's HOME.
         return True
 
 
 def prepare() -> None:
-    """Compile the kernels, or load them from the cache, and check; set the process up for chunks.
+    """Compile or load the kernels, run the self-test, and tune the memory allocator for chunk buffers.
 
-    Takes seconds of CPU when the cache is cold; call it in a thread.
+    This takes seconds of CPU time when the cache is empty, so call it in a thread.
 
-    Raises :class:`~atoll.protocol.base.errors.ResourceError` when this machine computes other bits.
+    Raises:
+        ResourceError: This machine's results differ from the reference.
     """
     from atoll.protocol.base.process_limits import keep_freed_memory
     from atoll.protocol.codecs import kernels
@@ -36,8 +37,7 @@ def prepare() -> None:
 
 
 def _cache() -> Path | None:
-    """One for all runs and nodes of this user: what is compiled depends on the kind of machine only. None for a user
-    without a home."""
+    """Return the kernel cache, which all of the user's nodes share, or None if the user has no home folder."""
     from atoll.protocol.codecs import kernels
 
     try:

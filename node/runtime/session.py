@@ -1,4 +1,4 @@
-"""What a node and an observer have in common: folder, identity, network, manifest, store, and an orderly end."""
+"""The setup that nodes and observers share: state folder, identity, network, manifest and store."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ MANIFEST_FILE = "manifest.toml"
 
 @dataclass
 class Session:
-    """An open state folder with everything that a peer of the run needs; made by :func:`open_session`."""
+    """An open state folder and the services that a peer needs. :func:`open_session` creates it."""
 
     folder: Path
     run_id: bytes
@@ -61,7 +61,7 @@ class Session:
     """Serves the files that the manifest pins to other peers."""
 
     def event(self, event: str, /, **fields: Any) -> None:
-        """Write an event; a field called ``peer`` is about another peer and is logged as ``from``."""
+        """Log an event. A field named ``peer`` refers to another peer, and is stored as ``from``."""
         self.log.write(event, **fields)
 
 
@@ -73,7 +73,7 @@ async def open_session(
 ) -> AsyncIterator[Session]:  # fmt: skip
     """Lock the folder, join the network, fetch the manifest and the model, and open the store.
 
-    Raises the errors of each step; nothing that was there before is lost by any of them.
+    If a step fails, its error is raised and the existing contents of the folder stay intact.
     """
     run = RunAddress.parse(address)
     folder = state if state is not None else default_state(run.run_id, prefix)
@@ -84,7 +84,7 @@ async def open_session(
         stack.callback(log.close)
         log.write("looking", run=run.run_id, at=list(run.peers))
         with telling_failure(log):
-            # Seconds, in which Ctrl-C must be heard.
+            # The import takes seconds, so it runs in a thread to keep Ctrl-C responsive.
             await aside(partial(importlib.import_module, "atoll.protocol.libp2p.transport"))
             from atoll.protocol.libp2p.transport import HivemindTransport
             from atoll.protocol.storage.store import Store
@@ -100,7 +100,7 @@ async def open_session(
                 client_mode=client_mode, seed=seed, threads=2, require_seed=False,
             )  # fmt: skip
             stack.push_async_callback(transport.close)
-            # With the manifest of an earlier start nothing below waits for the network, and this goes on beside.
+            # With a saved manifest the node starts without the network, so this task may outlive the setup.
             looking = asyncio.create_task(
                 tell_reasons(transport, lambda reasons: log.write("unreached", reasons=dict(reasons)))
             )
@@ -113,7 +113,7 @@ async def open_session(
                 raise NetworkError(
                     f"the run {manifest.name} admits only listed peers, and {signer.peer_id} is not among them; "
                     "ask its organiser to add this peer id, and start again with the new address and "
-                    f"--state {shlex.quote(str(folder))}, where this identity lies"
+                    f"--state {shlex.quote(str(folder))}, which holds this identity"
                 )
             model = read_model_table(manifest.model)
             source = DataConfig.from_table(manifest.data)
@@ -126,7 +126,7 @@ async def open_session(
                 folder / "store", run.run_id, manifest.layout, warn=lambda text: log.write("warning", message=text)
             )
             stack.callback(store.close)
-            # Not before the store: it refuses a folder that is another run's.
+            # Save the manifest only now, because opening the store rejects the folder of another run.
             if kept is None:
                 replace_file(folder / MANIFEST_FILE, to_toml(manifest).encode())
             files = FileServer(transport, manifest.admits)
@@ -170,8 +170,8 @@ def data_of(
         )
     if not paths and not may_download:
         raise DataError(
-            f"the run {manifest.name} trains on a folder or file of text, and a node reads none that its user has "
-            "not named; get the organiser's copy, and say where it lies here with --data PATH"
+            f"the run {manifest.name} trains on a folder or file of text, and a node reads only paths that its user "
+            "names; get the organiser's copy, and give its location with --data PATH"
         )
     if source.is_sharded:
         return source.model_copy(
@@ -187,7 +187,7 @@ def data_of(
 
 
 def _kept_manifest(folder: Path, run_id: bytes) -> Manifest | None:
-    """The manifest of an earlier start, if it is there, whole and this run's."""
+    """Return the manifest that a previous start saved, if it is valid and belongs to this run."""
     try:
         manifest = Manifest.load(folder / MANIFEST_FILE)
         manifest.check_signature()
@@ -206,7 +206,7 @@ def started(session: Session, name: str, device: str) -> None:
 
 @contextlib.contextmanager
 def telling_failure(log: EventLog) -> Iterator[None]:
-    """Whatever ends the work within early, the event log tells it."""
+    """Log an ``exit`` event if the block raises an exception, and re-raise it."""
     try:
         yield
     except BaseException as error:
@@ -216,7 +216,7 @@ def telling_failure(log: EventLog) -> Iterator[None]:
 
 
 def exit_reason(error: BaseException) -> tuple[int, str]:
-    """The documented exit code and a sentence for the ``exit`` event."""
+    """Return the exit code and the reason to log for an exception."""
     if isinstance(error, AtollError):
         return error.exit_code, str(error)
     if isinstance(error, asyncio.CancelledError):

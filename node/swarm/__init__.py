@@ -1,1 +1,4 @@
-"""A whole swarm on one machine: real processes, a live table, a report."""
+"""Runs a whole swarm as real processes on one machine, with a live table and a final report.
+
+The entry point is :mod:`.command`. It may import ``atoll.protocol`` and every node package except ``commands``.
+"""

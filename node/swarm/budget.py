@@ -1,7 +1,7 @@
-"""How many rounds fit into the time there is: plain arithmetic over what a few seconds of measuring told.
+"""Estimates how many rounds fit into a time limit, from a few seconds of measurements.
 
-The manifest fixes the number of rounds at the start (learning-rate schedules follow it), so the estimate has to err
-on the short side: a run that ends early has a complete schedule, one that is cut off has not.
+The learning-rate schedule depends on the number of rounds in the manifest. The estimate is therefore cautious: a run
+that ends early completes its schedule, but one that is cut off does not.
 """
 
 from __future__ import annotations
@@ -9,15 +9,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 SAFETY = 0.84
-"""Share of the estimated time that is planned with; the rest absorbs noise of the machine."""
+"""The fraction of the available time that is planned. The rest absorbs variations in the machine's speed."""
 
 
 @dataclass(frozen=True)
 class Costs:
-    """What was measured, or is known, about this machine. Seconds of one core unless noted."""
+    """The measured or assumed costs on this machine, in seconds of one core unless stated otherwise."""
 
     step: float
-    """One inner step of one node, with the machine as busy as in the run (measured in as many processes as cores)."""
+    """One inner step of one node, measured with the machine as busy as it will be during the run."""
     evaluation: float
     """Scoring the held-out text once."""
     node_start: float = 6.0
@@ -25,14 +25,14 @@ class Costs:
     round_cpu: float = 0.12
     """One node's share of a round: encoding, reducing, the outer step, hashing, signing."""
     round_wait: float = 0.35
-    """Wall seconds of a round that no core works in: reports, the call, the slowest member's last step."""
+    """Wall seconds per round in which the cores idle: reports, matchmaking and the slowest member's last step."""
     finish: float = 12.0
     """Wall seconds at the end: the last evaluation, leaving, report, plot, sample."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The estimate in seconds of wall time."""
+    """A number of rounds, with the estimated wall seconds for the start, each round and the finish."""
 
     rounds: int
     start: float
@@ -47,12 +47,18 @@ class Plan:
 def plan_rounds(
     costs: Costs, *, nodes: int, cores: int, inner_steps: int, seconds: float, spent: float = 0.0, fragments: int = 1
 ) -> Plan:
-    """The largest number of rounds (at least 1) that ends within ``seconds``, of which ``spent`` have gone already.
+    """Return the plan with the most rounds, at least 1, that fits into ``seconds``.
 
-    nodes: node processes; one observer runs beside them. cores: that they share. inner_steps, fragments: H and P
-    of the manifest; a round of all fragments has P of the calls, and of the waits, that one of a whole model has.
-    A round takes as long as its slowest chain (H steps one after another) or, with more nodes than cores, as all of
-    its work divided by the cores.
+    A round takes as long as one node's inner steps, or as all work divided by the cores if that is longer.
+
+    Args:
+        costs: The costs on this machine.
+        nodes: The number of nodes. One observer runs in addition.
+        cores: The number of cores that they share.
+        inner_steps: The manifest's inner steps per round.
+        seconds: The time limit.
+        spent: The seconds of that limit that are already used.
+        fragments: The manifest's number of fragments. Each has its own matchmaking and waiting time.
     """
     if min(nodes, cores, inner_steps) < 1:
         raise ValueError("nodes, cores and inner_steps are at least 1")
@@ -60,7 +66,7 @@ def plan_rounds(
     chain = inner_steps * costs.step + costs.round_cpu * fragments
     work = nodes * chain + costs.evaluation
     per_round = max(chain, work / cores) + costs.round_wait * fragments
-    # When all steps are done, all fragments but one have a round more.
+    # After the last inner step, every fragment but one needs another round.
     finish = costs.finish + (fragments - 1) * (max(costs.round_cpu, nodes * costs.round_cpu / cores) + costs.round_wait)
     left = (seconds - spent - start - finish) * SAFETY
     return Plan(max(1, int(left / per_round)), start, per_round, finish)

@@ -1,7 +1,4 @@
-"""``atoll swarm``: prepare, start, show, finish.
-
-The swarm itself trains nothing: it starts processes, follows their event logs and writes results.
-"""
+"""Implements ``atoll swarm``. It starts the processes, follows their event logs and writes the results."""
 
 from __future__ import annotations
 
@@ -49,23 +46,22 @@ from .template import fitted, template
 
 DEFAULT_MINUTES = 4.0
 TICK = 0.25
-"""Seconds between two looks at the event logs."""
+"""Seconds between polls of the event logs."""
 LINE_EVERY = 5.0
-"""Seconds between two progress lines where there is no terminal."""
+"""Seconds between progress lines when the output is not a terminal."""
 MEASURE_SECONDS = 4.0
 LAST_EVALUATION = 45.0
-"""Seconds after the nodes' end in which the observer may finish its last evaluations and end by itself; more where
-these were found to take long."""
+"""The minimum seconds that the observer gets to finish its evaluations after the nodes have exited."""
 LEAVE_PATIENCE = 60.0
-"""Seconds after the last outer step in which nodes should have ended by themselves."""
+"""Seconds after the last outer step within which the nodes should exit by themselves."""
 INTERRUPTED = 130
 RUNS = Path("runs")
-"""Where swarms have their folders if nothing else is said."""
+"""The default parent of the output folders."""
 
 
 @dataclass
 class _Run:
-    """What one swarm knows about itself."""
+    """The state of one running swarm."""
 
     options: SwarmOptions
     out: Path
@@ -88,9 +84,9 @@ class _Run:
 
 
 def run_swarm(options: SwarmOptions, on_folder: Callable[[Path], None] = lambda folder: None) -> int:
-    """Run a swarm to its end; returns the exit code. ``on_folder`` is told where everything goes."""
+    """Run a swarm to its end, and return the exit code. ``on_folder`` is called with the output folder."""
     started = time.monotonic()
-    _check_apart(options)  # before its text is read
+    _check_apart(options)  # Check before the data is read.
     if options.out is not None:
         _check_empty(options.out)  # before a model is downloaded
     if options.model.model or options.model.init_from:
@@ -125,16 +121,14 @@ def run_swarm(options: SwarmOptions, on_folder: Callable[[Path], None] = lambda 
 
 def _run(run: _Run, manifest: Manifest) -> int:
     options = run.options
-    run.say(
-        f"atoll swarm: {several(options.nodes, 'node')} on {several(run.cores, 'core')}, everything goes to {run.out}"
-    )
+    run.say(f"atoll swarm: {several(options.nodes, 'node')} on {several(run.cores, 'core')}, writing to {run.out}")
     threads = max(1, run.cores // options.nodes)
     env = child_environment(threads)
     try:
         manifest, plan = _plan(run, manifest)
         address = start_bootstrap(run.family, run.out, env, run.interrupts)
     except (AtollError, Interrupted, MemoryError, OSError):
-        # Nothing has been trained yet: nothing to report, or to keep. What a defect leaves is needed to find it.
+        # Nothing was trained, so clean up. After an unexpected exception the files stay for debugging.
         run.family.stop(list(run.family.children), run.interrupts)
         _clear(run.out, whole=options.out is None)
         raise
@@ -150,7 +144,7 @@ def _run(run: _Run, manifest: Manifest) -> int:
         bars=run.bars,
         join=_join(run, manifest, _short_path),
     )
-    if not run.console.is_terminal:  # where it is, the live view says so, in the paths of this folder
+    if not run.console.is_terminal:  # On a terminal, the live view shows this command.
         run.say(f"join by hand, in another terminal: {_join(run, manifest, Path.absolute)}")
     interrupted = _watch(run, header, manifest, plan)
     if interrupted:
@@ -171,7 +165,7 @@ def _run(run: _Run, manifest: Manifest) -> int:
 
 
 def _clear(folder: Path, *, whole: bool) -> None:
-    """Remove what :func:`_plan` and :func:`start_bootstrap` began, so that the same command can begin again."""
+    """Remove the files of a failed start, so that the same command can be run again."""
     for name in ("measure", "bootstrap", "manifest.files"):
         shutil.rmtree(folder / name, ignore_errors=True)
     with contextlib.suppress(OSError):
@@ -182,20 +176,20 @@ def _clear(folder: Path, *, whole: bool) -> None:
 
 
 def _check_apart(options: SwarmOptions) -> None:
-    """Raises :class:`UsageError` for a folder in the text that the nodes train on."""
+    """Raise :class:`UsageError` if the output folder is inside the training data."""
     for _, path in options.local_data():
         check_apart(path, options.out if options.out is not None else RUNS, "--out", folder=True)
 
 
 def _check_report(path: Path) -> None:
-    """Refuse a place where no report can be written before the run, not after it. Raises :class:`ResourceError`."""
+    """Raise :class:`ResourceError` before the run if the report could not be written to ``path``."""
     try:
         if path.is_dir():
             raise IsADirectoryError(errno.EISDIR, "it is a folder")
-        if path.exists() and not path.is_file():  # a pipe or a terminal, whose real path may be none
+        if path.exists() and not path.is_file():  # A pipe or a terminal may have no real path.
             return
         folder = Path(os.path.realpath(path)).parent
-        while not folder.exists():  # nothing is made yet: it may be in --out, which has to be empty
+        while not folder.exists():  # Create nothing, because the path may be in --out, which must be empty.
             folder = folder.parent
         tempfile.TemporaryFile(dir=folder).close()
     except OSError as error:
@@ -327,7 +321,7 @@ def _start_nodes(run: _Run, env: dict[str, str], address: str, threads: int) -> 
 
 
 def _watch(run: _Run, header: table.Header, manifest: Manifest, plan: Plan) -> bool:
-    """Show the swarm until its nodes have ended; True when it was interrupted."""
+    """Display the swarm until its nodes have exited. Return True if the user interrupted it."""
     live = Live(console=run.console, auto_refresh=False, transient=False) if run.console.is_terminal else None
     nodes = [child for name, child in run.family.children.items() if name.startswith("node-")]
     patience, scoring = max(90.0, 6 * plan.per_round), max(LAST_EVALUATION, 3 * plan.finish)
@@ -366,13 +360,13 @@ def _watch(run: _Run, header: table.Header, manifest: Manifest, plan: Plan) -> b
                 full = full or now
                 if now - full > LEAVE_PATIENCE:
                     run.say(
-                        f"the run is complete, but some nodes do not end within {LEAVE_PATIENCE:.0f} s; ending them"
+                        f"the run is complete, but some nodes did not exit within {LEAVE_PATIENCE:.0f} s; stopping them"
                     )
                     run.family.stop([c.name for c in nodes], run.interrupts, number=signal.SIGTERM)
 
 
 def _short_path(path: Path) -> str:
-    """``path`` as it is typed here: relative when it lies below the current folder."""
+    """Return ``path`` relative to the current folder if it is inside it, and unchanged otherwise."""
     try:
         return str(path.relative_to(Path.cwd()))
     except ValueError:
@@ -380,13 +374,12 @@ def _short_path(path: Path) -> str:
 
 
 def _by_hand(manifest: Manifest) -> Path:
-    """Where the node that somebody adds by hand keeps its state: not where a volunteer's node has that of a real run,
-    nor where one has been added to another swarm. Short, for the command has to fit into 80 columns."""
+    """Return a state folder for an extra node. It is specific to this run, and short enough for an 80-column line."""
     return Path(tempfile.gettempdir()) / f"one-{manifest.run_id.hex()[:6]}"
 
 
 def _join(run: _Run, manifest: Manifest, path: Callable[[Path], Path | str]) -> str:
-    """The command that adds a node by hand. path: how paths are written."""
+    """Return the command that starts an extra node. ``path`` formats each path in it."""
     program = Path(sys.argv[0])
     words = [path(program)] if program.name == "atoll" else [sys.executable, "-m", "atoll"]
     words += ["node", f"@{path(run.out / 'address')}", "--state", str(_by_hand(manifest))]
@@ -397,13 +390,13 @@ def _join(run: _Run, manifest: Manifest, path: Callable[[Path], Path | str]) -> 
 
 def _length(manifest: Manifest) -> str:
     rules = manifest.round
-    parts = f", each of one of {rules.fragments} fragments" if rules.fragments > 1 else ""
+    parts = f", each updating one of {rules.fragments} fragments" if rules.fragments > 1 else ""
     return f"{several(manifest.outer_steps, 'outer step')} of {several(rules.inner_steps, 'inner step')}{parts}"
 
 
 def _collect(run: _Run) -> None:
     for name, child in run.family.children.items():
-        # The code first: what a process has written is complete when it has ended.
+        # Read the exit code first, so that the log of a process that has exited is read in full.
         code = child.code
         for event in child.events():
             run.ledger.add(name, event)
@@ -470,7 +463,7 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
 
 @contextlib.contextmanager
 def _spared(run: _Run, what: str, lost: list[str]) -> Iterator[None]:
-    """A file that cannot be written must not cost the report of a whole run: that is said, and noted in ``lost``."""
+    """Turn a write error into a warning and add ``what`` to ``lost``, so that the report is still produced."""
     try:
         yield
     except OSError as error:
@@ -479,7 +472,7 @@ def _spared(run: _Run, what: str, lost: list[str]) -> Iterator[None]:
 
 
 def _write_report(run: _Run, report: dict[str, Any]) -> bool:
-    """Whether both places have it; where one does not take it, that is said, and all else is still told."""
+    """Write the report to the output folder and to ``--report``. Warn and return False if either fails."""
     written = True
     for path in (run.out / "report.json", run.options.report):
         if path is not None:
@@ -493,7 +486,7 @@ def _write_report(run: _Run, report: dict[str, Any]) -> bool:
 
 
 def _verdict(run: _Run, report: dict[str, Any], interrupted: bool) -> int:
-    """0 when the run is complete and every digest equal, whoever died on the way."""
+    """Return the exit code. It is 0 if the run is complete and all digests agree, even if some nodes died."""
     if interrupted:
         return INTERRUPTED
     if not report["outer_steps"]:

@@ -1,5 +1,7 @@
-"""Starts what a swarm on one machine consists of: a bootstrap peer and nodes, on loopback, each in a folder below
-``out``, where the signed manifest is ``manifest.toml``."""
+"""Starts the bootstrap peer and the nodes of a local swarm.
+
+They listen on loopback, and each has a state folder under ``out``. The signed manifest is ``out/manifest.toml``.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +31,11 @@ START_PATIENCE = 60.0
 
 
 class Interrupted(Exception):
-    """Ctrl-C or SIGTERM came."""
+    """Ctrl-C or SIGTERM interrupted the start."""
 
 
 def start_bootstrap(family: Family, out: Path, env: Mapping[str, str], interrupts: Interrupts) -> str:
-    """The run's address. Raises what the bootstrap peer fails with, or :class:`Interrupted`."""
+    """Start the bootstrap peer and return the run address. Raises the peer's error, or :class:`Interrupted`."""
     folder, file = out / "bootstrap", out / "address"
     arguments = ["atoll", "bootstrap", "--manifest", str(out / "manifest.toml"), "--state", str(folder)]
     child = family.start("bootstrap", folder, [*arguments, *LISTEN, "--address-file", str(file)], env)
@@ -44,7 +46,7 @@ def start_bootstrap(family: Family, out: Path, env: Mapping[str, str], interrupt
         if child.code is not None:
             raise relayed(child)
         if time.monotonic() > deadline:
-            said = f"; it said at last: {words}" if (words := child.last_words()) else ""
+            said = f"; its last output was: {words}" if (words := child.last_words()) else ""
             raise ResourceError(
                 f"the bootstrap peer printed no address within {START_PATIENCE:.0f} s{said}; try again when this "
                 "machine is less busy"
@@ -53,9 +55,9 @@ def start_bootstrap(family: Family, out: Path, env: Mapping[str, str], interrupt
 
 
 def text_of(manifest: Manifest) -> Path | None:
-    """Where the run's text lies on this machine, whose own manifest it is; None when it trains on no text.
+    """Return the local data path in a manifest that was written on this machine, or None if it has none.
 
-    Nodes have to be told with ``--data``: they do not go by what a manifest names.
+    Nodes need this path as ``--data``, because they never read a path just because a manifest names it.
     """
     path = manifest.data.get("path") if manifest.data.get("source") != "hub" else None
     return Path(os.path.expanduser(str(path))).absolute() if path is not None else None
@@ -64,23 +66,27 @@ def text_of(manifest: Manifest) -> Path | None:
 def start_node(
     family: Family, out: Path, index: int, address: str, env: Mapping[str, str], more: Sequence[str] = ()
 ) -> Child:
-    """Node number ``index``, which ends with the run."""
+    """Start node number ``index``, which exits when the run ends. ``more`` holds extra arguments."""
     name = f"node-{index}"
     arguments = ["atoll", "node", address, "--state", str(out / name), "--name", name, "--finish", "exit"]
     return family.start(name, out / name, [*arguments, *LISTEN, "--log", "plain", *more], env)
 
 
 def relayed(child: Child, message: str = "") -> AtollError:
-    """A child's failure as an error of ours with the same exit code.
+    """Return an error with the exit code of a failed child. Death by a signal becomes a :class:`ResourceError`.
 
-    message: default: its last words. Raises RuntimeError when what it ended with is no error but a defect.
-    A signal is an error of the machine.
+    Args:
+        child: The child that has exited.
+        message: The error message. The default is the child's last line of output.
+
+    Raises:
+        RuntimeError: The exit code indicates a bug.
     """
     kinds = {
         2: UsageError, 3: ManifestError, 4: NetworkError, 5: DataError, 6: StateError, 7: ResourceError, 8: VersionError
     }  # fmt: skip
     code = child.code or 0
-    said = message or child.last_words() or f"{child.name} ended without a word ({exit_text(code)})"
+    said = message or child.last_words() or f"{child.name} exited without output ({exit_text(code)})"
     kind = kinds.get(code) if 0 < code < 128 else ResourceError
     if kind is None:
         where = f" (all of its output is in {child.output})"

@@ -1,7 +1,7 @@
-"""What the event logs of a swarm add up to: fed event by event, read by the live table and by the report.
+"""Aggregates the event logs of a swarm for the live table and the report.
 
-Every log is a *source* (``node-0``, ``bootstrap``, ``observer``). Peers that no source belongs to, nodes started by
-hand say, are known from the rosters of commits only.
+Each log is a *source*, such as ``node-0``, ``bootstrap`` or ``observer``. Peers without a source, such as nodes that
+the user added, are known only from the rosters of commits.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Event = dict[str, Any]
 
 
 def _number(value: Any) -> float | None:
-    """A finite number, or None: logs may hold anything."""
+    """Return ``value`` if it is a finite number, and None otherwise. A log may contain anything."""
     if isinstance(value, bool) or not isinstance(value, int | float) or value != value or abs(value) == float("inf"):
         return None
     return value
@@ -30,7 +30,7 @@ def _whole(value: Any) -> int | None:
 
 @dataclass
 class Counter:
-    """A counter that starts anew with each process, summed over the processes."""
+    """The total of a counter that restarts from zero with each process."""
 
     before: int = 0
     current: int = 0
@@ -48,7 +48,7 @@ class Counter:
 
 @dataclass
 class NodeRow:
-    """One source as last heard of."""
+    """The latest known state of one source."""
 
     source: str
     peer: str = ""
@@ -62,7 +62,7 @@ class NodeRow:
     tokens_per_s: float | None = None
     sent: Counter = field(default_factory=Counter)
     sent_before: int = 0
-    """What ``sent`` was at the last commit."""
+    """The total of ``sent`` at the last commit."""
     received: Counter = field(default_factory=Counter)
     digest: str = ""
     starts: int = 0
@@ -70,7 +70,7 @@ class NodeRow:
     refused: int = 0
     lone: int = 0
     missing: str = ""
-    """That too few peers for a round are here, in its words, while it says so."""
+    """The node's reason while it reports a missing quorum, or else ""."""
     warning: str = ""
     exit_code: int | None = None
     exit_reason: str = ""
@@ -79,7 +79,7 @@ class NodeRow:
 
 @dataclass
 class Commit:
-    """One round that committed, merged from the logs of those who applied it."""
+    """One committed round, merged from the logs of the peers that applied it."""
 
     round: int
     id: str
@@ -88,7 +88,7 @@ class Commit:
     tokens: int
     lone: bool
     seen: float
-    """When the first source told of it, seconds since 1970."""
+    """The Unix time at which a source first logged it."""
     seconds: dict[str, float] = field(default_factory=dict)
     bytes_sent: dict[str, int] = field(default_factory=dict)
     contributors: dict[str, float] = field(default_factory=dict)
@@ -100,13 +100,13 @@ class Evaluation:
     outer_step: int
     tokens: int
     bytes: int
-    """Stream payload bytes that the sources had sent by then, all together."""
+    """The stream payload bytes that all sources had sent by then."""
     val_loss: float
     t: float
 
 
 class Ledger:
-    """Folds events. Order matters within a source only."""
+    """Accumulates events. Their order matters only within one source."""
 
     def __init__(self, sources: Iterable[str] = ()) -> None:
         self.rows: dict[str, NodeRow] = {source: NodeRow(source) for source in sources}
@@ -114,13 +114,13 @@ class Ledger:
         self.forks: dict[int, set[str]] = defaultdict(set)
         """Rounds with more than one commit id, and the ids."""
         self.digests: dict[int, list[tuple[str, str]]] = defaultdict(list)
-        """By round: (source, digest), every digest that any source ever logged."""
+        """Maps a round to every (source, digest) pair that was logged for it."""
         self.evaluations: list[Evaluation] = []
         self.voids: list[tuple[int, str]] = []
         self._void_rosters: set[str] = set()
 
     def add(self, source: str, event: Event) -> None:
-        """Fold one event in; unknown events and malformed fields are ignored."""
+        """Add one event. Unknown events and malformed fields are ignored."""
         row = self.rows.setdefault(source, NodeRow(source))
         t = _number(event.get("t")) or 0.0
         row.last_event = max(row.last_event, t)
@@ -150,7 +150,7 @@ class Ledger:
         for name in ("loss", "tokens_per_s"):
             if (number := _number(event.get(name))) is not None:
                 setattr(row, name, number)
-        # Tokens of the current contribution start anew with every commit; those averaged so far only grow.
+        # Prefer "contributed", which only grows. "tokens" restarts with every commit.
         tokens = "contributed" if "contributed" in event else "tokens"
         for key, counter in ((tokens, row.tokens), ("bytes_sent", row.sent), ("bytes_received", row.received)):
             if (value := _whole(event.get(key))) is not None:
@@ -184,7 +184,7 @@ class Ledger:
         sent = _whole(event.get("bytes_sent"))
         commit.bytes_sent[row.source] = row.sent.total - row.sent_before if sent is None else sent
         row.sent_before = row.sent.total
-        row.digest = ""  # that of the round before; equal ones are to stand side by side
+        row.digest = ""  # Hide the previous round's digest, which would look like a mismatch.
         shares = event.get("contributors")
         if isinstance(shares, dict):
             commit.contributors = {str(peer): _number(share) or 0.0 for peer, share in shares.items()}
@@ -229,10 +229,10 @@ class Ledger:
         row.exit_code = _whole(event.get("code"))
         row.exit_reason = str(event.get("reason", ""))
 
-    # What the table and the report ask.
+    # Queries for the table and the report.
 
     def ended(self, source: str, code: int) -> None:
-        """The process of ``source`` has ended with ``code`` (negative: by a signal), whatever its log says."""
+        """Record that a source's process exited, whatever its log says. A negative ``code`` is a signal."""
         row = self.rows.setdefault(source, NodeRow(source))
         row.exit_code = code
         row.state = "finished" if code == 0 else "dead"
@@ -244,7 +244,7 @@ class Ledger:
 
     @property
     def outer_step(self) -> int:
-        """Outer steps taken, by the newest commit."""
+        """The number of outer steps taken, according to the newest commit."""
         return max((commit.outer_step for commit in self.commits.values()), default=0)
 
     @property
@@ -253,7 +253,7 @@ class Ledger:
         return max((commit.tokens for commit in self.commits.values()), default=0)
 
     def outside(self) -> dict[str, int]:
-        """Peers in rosters that no source belongs to, with the last round of theirs."""
+        """Map each roster member that has no source to the last round that it was in."""
         known = {row.peer for row in self.rows.values()}
         last: dict[str, int] = {}
         for number, commit in sorted(self.commits.items()):
@@ -261,7 +261,7 @@ class Ledger:
         return last
 
     def digests_equal(self) -> bool:
-        """Whether at every round all digests that were logged are equal. False when none was logged."""
+        """Return whether the logged digests agree in every round. This is False if none was logged."""
         return bool(self.digests) and all(len({d for _, d in logged}) == 1 for logged in self.digests.values())
 
     def unequal_rounds(self) -> list[int]:

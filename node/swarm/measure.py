@@ -1,7 +1,7 @@
-"""``python -m atoll.node.swarm.measure MANIFEST``: how fast inner steps are here. Prints one JSON object.
+"""``python -m atoll.node.swarm.measure MANIFEST`` times inner steps and prints one JSON object.
 
-A process of its own, so that the swarm's never imports torch, and so that as many as there are cores can measure at
-the same time: the steps of the run will share caches and memory in the same way.
+It is a separate process so that the swarm never imports torch. Several copies can also measure at once, and then
+compete for caches and memory as the nodes will.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ def measure(
     evaluate: bool,
     val_data: list[str] | None = None,
 ) -> dict[str, object]:
-    """What was measured, in seconds: ``step`` is an inner step, ``imports`` getting ready.
+    """Return the seconds per inner step (``step``) and the seconds for start-up (``imports``).
 
-    evaluate: also ``evaluation``, scoring the held-out text once, and ``ngram``, what n-gram tables score there
-    (nats per byte). ``max_tokens`` is the part of the held-out text that was scored, if it was limited.
+    With ``evaluate``, the result also has ``evaluation``, the seconds to score the held-out text, and ``ngram``, the
+    losses of the n-gram baselines in nats per byte. If the evaluation was limited, ``max_tokens`` is its limit.
     """
     began = time.monotonic()
     import numpy as np
@@ -73,7 +73,7 @@ def measure(
         started = time.monotonic()
         evaluator.loss(host)
         found |= {"evaluation": time.monotonic() - started, "ngram": evaluator.ngrams()}
-        # All nodes would compile the same kernels at the same time; they find them in the cache.
+        # Fill the kernel cache now, or all nodes would compile the same kernels at once.
         prepare()
     return found
 

@@ -18,7 +18,7 @@ class SwarmOptions:
     manifest: Path | None = None
     rounds: int | None = None
     minutes: float | None = None
-    """None: four minutes, or with a manifest as many rounds as it says."""
+    """The time limit. None means four minutes, or the number of rounds in ``manifest`` if one is given."""
     report: Path | None = None
     out: Path | None = None
     seed: int | None = None

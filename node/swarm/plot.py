@@ -1,4 +1,4 @@
-"""The picture: held-out loss against tokens, and against bytes sent."""
+"""Plots the held-out loss against tokens and against bytes sent."""
 
 from __future__ import annotations
 
@@ -9,8 +9,15 @@ from .ledger import Evaluation
 
 
 def plot_loss(curve: list[Evaluation], bars: Mapping[str, float], title: str, path: Path, *, alone: bool) -> None:
-    """Write a PNG. ``bars``: n-gram tables of the same bytes and their scores, drawn as level lines. alone: whether
-    there was no node of others, whose traffic nobody here knows."""
+    """Write the plot as a PNG file.
+
+    Args:
+        curve: The evaluations.
+        bars: The losses of the n-gram baselines by name, drawn as horizontal lines.
+        title: The title of the figure.
+        path: The file to write.
+        alone: Whether only the swarm's own nodes took part. The traffic of others is unknown.
+    """
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -26,7 +33,7 @@ def plot_loss(curve: list[Evaluation], bars: Mapping[str, float], title: str, pa
         ax.plot(values, losses, marker="o", markersize=3, linewidth=1.6, color="#0b7a75", label="swarm", zorder=3)
         for shade, (name, value) in zip(("#b8b8b8", "#949494", "#6f6f6f", "#4a4a4a"), bars.items(), strict=False):
             ax.axhline(value, color=shade, linewidth=1.1, linestyle="--")
-            if ax is axes[-1]:  # outside, where no curve runs through it
+            if ax is axes[-1]:  # Put the label outside the axes, clear of the curve.
                 ax.annotate(
                     f"{name} {value:.2f}",
                     xy=(1.0, value),
@@ -52,7 +59,7 @@ def plot_loss(curve: list[Evaluation], bars: Mapping[str, float], title: str, pa
             color="#0b7a75",
             fontweight="bold",
         )
-        # The loss of the untrained model would leave no room for what matters.
+        # Clip the untrained model's loss, which would squash the rest of the curve.
         top = min(max(losses), max(bars.values(), default=max(losses)) + 0.7)
         axes[0].set_ylim(min([*losses, *bars.values()]) - 0.2, top + 0.1)
     axes[0].set_ylabel("held-out loss, nats per token")

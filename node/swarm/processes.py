@@ -1,7 +1,7 @@
-"""The swarm's children: started in sessions of their own, watched, and gone when the swarm is gone.
+"""Starts and supervises the swarm's child processes, and ensures that none outlives the swarm.
 
-Ctrl-C reaches the swarm alone, which passes it on; a swarm that is killed takes its children along (Linux: the kernel
-sends them SIGTERM); what a killed child leaves behind (its p2p daemon, its trainer) is adopted by the swarm and ended.
+Each child has its own session, so Ctrl-C reaches only the swarm, which forwards it. If the swarm is killed, Linux sends
+the children SIGTERM. If a child is killed, the swarm adopts and ends its p2p daemon and its trainer.
 """
 
 from __future__ import annotations
@@ -38,9 +38,13 @@ def child_environment(threads: int) -> dict[str, str]:
 
 
 class Child:
-    """One child process with its folder: follows ``events.jsonl`` there and keeps its output in ``output.log``.
+    """A child process, whose output goes to ``output.log`` and whose ``events.jsonl`` is followed.
 
-    arguments: what follows ``python -m``.
+    Args:
+        name: The name to display.
+        folder: The folder of both files.
+        arguments: The command line after ``python -m``.
+        env: The environment.
     """
 
     def __init__(self, name: str, folder: Path, arguments: Sequence[str], env: Mapping[str, str]) -> None:
@@ -58,7 +62,7 @@ class Child:
 
         with open(self.output, "ab") as output:
             self.process = subprocess.Popen(
-                [sys.executable, "-P", "-m", *arguments],  # no module of the folder in which the user happens to be
+                [sys.executable, "-P", "-m", *arguments],  # -P keeps the current folder off the import path.
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
@@ -69,20 +73,20 @@ class Child:
 
     @property
     def code(self) -> int | None:
-        """Exit code; negative for a signal; None while it runs."""
+        """The exit code, which is negative for a signal, or None while the process runs."""
         return self.process.poll()
 
     def events(self) -> list[Event]:
         return self.tail.poll()
 
     def ask(self, number: int) -> None:
-        """Send it a signal; nothing happens when it has ended."""
+        """Send a signal to the process, unless it has exited."""
         if self.code is None:
             with contextlib.suppress(ProcessLookupError):
                 self.process.send_signal(number)
 
     def last_words(self) -> str:
-        """The last line of its output that says something: the reason, when it ended badly."""
+        """Return the last error message in the output, or else the last non-empty line."""
         try:
             lines = self.output.read_text("utf-8", "replace").splitlines()
         except OSError:
@@ -93,10 +97,7 @@ class Child:
 
 
 class Interrupts:
-    """Ctrl-C, SIGTERM and a closed terminal as something to wait for, instead of an exception anywhere.
-
-    Main thread only.
-    """
+    """Turns Ctrl-C, SIGTERM and SIGHUP into something to wait for, instead of exceptions. Main thread only."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -121,13 +122,13 @@ class Interrupts:
             os.write(self._write, b"!")
 
     def wait(self, seconds: float) -> bool:
-        """Wait, at most so long; True when an interrupt has come, now or before."""
+        """Wait up to ``seconds`` for an interrupt, and return whether any has arrived so far."""
         if not self.count:
             select.select([self._read], [], [], max(0.0, seconds))
         return bool(self.count)
 
     def wait_more(self, seconds: float) -> bool:
-        """Like :meth:`wait` for one more interrupt than have come so far."""
+        """Wait up to ``seconds`` for a further interrupt, and return whether one arrived."""
         seen = self.count
         while select.select([self._read], [], [], 0)[0]:
             os.read(self._read, 64)
@@ -167,10 +168,9 @@ class Family:
         number: int = signal.SIGINT,
         patience: float = PATIENCE,
     ) -> None:
-        """Ask these children to end, and kill who has not after ``patience`` seconds.
+        """Signal the named children, and kill those that still run after ``patience`` seconds or another Ctrl-C.
 
-        number: SIGINT (as Ctrl-C in their own terminal, code 130) or SIGTERM (as a service manager, code 0). Another
-        Ctrl-C here meanwhile shortens the patience to nothing.
+        ``number`` is SIGINT, after which a node exits with code 130, or SIGTERM, after which it exits with code 0.
         """
         chosen = [self.children[name] for name in names]
         for child in chosen:
@@ -185,12 +185,12 @@ class Family:
                 child.process.wait()
 
     def kill(self) -> None:
-        """End every child and everything they started, at once. Bounded."""
+        """Kill all children and their descendants immediately."""
         for child in self.children.values():
             if child.code is None:
                 kill_tree(child.process.pid)
                 child.process.wait()
-        # What killed children left behind was adopted by us; it may have children itself.
+        # We have adopted the orphans of killed children, and they may have children of their own.
         for _ in range(20):
             rest = descendants(os.getpid()) - self._strangers
             for pid in rest:
@@ -212,7 +212,7 @@ class Family:
 
 
 def parents() -> dict[int, int]:
-    """Process id to parent id of every process that can be seen; empty where there is no /proc."""
+    """Map each visible process id to its parent's id. The result is empty without /proc."""
     found: dict[int, int] = {}
     try:
         entries = os.listdir("/proc")
@@ -230,7 +230,7 @@ def parents() -> dict[int, int]:
 
 
 def descendants(pid: int) -> set[int]:
-    """Children of ``pid``, their children and so on, zombies included."""
+    """Return the ids of all descendants of ``pid``, including zombies."""
     children: dict[int, list[int]] = {}
     for child, parent in parents().items():
         children.setdefault(parent, []).append(child)

@@ -1,4 +1,4 @@
-"""The JSON report of a swarm, and its summary for people."""
+"""Builds the JSON report of a swarm and its text summary."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .table import exit_text, human_count, human_time
 
 
 def percentile(values: Sequence[float], share: float) -> float | None:
-    """The value that ``share`` (0 … 1) of ``values`` do not exceed, interpolated; None of nothing."""
+    """Return the interpolated quantile ``share`` (0 to 1) of ``values``, or None if there are none."""
     if not values:
         return None
     ordered = sorted(values)
@@ -46,10 +46,10 @@ def build_report(
     files: Mapping[str, str] | None = None,
     interrupted: bool = False,
 ) -> dict[str, Any]:
-    """Everything that is known of a swarm when it has ended.
+    """Return the report of a swarm that has ended.
 
-    ``val_loss`` goes by outer steps taken, ``rosters`` by round number. ``digests_equal`` is true when at
-    every round all digests that the nodes logged themselves are equal, and false when there were none to compare.
+    ``val_loss`` is indexed by outer step and ``rosters`` by round. ``digests_equal`` is true if the digests that the
+    nodes logged agree in every round, and false if there were none.
     """
     commits = [ledger.commits[number] for number in sorted(ledger.commits)]
     stepping = [commit for commit in commits if commit.outer_step > 0 and commit.tokens > 0]
@@ -107,7 +107,7 @@ def write_json(path: Path, value: Any) -> None:
 
 
 def summary(report: Mapping[str, Any]) -> list[str]:
-    """The report in a few plain lines."""
+    """Summarise the report in a few lines."""
     bars = ", ".join(f"{name} {value:.2f}" for name, value in report["ngram"].items())
     loss = report["final_val_loss"]
     first = report["val_loss"][0][1] if report["val_loss"] else None
@@ -121,7 +121,7 @@ def summary(report: Mapping[str, Any]) -> list[str]:
         f"held-out loss {first:.3f}"
         + (f" -> {loss:.3f}" if len(report["val_loss"]) > 1 else ", scored once,")
         + " nats per token"
-        + (f"   (tables: {bars})" if bars else "")
+        + (f"   (baselines: {bars})" if bars else "")
         if loss is not None and first is not None
         else "held-out loss: none was measured",
     ]
@@ -150,11 +150,11 @@ def summary(report: Mapping[str, Any]) -> list[str]:
             )
         )
     if report["lone_commits"]:
-        lines.append(f"commits of one node alone: {len(report['lone_commits'])}")
+        lines.append(f"single-peer commits: {len(report['lone_commits'])}")
     if report["void_rosters"]:
-        lines.append(f"rounds that ended without a result: {len(report['void_rosters'])}")
+        lines.append(f"aborted rounds: {len(report['void_rosters'])}")
     expected = (0, None, 130) if report["interrupted"] else (0, None)
     bad = {name: code for name, code in report["exit_codes"].items() if code not in expected}
     if bad:
-        lines.append("ended badly: " + ", ".join(f"{name} ({exit_text(code)})" for name, code in bad.items()))
+        lines.append("failed processes: " + ", ".join(f"{name} ({exit_text(code)})" for name, code in bad.items()))
     return lines

@@ -1,4 +1,4 @@
-"""What a swarm leaves behind besides its report: the picture, the final checkpoint, a sample of its text."""
+"""Writes a swarm's plot, its final checkpoint and a sample of generated text."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SAMPLE_PATIENCE = 60.0
 
 
 def draw(curve: list[Evaluation], bars: Mapping[str, float], title: str, path: Path, *, alone: bool) -> bool:
-    """Write the plot; False when there is nothing to plot."""
+    """Write the plot. Return False if there is nothing to plot."""
     if not curve:
         return False
     from .plot import plot_loss
@@ -27,7 +27,7 @@ def draw(curve: list[Evaluation], bars: Mapping[str, float], title: str, path: P
 
 
 def export_checkpoint(out: Path, manifest: Manifest) -> Path | None:
-    """Copy the newest exported checkpoint of any process of the swarm to ``out/checkpoint``; its path there."""
+    """Copy the newest export of any of the swarm's processes to ``out/checkpoint``, and return its path."""
     newest: tuple[int, Path] | None = None
     for meta in sorted(out.rglob("step-*.json")):
         tensors = meta.with_suffix(".safetensors")
@@ -50,7 +50,7 @@ def export_checkpoint(out: Path, manifest: Manifest) -> Path | None:
 def write_sample(
     family: Family, interrupts: Interrupts, checkpoint: Path, out: Path, device: str, *, has_tokenizer: bool = False
 ) -> Path | None:
-    """Let ``atoll generate`` continue a few words with the checkpoint; None when it did not work out."""
+    """Generate text from the checkpoint with ``atoll generate``. Return the file, or None on failure."""
     folder = out / "sample"
     prompt, length = ("The", "48") if has_tokenizer else (SAMPLE_PROMPT, "600")
     arguments = ["atoll", "generate", str(checkpoint), "--prompt", prompt, "--length", length, "--json"]

@@ -1,4 +1,4 @@
-"""The swarm as people see it: a live table on a terminal, a line now and then elsewhere."""
+"""Displays a running swarm as a live table on a terminal, and as periodic lines elsewhere."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ STATE_STYLES = {
 
 @dataclass(frozen=True)
 class Header:
-    """What stands around the table."""
+    """The information shown above and below the table."""
 
     title: str
     address: str
@@ -38,15 +38,15 @@ class Header:
     """Outer steps of the whole run."""
     started: float
     deadline: float
-    """Both in seconds on the clock that :func:`render` is given ``now`` from."""
+    """The expected end. Like ``started``, it is in seconds on the clock of :func:`render`'s ``now``."""
     bars: Mapping[str, float] = field(default_factory=dict)
-    """Name of an n-gram table to its score, nats per token."""
+    """The loss of each n-gram baseline in nats per token, by name."""
     trained_since: float | None = None
-    """When the first round began, for the estimate of the time left …"""
+    """The time at which training began, used to estimate the remaining time."""
     stepped: float | None = None
-    """… and when the last outer step was taken."""
+    """The time of the latest outer step."""
     join: str = ""
-    """The command that adds a node by hand; the address itself when empty. Short enough to stay on one line."""
+    """The one-line command that starts an extra node. If it is empty, the address is shown."""
 
 
 def human_count(count: float) -> str:
@@ -65,7 +65,7 @@ def human_time(seconds: float) -> str:
 
 
 def exit_text(code: int) -> str:
-    """An exit code as people say it."""
+    """Format an exit code, such as ``exit 3`` or ``SIGKILL``."""
     if code >= 0:
         return f"exit {code}"
     import signal
@@ -77,7 +77,7 @@ def exit_text(code: int) -> str:
 
 
 def remaining(ledger: Ledger, header: Header, now: float) -> float | None:
-    """Seconds to the last round at the pace so far; None before the first outer step."""
+    """Estimate the seconds until the last round from the pace so far. None before the first outer step."""
     done = ledger.outer_step
     if header.trained_since is None or header.stepped is None or done < 1 or header.rounds <= done:
         return 0.0 if header.rounds <= done and done else None
@@ -86,16 +86,16 @@ def remaining(ledger: Ledger, header: Header, now: float) -> float | None:
 
 
 def few(ledger: Ledger) -> list[str]:
-    """What is to be said while too few take part: a run below its quorum, a last commit of one peer alone."""
+    """Return warnings about too few participants: a missing quorum, or a latest commit by a single peer."""
     said = [row.missing for row in ledger.rows.values() if row.missing and row.exit_code is None]
     parts = [f"below its quorum: {said[0]}"] if said else []
     if ledger.commits and ledger.commits[max(ledger.commits)].lone:
-        parts.append("the last commit is of one peer alone")
+        parts.append("the last commit was made by a single peer")
     return parts
 
 
 def render(ledger: Ledger, header: Header, now: float) -> RenderableType:
-    """The live view: title, one row a node, the swarm's loss against the bars, time, address."""
+    """Render the live view: the title, one row per node, the loss beside the baselines, and the join command."""
     nodes = Columns(partial(_nodes, ledger), tuple(COLUMNS), NARROW)
     return Group(_title(ledger, header, now), nodes, *_loss(ledger, header), _foot(header))
 
@@ -106,10 +106,10 @@ def _title(ledger: Ledger, header: Header, now: float) -> Text:
         f"outer step {ledger.outer_step}/{header.rounds}",
         f"{human_count(ledger.tokens)} tokens",
         f"elapsed {human_time(now - header.started)}",
-        f"left about {human_time(left)}" if left is not None else "left …",
+        f"about {human_time(left)} left" if left is not None else "estimating the time left",
     ]
     if ledger.voids:
-        parts.append(f"{len(ledger.voids)} void")
+        parts.append(f"{len(ledger.voids)} aborted")
     parts += few(ledger)
     return Text.assemble((header.title, "bold"), "  ", "  ·  ".join(parts))
 
@@ -119,11 +119,11 @@ COLUMNS = {
     "tokens/s": "right", "out": "right", "in": "right", "digest": "left",
 }  # fmt: skip
 NARROW = ("peer", "in", "steps since", "out")
-"""Columns that a narrow terminal does without, in this order."""
+"""The columns that are dropped on a narrow terminal, in order."""
 
 
 def _nodes(ledger: Ledger, columns: Sequence[str]) -> Table:
-    """One row a node."""
+    """Build the table with one row per node."""
     table = Table(box=None, pad_edge=False, header_style="dim", expand=False)
     for name in columns:
         table.add_column(name, justify=COLUMNS[name], no_wrap=True)  # type: ignore[arg-type]
@@ -161,7 +161,7 @@ def _cells(row: NodeRow) -> list[RenderableType]:
 
 
 def short_peer(peer: str) -> str:
-    """The end of a peer id: its beginning is the same for all."""
+    """Abbreviate a peer id to its end, because all begin alike."""
     return f"…{peer[-6:]}" if peer else ""
 
 
@@ -188,7 +188,7 @@ def _foot(header: Header) -> Text:
 
 
 def line(ledger: Ledger, header: Header, now: float) -> str:
-    """The same in one plain line, for logs."""
+    """Summarise the swarm in one line, for output that is not a terminal."""
     curve = ledger.curve()
     alive = [r for r in ledger.rows.values() if r.source.startswith("node") and r.exit_code is None]
     losses = [row.loss for row in alive if row.loss is not None]
@@ -205,5 +205,5 @@ def line(ledger: Ledger, header: Header, now: float) -> str:
         f"sent {human_bytes(sum(row.sent.total for row in ledger.rows.values()))}",
     ]
     if left is not None:
-        parts.append(f"left about {human_time(left)}")
+        parts.append(f"about {human_time(left)} left")
     return "  ".join([*parts, *few(ledger)])

@@ -25,7 +25,8 @@ from atoll.node.monitor.console import (
     describe_progress,
     describe_use,
 )
-from atoll.node.monitor.status import BEGINS, CROWDED, Snapshot, _local_lines, render
+from atoll.node.monitor.run_client import Snapshot
+from atoll.node.monitor.status import BEGINS, CROWDED, _local_lines, render
 from atoll.protocol.base.event_log import missing
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.anchor import Anchor
@@ -89,28 +90,30 @@ def test_events_with_missing_fields_can_be_described(kind: str) -> None:
 
 
 def test_steps_in_vain_are_shown_where_there_are_any() -> None:
-    assert "100 tokens/s, 7 steps in vain, out" in describe_progress({"tokens_per_s": 100, "skipped": 7})
-    assert "in vain" not in describe_progress({"tokens_per_s": 100, "skipped": 0})
+    assert "100 tokens/s, 7 steps skipped (gradient not finite), out" in describe_progress(
+        {"tokens_per_s": 100, "skipped": 7}
+    )
+    assert "skipped" not in describe_progress({"tokens_per_s": 100, "skipped": 0})
 
 
 def test_what_a_trainers_time_went_into() -> None:
     text = describe_use({"event": "progress", "trained": 60.0, "held": 30.0, "waited": 10.0})
-    assert text == "of 100 s 60 % inner steps, 30 % kept by rounds, 10 % without samples"
+    assert text == "of 100 s: 60 % training, 30 % paused for rounds, 10 % without samples"
 
 
 def test_what_to_open_is_said_to_who_cannot_be_reached() -> None:
     event = {"event": "reachable", "reachable": False, "ports": [41733], "seen": ["203.0.113.7"], "answers": 3}
     text = str(describe(event))
-    assert "3 tried it in vain, at 203.0.113.7, TCP port 41733" in text
+    assert "3 tried and failed at 203.0.113.7, TCP port 41733" in text
     assert "forward it in the router" in text
-    assert "in vain" not in str(describe(event | {"reachable": True}))
+    assert "failed" not in str(describe(event | {"reachable": True}))
 
 
 def test_a_lone_commit_is_said_to_be_one() -> None:
     event = {"event": "commit", "round": 3, "outer_step": 2, "members": [PEER], "seconds": 0.5, "lone": True}
     for took_part in (True, False):
         text = str(describe(event | {"took_part": took_part}))
-        assert "alone, nobody else took part: that weighs nothing" in text
+        assert "alone, nobody else took part: such commits are discarded" in text
     assert "alone" not in str(describe(event | {"lone": False}))
     assert "alone" in str(describe(event | {"averaged": False}))
 
@@ -134,16 +137,16 @@ def test_a_nodes_progress_says_so_as_long_as_it_is_true() -> None:
         return out.getvalue()
 
     lone = {"event": "commit", "round": 3, "outer_step": 2, "members": [PEER], "lone": True}
-    assert "alone" not in said()
+    assert "single peer" not in said()
     assert str(MISSING["reason"]) not in said()
     echo(MISSING)
     assert said().endswith(f"peers; {missing(1, 2)}\n")
     echo({"event": "state", "state": "training"})
     assert str(MISSING["reason"]) not in said()
     echo(lone)
-    assert said().endswith("peers; the last commit is of one peer alone\n")
+    assert said().endswith("peers; the last commit was made by a single peer\n")
     echo(lone | {"members": [PEER, OTHER], "lone": False})
-    assert "alone" not in said()
+    assert "single peer" not in said()
 
 
 def test_the_state_folder_says_both() -> None:
@@ -163,12 +166,12 @@ def test_what_going_over_to_another_chain_has_cost() -> None:
         "lost_tokens": 300,
     }
     assert describe(event) == (
-        "outer step 7: went over to the others' chain; lost: 2 commits that the others do not have, with 5,120 tokens "
-        "of this node's and 300 tokens that this node had not brought yet"
+        "outer step 7: switched to the others' chain; lost: 2 commits that the others do not have, with 5,120 of this "
+        "node's tokens and 300 tokens that this node had not contributed yet"
     )
     assert "2 or more commits" in str(describe(event | {"lost_more": True}))
     plain = {"event": "resync", "round": 9, "outer_step": 7}
-    assert describe(plain, 24) == "outer step 7/24: went over to the others' head"
+    assert describe(plain, 24) == "outer step 7/24: switched to the others' head"
     assert str(describe(plain | {"lost_more": True})).endswith("chain; lost: commits that the others do not have")
     assert describe(plain | {"left_round": 0}, 24) == "outer step 7/24: fetched the state of the others"
 
@@ -346,20 +349,20 @@ def test_status_says_that_more_peers_train_than_the_run_is_made_for() -> None:
         shown, records=(*shown.records, msgspec.structs.replace(shown.records[0], peer="other")), capacity=1
     )
     text, found = told(shown)
-    assert f"2 peers train in a run for 1: {CROWDED}" in text
+    assert f"2 peers train in a run sized for 1: {CROWDED}" in text
     assert found["capacity"] == 1
     for other in (replace(shown, capacity=2), replace(shown, capacity=None), replace(shown, over=True)):
         assert CROWDED not in told(other)[0]
 
 
 def test_status_says_that_the_head_is_of_one_peer_alone() -> None:
-    for lone, words in ((1, "the last commit is"), (3, "the last 3 commits are")):
+    for lone, words in ((1, "the last commit was"), (3, "the last 3 commits were")):
         text, found = told(replace(snapshot(), quorum=1, lone=lone))
-        assert f"{words} of one peer alone: {ALONE}" in text
+        assert f"{words} made by a single peer: {ALONE}" in text
         assert found["lone_commits"] == lone
     for unknown in (0, None):
         text, found = told(replace(snapshot(), quorum=1, lone=unknown))
-        assert "alone" not in text
+        assert "single peer" not in text
         assert found["lone_commits"] is unknown
 
 

@@ -68,7 +68,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_reasons_in_one_line() -> None:
-    assert in_words(REFUSED) == ("no peer of the run answers yet, trying on: /ip4/127.0.0.1/tcp/9: connection refused")
+    assert in_words(REFUSED) == "no peer of the run answers yet, still trying: /ip4/127.0.0.1/tcp/9: connection refused"
 
 
 NEWER = STREAMS + 1

@@ -84,7 +84,10 @@ def test_table_shows_what_the_issue_asks_for() -> None:
 
 def test_it_says_while_too_few_take_part() -> None:
     ledger = filled()
-    lone, few = "the last commit is of one peer alone", "below its quorum: 1 of 2 peers that a round needs are here"
+    lone, few = (
+        "the last commit was made by a single peer",
+        "below its quorum: 1 of 2 peers that a round needs are here",
+    )
 
     def said() -> tuple[bool, bool]:
         plain, table = line(ledger, HEADER, 60.0), shown(ledger, width=250)
