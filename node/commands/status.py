@@ -73,7 +73,9 @@ def status(
     if max_age is not None:
         if state is None:
             raise UsageError("--max-age needs --state DIR, the state folder of the node to check")
-        return status_module.check_health(state, max_age, as_json=json)
+        from atoll.node.monitor.health import check_health
+
+        return check_health(state, max_age, as_json=json)
     given = {name: ctx.get_parameter_source(name) for name in ("address", "state")}
     if given["address"] is not given["state"] and getattr(given["state"], "name", "") == "COMMANDLINE":
         address = None  # which a container has in its environment

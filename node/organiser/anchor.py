@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from atoll.node.monitor.status import RunClient, Snapshot
+from atoll.node.monitor.run_client import RunClient, Snapshot
 from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError, UsageError
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.anchor import Anchor, newer, next_number, open_anchor, seal_anchor

@@ -198,6 +198,10 @@ NAMES: dict[str, dict[str, str]] = {
         ),
         "node.commands.arguments",
     ),
+    "node.status": {
+        **dict.fromkeys(("LIVE", "ASKED", "PATIENCE"), "node.monitor.run_client"),
+        "check_health": "node.monitor.health",
+    },
     "node.session": {"manifest_of": "protocol.sync.server"},
     "protocol.fragments": {"Accounts": "protocol.averaging.accounts", "early": "protocol.averaging.accounts"},
     "protocol.simlink": dict.fromkeys(("Nic", "Pipe", "SimStream", "Wire", "WireObserver"), "protocol.sim.stream"),

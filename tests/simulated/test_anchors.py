@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from atoll.node.monitor.status import Snapshot
+from atoll.node.monitor.run_client import Snapshot
 from atoll.node.organiser.anchor import Found, find
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.network import SimTransport

@@ -8,8 +8,8 @@ from typing import Any, cast
 import pytest
 
 from atoll.node.models.config import to_toml
+from atoll.node.monitor.run_client import RunClient
 from atoll.node.monitor.solo_commits import AGAIN, LoneCommits
-from atoll.node.monitor.status import RunClient
 from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.network import SimTransport

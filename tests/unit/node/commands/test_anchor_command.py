@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from atoll.node.monitor.status import Snapshot
+from atoll.node.monitor.run_client import Snapshot
 from atoll.node.organiser.anchor import Found, bring, find
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.rules.manifest import Manifest
