@@ -111,14 +111,22 @@ class GlobalState:
                 self._hashes[2 * i] = self._hashes[2 * i + 1] = None
 
     def step(
-        self, index: int, mean: Floats, *, lr: float, mu: float, kind: str = "nesterov", phase: int = 0, period: int = 1
-    ) -> None:
+        self, index: int, mean: Floats, *, lr: float, mu: float, kind: str = "nesterov", phase: int = 0,
+        period: int = 1, buffers: int = 0,
+    ) -> None:  # fmt: skip
         """Apply the outer step to one chunk. The caller must already have validated all chunks of the commit.
 
-        Several threads may step different chunks at the same time.
+        The last ``buffers`` elements of the model take the step of ``sgd`` with a learning rate of 1 instead, which
+        sets them to the peers' average and leaves their momentum at zero. Several threads may step different chunks at
+        the same time.
         """
         span = self.layout.span(index)
-        outer_step(self.params[span], self.momentum[span], mean, lr, mu, kind, phase=phase, period=period)
+        params, momentum = self.params[span], self.momentum[span]
+        cut = max(self.layout.parameters - buffers - span.start, 0)
+        if cut > 0:
+            outer_step(params[:cut], momentum[:cut], mean[:cut], lr, mu, kind, phase=phase, period=period)
+        if cut < len(params):
+            outer_step(params[cut:], momentum[cut:], mean[cut:], 1.0, 0.0, "sgd")
         self._hashes[2 * index] = self._hashes[2 * index + 1] = None
 
     @property

@@ -15,6 +15,8 @@ By = Literal["steps", "tokens", "time"]
 
 MOMENT = 1e-3
 """The shortest wait, in seconds, that is predicted while tokens are still missing."""
+PAUSED = 1e9
+"""The ``eta`` of a peer whose training is paused. It counts towards the quorum, but no round waits for its steps."""
 
 
 class Done(Protocol):
@@ -109,7 +111,10 @@ class Schedule:
 
         ``trainers`` holds the reports of the live peers that have samples or uncommitted tokens.
         """
-        needed = max(1, min(self.quorum, len(trainers)))
+        running = [told for told in trainers if told.ready or told.eta < PAUSED]
+        if not running:
+            return math.inf
+        needed = min(self.quorum, len(running))
         ready = sorted([0.0 if told.ready else told.eta or math.inf for told in trainers])[needed - 1]
         if self.by == "steps" or outer_step >= self.regular:
             return ready
@@ -118,14 +123,14 @@ class Schedule:
         if self.by == "time":
             # A coordinator that has just joined relies on the other peers' timers.
             return max(bringing, 0.0 if ready == 0 else self.seconds - elapsed, 0.0)
-        if all(told.tokens and (not told.leased or told.tokens >= self.cap) for told in trainers):
-            return 0.0  # Every peer has reached the cap or has run out of samples.
+        if all(told.tokens and (not told.leased or told.tokens >= self.cap) for told in running):
+            return 0.0  # Every running peer has reached the cap or has run out of samples.
         missing = self.tokens(outer_step) - sum(min(told.tokens, self.cap) for told in trainers)
         if missing <= 0:
             return bringing
         pace = sum(
             told.tokens / (told.steps * told.step_time)
-            for told in trainers if told.leased and told.steps and told.step_time
+            for told in running if told.leased and told.steps and told.step_time
         )  # fmt: skip
         # Missing tokens always mean a wait, however fast a peer claims to be.
         return max(bringing, missing / pace if pace else math.inf, MOMENT)

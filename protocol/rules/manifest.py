@@ -153,6 +153,7 @@ OPTIONAL: Mapping[tuple[str, str], Any] = MappingProxyType(
         ("codec", "kept"): 0,
         ("state", "embeddings"): (),
         ("state", "columns"): (),
+        ("state", "buffers"): 0,
     }
 )
 """Fields that are omitted from the file and the canonical form if they have these default values."""
@@ -234,6 +235,8 @@ class Manifest(Section):
                 'round.merge = "eager" previews the outer step of "nesterov" or "sgd", which outer.optimizer = '
                 '"delayed-nesterov" does not take; use round.merge = "carry"'
             )
+        if self.state.buffers and self.protocol < 2:
+            raise ValueError(f"state.buffers needs protocol = 2, found protocol = {self.protocol}")
         check_rank(self)
         check_fragments(self)
         check_tensors(self)
@@ -329,6 +332,8 @@ class Manifest(Section):
             **sections: Values for the typed tables, such as ``round`` and ``outer``.
         """
         raw: dict[str, Any] = {"protocol": PROTOCOL, "name": name}
+        if sections.get("state", {}).get("buffers"):
+            raw["protocol"] = NEWEST_PROTOCOL
         raw |= {"model": model or {}, "data": data or {}, "inner": inner or {}}
         for section, values in cls.SUGGESTED.items():
             raw[section] = {**values, **sections.pop(section, {})}

@@ -476,6 +476,11 @@ class StateSection(Section):
     columns: Columns = Field(
         default=(), max_length=MAX_TENSORS, description='columns of each tensor; empty unless the codec is "lowrank"'
     )
+    buffers: int = Field(
+        default=0, ge=0, le=2**40,
+        description="elements at the end of the flattened model, such as BatchNorm statistics, that are averaged "
+        "without the outer optimizer and without error feedback",
+    )  # fmt: skip
     theta0: str = Field(pattern=_DIGEST, description="digest of the initial state, in hex")
     checkpoint_every: int = Field(ge=1, le=10**6, description="outer steps between checkpoints")
 
@@ -489,6 +494,8 @@ class StateSection(Section):
                 f"parameters = {self.parameters} makes {chunks} chunks of {self.chunk}, and {MAX_CHUNKS} are allowed; "
                 "use larger chunks"
             )
+        if self.buffers >= self.parameters:
+            raise ValueError(f"buffers = {self.buffers} leaves nothing to train of parameters = {self.parameters}")
         size = sum(sum(layer) for layer in self.layers)
         if self.layers and size != self.parameters:
             raise ValueError(f"layers add up to {size} elements, but parameters = {self.parameters}")

@@ -1,7 +1,41 @@
-"""atoll: peer-to-peer training of neural networks on unreliable machines that join and leave."""
+"""atoll: peer-to-peer training of neural networks on unreliable machines that join and leave.
+
+:func:`create_run` and :func:`join` train your own PyTorch model in your own loop; see docs/python-api.md. The names of
+that API are imported on first use, so ``import atoll`` does not load PyTorch.
+"""
 
 from . import _moved
 
+TYPE_CHECKING = False  # Type checkers treat this name as true, and the command line starts without importing typing.
+if TYPE_CHECKING:
+    from .node.api.create import create_run
+    from .node.api.run import Commit, Run, join
+    from .node.api.trainer import TrainerCallback
+    from .protocol.base.errors import AtollError
+
 __version__ = "0.1.0"
+__all__ = ["AtollError", "Commit", "Run", "TrainerCallback", "create_run", "join"]
+
+_EXPORTS = {
+    "AtollError": "protocol.base.errors",
+    "Commit": "node.api.run",
+    "Run": "node.api.run",
+    "TrainerCallback": "node.api.trainer",
+    "create_run": "node.api.create",
+    "join": "node.api.run",
+}
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        if name not in _EXPORTS:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from importlib import import_module
+
+        return getattr(import_module(f"{__name__}.{_EXPORTS[name]}"), name)
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *_EXPORTS})
+
 
 _moved.install()

@@ -1,0 +1,145 @@
+""":func:`create_run`, which writes and signs the manifest of a run for a user's own model."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+import torch
+from safetensors.torch import save_file
+
+from atoll.node.models import files
+from atoll.node.models.config import read_model_table, to_toml
+from atoll.node.models.hub import cache_home, check_space
+from atoll.node.models.module import INVENTORY_FILE, Inventory
+from atoll.node.organiser.manifest_draft import complete, verify
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import NonFinite, StateError, UsageError
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.files import files_beside
+from atoll.protocol.wire.identity import load_or_create_identity
+
+from .tensors import ModuleTensors
+from .world import World
+
+ASSUMED_BATCH = 32
+"""The samples per step by which first leases are sized if the organiser gives no batch size."""
+LARGEST_BATCH = 1 << 16
+"""The samples per step for which the weight cap and the largest lease then leave room."""
+TABLES = ("round", "outer", "codec", "state", "access")
+
+
+def create_run(
+    model: torch.nn.Module,
+    path: str | os.PathLike[str] = "run.toml",
+    *,
+    key: str | os.PathLike[str] = "owner.key",
+    name: str | None = None,
+    inner_steps: int = 50,
+    rounds: int = 60,
+    batch_size: int | None = None,
+    quorum: int = 2,
+    codec: Literal["float32", "float16", "int8", "int4", "sparse", "lowrank"] = "int8",
+    fragments: int = 1,
+    overlap: int = 0,
+    settings: Mapping[str, Mapping[str, Any]] | None = None,
+    share_frozen: bool = True,
+    overwrite: bool = False,
+    distributed: bool = True,
+) -> Manifest:
+    """Write and sign the manifest of a new run that starts from the model's current weights, and return it.
+
+    The weights go into a folder beside the manifest, ``run.files`` for ``run.toml``. Start the run with
+    ``atoll bootstrap --manifest run.toml``, which serves them and prints the address for :func:`atoll.join`.
+
+    Args:
+        model: The module to train. It is not changed.
+        path: Where to write the manifest.
+        key: The owner's key file, which is created if it does not exist.
+        name: The run's name. The default is the name of the file.
+        inner_steps: The optimizer steps of a peer between two averages of the same weights.
+        rounds: The number of times that every weight is averaged.
+        batch_size: The typical samples in one step of one peer. It sizes the first leases of the sampler, and caps a
+            contribution's weight at that of eight rounds. Without it, the cap is practically off.
+        quorum: The number of peers that a round needs.
+        codec: How updates are compressed.
+        fragments: The number of parts of the model that are averaged in turn.
+        overlap: The steps that a peer may take while a round is running.
+        settings: Further manifest fields by table, such as ``{"outer": {"lr": 0.5}}``; see docs/manifest.md. They take
+            precedence over the arguments above.
+        share_frozen: Whether the run also distributes frozen parameters and other tensors that are not averaged. Turn
+            it off if every peer loads them by itself, as with a pretrained base model.
+        overwrite: Whether to replace a different manifest at ``path``.
+        distributed: Whether all ranks of an initialised ``torch.distributed`` call this function together. Rank 0
+            writes the files.
+
+    Raises:
+        AtollError: A setting is invalid, the model cannot be averaged, or a file cannot be written.
+    """
+    path, tensors, world = Path(path).expanduser(), ModuleTensors(model), World(distributed)
+    raw: dict[str, Any] = {
+        "name": name if name is not None else path.stem,
+        "data": {"source": "private"},
+        "inner": {"batch": ASSUMED_BATCH if batch_size is None else batch_size},
+        "round": {"inner_steps": inner_steps, "quorum": quorum, "fragments": fragments, "overlap": overlap},
+        "codec": {"name": codec},
+        "budget": {"rounds": rounds},
+    }
+    for table, values in (settings or {}).items():
+        if table not in TABLES or not isinstance(values, Mapping):
+            raise UsageError(f"settings maps the tables {', '.join(TABLES)} to their fields; {table!r} does not fit")
+        raw[table] = {**raw.get(table, {}), **values}
+    if batch_size is None and isinstance(steps := raw["round"]["inner_steps"], int) and steps > 0:
+        room = 4 * steps * LARGEST_BATCH
+        raw["round"] = {"weight_cap": room, "max_lease": room} | raw["round"]
+
+    inventory = tensors.inventory(check_values=True)
+    if not share_frozen:
+        aliases = {alias: first for alias, first in inventory.aliases.items() if first not in inventory.frozen}
+        masks = {name: shape for name, shape in tensors.inventory().buffers.items() if name in inventory.frozen}
+        inventory = msgspec.structs.replace(inventory, frozen=masks, aliases=aliases)
+    initial = {name: tensors.read_real(name).float() for name in inventory.averaged}
+    frozen = {name: tensors.read(name) for name in inventory.frozen}
+    for tensor, weights in initial.items():
+        if not weights.isfinite().all():
+            raise NonFinite(f"{tensor} contains NaN or infinite values; initialise the model before creating the run")
+
+    def write() -> str:
+        raw["model"] = {"source": "module", "name": tensors.class_name[:200], **_store(inventory, initial, frozen)}
+        return _sign(raw, path, Path(key).expanduser(), overwrite)
+
+    return Manifest.from_toml(world.on_leader(write, str))
+
+
+def _store(inventory: Inventory, initial: dict[str, torch.Tensor], frozen: dict[str, torch.Tensor]) -> dict[str, str]:
+    """Put the model's files into the local store, and return the hash fields of the ``[model]`` table."""
+    check_space(cache_home(), sum(t.nbytes for t in (*initial.values(), *frozen.values())), "the initial weights")
+    names = {"config_hash": INVENTORY_FILE, "initial_hash": files.INITIAL_FILE}
+    with files.cache_errors():
+        cache_home().mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=cache_home()) as folder:
+            Path(folder, INVENTORY_FILE).write_bytes(msgspec.json.encode(inventory))
+            save_file(initial, Path(folder, files.INITIAL_FILE))
+            if frozen:
+                save_file(frozen, Path(folder, files.SINGLE_WEIGHTS))
+                names["weights_hash"] = files.SINGLE_WEIGHTS
+            return {field: files.add_part({name: Path(folder, name)}) for field, name in names.items()}
+
+
+def _sign(raw: dict[str, Any], path: Path, key: Path, overwrite: bool) -> str:
+    """Complete, sign and write the manifest with its files, and return its text."""
+    unsigned = Manifest.from_dict(complete(raw))
+    verify(unsigned)
+    text = to_toml(unsigned.sign(load_or_create_identity(key)))
+    try:
+        if not overwrite and os.path.lexists(path) and path.read_bytes() != text.encode():
+            raise UsageError(f"{path} exists and describes another run; choose another path, or pass overwrite=True")
+        files.publish(list(read_model_table(unsigned.model).pins().values()), files_beside(path))
+        replace_file(path, text.encode(), durable=True)
+    except OSError as error:
+        raise StateError(f"cannot write {path}: {error.strerror or error}; choose another path") from None
+    return text

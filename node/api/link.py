@@ -1,0 +1,144 @@
+"""Starts, talks to and stops the peer process (:mod:`atoll.node.runtime.loop_peer`) from the user's process.
+
+Everything here blocks, and uses no thread, event loop or signal handler, so it works wherever the user's code runs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import select
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import weakref
+from collections.abc import Callable
+from typing import IO, Any, TypeVar
+
+from atoll.node.islands.loop_channel import Event, Failed, Proceed, Reply, ToPeer, Wanted, encode, to_loop
+from atoll.node.islands.process_island import error_named
+from atoll.node.islands.shared_memory import SharedMemory
+from atoll.protocol.base.errors import AtollError, ResourceError
+
+R = TypeVar("R", bound=Reply)
+
+LEAVE_TIMEOUT = 10.0
+"""Seconds in which the peer process saves its state and ends after SIGTERM."""
+FINISH_TIMEOUT = 120.0
+"""Seconds for which it may stay at the end of the run to pass on the last commit and write its checkpoint."""
+_FLAG = re.compile(r"(?<![\w-])--(state|listen|announce|timeout|name|client)\b")
+
+
+class PeerLink:
+    """The peer process and the connection to it. The process also ends when this object or its process goes away.
+
+    Args:
+        elements: The number of float32 values in the shared memory.
+        on_event: Receives the records of the peer's event log.
+    """
+
+    def __init__(self, elements: int, on_event: Callable[[dict[str, Any]], None]) -> None:
+        self.is_wanted = False
+        """Whether the peer has asked for an exchange, or has failed."""
+        self._on_event = on_event
+        self._number = 0
+        self._received = bytearray()
+        self._failure: AtollError | None = None
+        self.memory = SharedMemory.create(elements)
+        self._socket, theirs = socket.socketpair()
+        self._socket.settimeout(None)  # The user's code may have set a default timeout.
+        self._stderr = tempfile.TemporaryFile()  # noqa: SIM115
+        descriptors = theirs.fileno(), self.memory.fd
+        with theirs, contextlib.closing(self.memory):
+            # Its own session keeps Ctrl-C away from the peer process: the user's code decides whether to leave.
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-m", "atoll.node.runtime.loop_peer", *map(str, (*descriptors, os.getpid()))],
+                stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=self._stderr, pass_fds=descriptors,
+                start_new_session=True,
+            )  # fmt: skip
+        self._stop = weakref.finalize(self, _stop, os.getpid(), self._process, self._socket, self._stderr)
+        self._poll = select.poll()
+        self._poll.register(self._socket, select.POLLIN)
+
+    def poll(self) -> None:
+        """Handle the messages that have arrived, without waiting."""
+        while self._failure is None and (b"\n" in self._received or self._poll.poll(0)):
+            self._receive()
+
+    def ask(self, request: ToPeer, kind: type[R]) -> R:
+        """Send a request and wait for its reply. Raises :class:`AtollError` if the peer has failed."""
+        self._number = request.number = self._number + 1
+        with contextlib.suppress(ConnectionError):  # The reason is among the messages that are still unread.
+            self._socket.sendall(encode(request), getattr(socket, "MSG_NOSIGNAL", 0))
+        while self._failure is None:
+            reply = self._receive()
+            if isinstance(reply, kind) and reply.number == request.number:
+                return reply
+        raise self._failure
+
+    def close(self, *, is_finished: bool = False) -> None:
+        """Stop the peer process. At the end of the run, first give it time to pass on the last commit."""
+        try:
+            if is_finished and self._stop.alive:
+                with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+                    self._socket.shutdown(socket.SHUT_WR)
+                    self._process.wait(FINISH_TIMEOUT)
+        finally:
+            self._stop()
+
+    def _receive(self) -> Reply | None:
+        """Wait for one message and handle it. Return it if it is a reply."""
+        while (end := self._received.find(b"\n")) < 0:
+            try:
+                data = self._socket.recv(1 << 16)
+            except ConnectionError:
+                data = b""
+            if not data:
+                self._failure, self.is_wanted = self._cause_of_death(), True
+                return None
+            self._received += data
+        line = self._received[:end]
+        del self._received[: end + 1]
+        match message := to_loop.decode(line):
+            case Event():
+                self._on_event(message.record)
+            case Wanted():
+                self.is_wanted = True
+            case Failed():
+                # The peer's messages name command-line options, which are keyword arguments here.
+                self._failure, self.is_wanted = error_named(message.kind, _FLAG.sub(r"\1=", message.message)), True
+            case _:
+                self.is_wanted &= not isinstance(message, Proceed)
+                return message
+        return None
+
+    def _cause_of_death(self) -> ResourceError:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(LEAVE_TIMEOUT)
+        self._stderr.seek(max(self._stderr.seek(0, os.SEEK_END) - 2000, 0))
+        output = self._stderr.read().decode("utf-8", "replace").strip()
+        how = "was killed" if self._process.returncode == -signal.SIGKILL else "ended unexpectedly"
+        return ResourceError(
+            f"atoll's peer process {how}; join again with the same state folder to continue"
+            + (f". Its last output was:\n{output}" if output else "")
+        )
+
+
+def _stop(owner: int, process: subprocess.Popen[bytes], channel: socket.socket, stderr: IO[bytes]) -> None:
+    if os.getpid() != owner:
+        return  # This is a forked DataLoader worker.
+    try:
+        with contextlib.suppress(OSError):
+            channel.shutdown(socket.SHUT_RDWR)
+        process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(LEAVE_TIMEOUT)
+    finally:
+        if process.poll() is None:
+            os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+        channel.close()
+        stderr.close()

@@ -1,0 +1,80 @@
+"""Moves weights between a user's module and the memory that is shared with the peer process."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from pathlib import Path
+
+import torch
+
+from atoll.node.models.module import Inventory, is_variance, read_frozen
+from atoll.node.models.spec import Floats
+from atoll.protocol.base.errors import ConfigError
+
+from .tensors import ModuleTensors
+from .world import World
+
+
+class Weights:
+    """The averaged tensors of a module as one flat float32 vector. All ranks have to call the methods together.
+
+    Args:
+        tensors: The module's tensors.
+        inventory: The run's list of tensors, which fixes their order.
+        world: The ranks that hold the module.
+        shared: The vector that is shared with the peer process. Only the leader has one.
+    """
+
+    def __init__(self, tensors: ModuleTensors, inventory: Inventory, world: World, shared: Floats | None) -> None:
+        self._tensors, self._inventory, self._world = tensors, inventory, world
+        self._shared = torch.from_numpy(shared) if shared is not None else None
+        self._base: dict[str, torch.Tensor] = {}
+        """On the leader, what the module held after the last exchange, in the module's own types."""
+
+    def write_change(self) -> None:
+        """Write how the weights have changed since the last exchange into shared memory."""
+        self._tensors.reshard()
+        for name, shape, place in self._places():
+            now = self._tensors.read_real(name)
+            if now.shape != shape:
+                raise ConfigError(f"the shape of {name} has changed from {list(shape)} to {list(now.shape)}")
+            if place is not None:
+                place.copy_(now).sub_(self._base[name].float())
+                self._base[name] = now
+
+    def load(self, *, is_base: bool = True) -> None:
+        """Load the weights in shared memory into the module.
+
+        Args:
+            is_base: Whether later changes are measured from these weights.
+        """
+        self._tensors.reshard()
+        for name, shape, place in self._places():
+            values = self._world.broadcast(_empty(shape, torch.float32) if place is None else place)
+            if is_variance(name):
+                values = values.clamp(min=0)  # A lossy codec may have pushed a tiny variance below zero.
+            self._tensors.write(name, values)
+            if is_base and place is not None:
+                self._base[name] = values.to(self._tensors[name].dtype.to_real(), copy=True)
+
+    def load_frozen(self, path: str) -> None:
+        """Load the run's frozen tensors from a file on the leader's machine."""
+        stored: dict[str, torch.Tensor] = {}
+        self._world.on_leader(lambda: stored.update(read_frozen(Path(path), self._inventory)), type(None))
+        for name, shape in self._inventory.frozen.items():
+            own = self._tensors[name].dtype
+            # Ranks are assumed to agree on the types of their tensors, as DDP and FSDP2 require.
+            values = stored.pop(name).to(own) if self._world.is_leader else _empty(shape, own)
+            self._tensors.write(name, self._world.broadcast(values))
+
+    def _places(self) -> Iterator[tuple[str, tuple[int, ...], torch.Tensor | None]]:
+        start = 0
+        for name, shape in self._inventory.averaged.items():
+            stop = start + math.prod(shape)
+            yield name, shape, self._shared[start:stop].view(shape) if self._shared is not None else None
+            start = stop
+
+
+def _empty(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
+    return torch.empty(shape, dtype=dtype, device="cpu")

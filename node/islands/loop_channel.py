@@ -1,0 +1,135 @@
+"""The messages between a user's training loop and its peer process, as JSON lines on a socket.
+
+The loop sends one numbered request at a time and waits for the :class:`Reply` with that number. A new request cancels
+an unanswered one. Weights travel through shared memory, which belongs to the peer process from a request to its reply
+and to the loop otherwise. The loop also publishes its totals in that memory's counters after every step.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from atoll.node.models.module import Inventory
+
+MAX_LINE = 1 << 26
+"""The most bytes in one message."""
+
+
+class Request(msgspec.Struct, tag=True, kw_only=True):
+    """A message from the loop."""
+
+    number: int = 0
+
+
+class Open(Request):
+    """Connect to a run and check the model. The reply is :class:`Opened`. The fields are those of ``atoll.join``."""
+
+    inventory: Inventory
+    address: str
+    state: str
+    name: str | None
+    listen: tuple[str, ...]
+    announce: tuple[str, ...]
+    client: bool
+    seed: int | None
+    timeout: float
+    keep_every: float | None
+
+
+class Attach(Request):
+    """Wait until the peer has caught up with the run. The reply is :class:`Proceed` with the weights."""
+
+
+class Sync(Request):
+    """Hand over the steps since the last exchange, whose change of the weights is in shared memory."""
+
+    steps: int
+    """The loop's total steps."""
+    samples: int
+    """The loop's total samples."""
+    discard: bool = False
+    """Drop these steps instead, and send the weights back."""
+    proceed: bool = True
+    """Reply with :class:`Proceed` when the loop may take another step. Otherwise reply at once with :class:`Reply`."""
+
+
+class Draw(Request):
+    """Take leased sample units. The reply is :class:`Drawn`."""
+
+    count: int
+    wait: bool
+    """Whether to wait for a lease if there is none."""
+
+
+class ReadGlobal(Request):
+    """Put the global weights into shared memory."""
+
+
+class Reply(msgspec.Struct, tag=True, kw_only=True):
+    """The answer to the request with the same number."""
+
+    number: int = 0
+
+
+class Opened(Reply):
+    """The run has been found, and the model fits it."""
+
+    inventory: Inventory
+    frozen_file: str | None
+    manifest: str
+    """The manifest as TOML."""
+    peer: str
+
+
+class Proceed(Reply):
+    """The loop may continue."""
+
+    load: bool
+    """Whether shared memory holds new weights for the model."""
+    steps: int
+    """The number of steps after which the loop has to send the next :class:`Sync`."""
+    outer_step: int
+    finished: bool
+    generation: int
+    """The number of times that leases have been revoked."""
+    peers: dict[str, str]
+    rejected: bool
+    """Whether steps were dropped since the last :class:`Proceed` because their update was not finite."""
+
+
+class Drawn(Reply):
+    """Sample units as (start, count) pairs."""
+
+    spans: list[tuple[int, int]]
+    generation: int
+    finished: bool
+
+
+class Wanted(msgspec.Struct, tag=True):
+    """Asks the loop to send :class:`Sync` after its current step."""
+
+
+class Event(msgspec.Struct, tag=True):
+    """A record of the peer's event log."""
+
+    record: dict[str, Any]
+
+
+class Failed(msgspec.Struct, tag=True):
+    """The peer has stopped because of the error with this class name and message."""
+
+    kind: str
+    message: str
+
+
+ToPeer = Open | Attach | Sync | Draw | ReadGlobal
+ToLoop = Reply | Opened | Proceed | Drawn | Wanted | Event | Failed
+to_peer: msgspec.json.Decoder[ToPeer] = msgspec.json.Decoder(ToPeer)
+to_loop: msgspec.json.Decoder[ToLoop] = msgspec.json.Decoder(ToLoop)
+
+
+def encode(message: ToPeer | ToLoop) -> bytes:
+    """Return the line for a message."""
+    return msgspec.json.encode(message) + b"\n"

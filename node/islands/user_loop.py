@@ -1,0 +1,398 @@
+"""The :class:`Island` whose compute is a user's own training loop in another process.
+
+The loop may stop at any time and for any length of time, so the peer never depends on it. This island keeps the local
+weights itself. At an *exchange*, the loop hands over how its weights have changed since the previous exchange, the
+island adds that to the local weights, and the loop reloads them if a commit has changed them. A round waits briefly
+for an exchange and otherwise goes on with the weights of the last one. Steps that the loop has not handed over yet then
+count for a later round, so every step still counts exactly once.
+
+Because only changes cross over, the local weights stay in float32 and the rounding of a bfloat16 model never enters a
+pseudo-gradient.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import replace
+from typing import Annotated
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
+from atoll.protocol.codecs import MAX_MAGNITUDE
+from atoll.protocol.diloco.overlap import left, move
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.messages import Span
+
+from .loop_channel import Drawn, Proceed, Sync
+from .shared_memory import SharedMemory
+
+Floats = NDArray[np.float32]
+
+PAUSE_STEPS = 4
+"""A loop counts as paused after this many step times without a step, or half the failure timeout if that is longer."""
+SLOWEST_COPY = 100e6
+"""The bytes per second that a loop is assumed to reach at least when it hands over or loads its weights."""
+LONGEST_STEP = 3600.0
+"""The longest step time, in seconds, that a progress report can carry."""
+UNLIMITED = 1 << 53
+
+_Natural = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
+
+
+class _Saved(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The counters and unused leases that are saved with the local weights."""
+
+    steps: _Natural
+    tokens: _Natural
+    units: _Natural
+    spans: list[tuple[_Natural, _Natural]]
+
+
+class LoopIsland(Island):
+    """The peer's side of a user's training loop. A sample of the loop counts as one token.
+
+    A loop that draws no sample units uses up ``inner.batch`` of them per step, so that leases limit how far it can get
+    ahead of the run, as they do for any node.
+
+    Args:
+        manifest: The run's manifest.
+        memory: The memory that is shared with the loop.
+        on_wanted: Asks the loop for an exchange after its current step.
+    """
+
+    def __init__(self, manifest: Manifest, memory: SharedMemory, on_wanted: Callable[[], None]) -> None:
+        size = manifest.state.parameters
+        self.local = np.zeros(size, np.float32)
+        self.frozen = np.zeros(size, np.float32) if manifest.round.overlap else None
+        self._global = np.zeros(size, np.float32)
+        self._manifest, self._memory, self._on_wanted = manifest, memory, on_wanted
+        self._batch = max(int(manifest.inner.get("batch", 1)), 1)
+        self._patience = manifest.round.silence / 2
+        self._copy_time = 4 * size / SLOWEST_COPY
+        self._lock = asyncio.Lock()
+        """Held while the weights are read or written in a thread."""
+        self._changed = asyncio.Event()
+
+        # What ``local`` contains.
+        self._steps = self._tokens = self._units = 0
+        self._outer_step = 0
+        self._is_training = False
+        self._until: int | None = None
+        self._is_finished = False
+
+        self._spans: deque[Span] = deque()
+        self._leased = 0
+        self._drawn: int | None = None
+        """The units drawn since the last exchange, or None if the loop has never drawn any."""
+        self._generation = 0
+
+        # What is known about the loop.
+        self._seen_steps = self._seen_samples = 0
+        """The loop's totals at the last exchange."""
+        self._seen_outer_step = self._seen_generation = 0
+        self._replied_at = time.monotonic()
+        self._is_waiting = False
+        """Whether the loop is blocked in a request."""
+        self._is_stale = True
+        """Whether the model has to load ``local``."""
+        self._is_asked = self._is_held = self._is_gone = self._has_rejected = False
+        self._skipped = 0
+        self._head_step = -1
+        self._peers: dict[str, str] = {}
+
+    # --- the peer's side
+
+    @property
+    def is_paused(self) -> bool:
+        return not self._is_waiting and time.monotonic() >= self._pauses_at()
+
+    def progress(self) -> Progress:
+        totals = self._memory.read()
+        steps = tokens = 0
+        if self._can_absorb() and not self.is_paused:
+            steps, tokens = totals.steps - self._seen_steps, totals.tokens - self._seen_samples
+        used = min(steps * self._batch, self._leased) if self._drawn is None else 0
+        rate = totals.rate if not self.is_paused else 0.0
+        return Progress(
+            self._steps + steps, self._tokens + tokens, self._units + used, self._leased - used,
+            min(totals.step_time, LONGEST_STEP), totals.loss if np.isfinite(totals.loss) else None,
+            {"tokens_per_s": rate, "skipped": self._skipped},
+        )  # fmt: skip
+
+    def lease(self, spans: list[Span]) -> None:
+        self._spans.extend(span for span in spans if span.count)
+        self._leased += sum(span.count for span in spans)
+        self._changed.set()
+
+    def revoke(self) -> None:
+        self._spans.clear()
+        self._leased = 0
+        self._generation += 1
+        self._ask()
+
+    def keep(self) -> str:
+        spans = [(span.start, span.count) for span in self._spans]
+        return msgspec.json.encode(_Saved(self._steps, self._tokens, self._units, spans)).decode()
+
+    def restore(self, kept: str) -> None:
+        try:
+            saved = msgspec.json.decode(kept, type=_Saved)
+        except msgspec.MsgspecError as error:
+            raise ValueError(f"the saved counters are unreadable: {error}") from None
+        self._steps, self._tokens, self._units = saved.steps, saved.tokens, saved.units
+        self.lease([Span(start, count) for start, count in saved.spans])
+
+    async def freeze(self) -> Snapshot:
+        async with self._holding():
+            self._is_training, self._until = False, None
+            return self._counters()
+
+    async def snapshot(self, ahead: int, parts: Sequence[slice], until: int | None = None) -> Snapshot:
+        def copy() -> None:
+            assert self.frozen is not None
+            for part in parts:
+                self.frozen[part] = self.local[part]
+
+        async with self._holding():
+            began = time.monotonic()
+            await asyncio.to_thread(copy)
+            self._limit(self._steps, ahead, until)
+            return replace(self._counters(), stopped=time.monotonic() - began)
+
+    async def move(
+        self, runs: list[Run], *, spent: float, outer_step: int, of: Snapshot | None, until: int | None = None
+    ) -> Snapshot:
+        def shift() -> None:
+            assert self.frozen is not None
+            for run in runs:
+                move(self.local[run.start : run.stop], run.keep, self.frozen[run.start : run.stop])
+
+        async with self._holding():
+            began, before = time.monotonic(), self._counters()
+            await asyncio.to_thread(shift)
+            self._continue(True, spent, outer_step, of, None, until)
+            return replace(before, stopped=time.monotonic() - began)
+
+    async def resume(
+        self, *, reload: bool, spent: float, outer_step: int, of: Snapshot | None = None, ahead: int | None = None,
+        until: int | None = None,
+    ) -> None:  # fmt: skip
+        async with self._lock:
+            self._continue(reload, spent, outer_step, of, ahead, until)
+
+    async def close(self) -> None:
+        """Stop waiting for the loop, which has left."""
+        self._is_gone = True
+        self._changed.set()
+
+    async def set_head(self, outer_step: int, params: Floats) -> None:
+        """Record the global weights of a new head. The caller must not change ``params`` until this returns."""
+        async with self._lock:
+            await asyncio.to_thread(np.copyto, self._global, params)
+            self._head_step = outer_step
+            self._is_finished = outer_step >= self._manifest.outer_steps
+            self._ask()
+
+    def set_peers(self, peers: dict[str, str]) -> None:
+        """Record the names of the other training peers, by peer id."""
+        if peers != self._peers:
+            self._peers = peers
+            self._ask()
+
+    def _continue(
+        self, reload: bool, spent: float, outer_step: int, of: Snapshot | None, ahead: int | None, until: int | None
+    ) -> None:
+        before = self._steps
+        self._steps = left(self._steps, spent, of.steps if of is not None else None)
+        self._tokens = left(self._tokens, spent, of.tokens if of is not None else None)
+        self._units = left(self._units, spent, of.units if of is not None else None)
+        self._is_stale |= reload
+        self._is_training, self._outer_step = True, outer_step
+        self._limit(before, ahead, until)
+
+    def _limit(self, before: int, ahead: int | None, until: int | None) -> None:
+        """Set the step count at which the loop has to wait. ``until`` refers to a count that stood at ``before``."""
+        limits = [self._steps + ahead] if ahead is not None else []
+        limits += [until - (before - self._steps)] if until is not None else []
+        self._until = min(limits, default=None)
+        self._ask()
+
+    def _counters(self) -> Snapshot:
+        return Snapshot(self._steps, self._tokens, self._units, self._leased)
+
+    def _ask(self) -> None:
+        """Wake a waiting loop, or ask a running one for an exchange."""
+        self._changed.set()
+        if not self._is_asked:
+            self._is_asked = True
+            self._on_wanted()
+
+    def _pauses_at(self) -> float:
+        totals = self._memory.read()
+        active = max(totals.begun, self._replied_at)
+        return active + max(PAUSE_STEPS * totals.step_time, self._patience) + self._copy_time
+
+    @contextlib.asynccontextmanager
+    async def _holding(self) -> AsyncIterator[None]:
+        """Wait briefly for the loop to hand over its steps, and keep it waiting until the end of the block."""
+
+        def is_settled() -> bool:
+            return self._is_gone or not self._can_absorb() or self._memory.read().steps == self._seen_steps
+
+        self._is_held = True
+        try:
+            self._ask()
+            patience = self._patience + self._copy_time
+            if not self._is_waiting:
+                patience = min(patience, self._pauses_at() - time.monotonic())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(patience):
+                    await self._wait_for(is_settled)
+            async with self._lock:
+                yield
+        finally:
+            self._is_held = False
+            self._changed.set()
+
+    async def _wait_for(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            self._changed.clear()
+            await self._changed.wait()
+
+    # --- the loop's side
+
+    async def attach(self) -> Proceed:
+        """Give the loop its first weights."""
+        async with self._when(lambda: self._is_training or self._is_finished):
+            return await self._proceed()
+
+    async def absorb(self, request: Sync) -> None:
+        """Add the loop's change of the weights to the local weights, as soon as no round is using them."""
+        if request.steps == self._seen_steps and not request.discard:
+            return
+        async with self._when(lambda: self._can_absorb() or self._is_obsolete() or request.discard):
+            steps, samples = request.steps - self._seen_steps, request.samples - self._seen_samples
+            if request.discard or self._is_obsolete():
+                self._is_stale = True
+            elif await asyncio.to_thread(self._add_change):
+                self._steps += steps
+                self._tokens += samples
+                if self._drawn is None:
+                    self._units += sum(count for _, count in self._take(steps * self._batch))
+                else:
+                    self._units, self._drawn = self._units + self._drawn, 0
+            else:
+                self._is_stale = self._has_rejected = True
+                self._skipped += steps
+            self._seen_steps, self._seen_samples = request.steps, request.samples
+            self._changed.set()
+
+    async def proceed(self) -> Proceed:
+        """Wait until the loop may take another step."""
+        async with self._when(lambda: self._is_finished or self._may_step()):
+            return await self._proceed()
+
+    async def draw(self, count: int, wait: bool) -> Drawn:
+        """Take up to ``count`` leased sample units. If there are none and ``wait`` is true, wait for a lease."""
+        self._drawn = self._drawn or 0
+        async with self._when(lambda: self._leased > 0 or self._is_finished or not wait):
+            spans = self._take(count)
+            self._drawn += sum(count for _, count in spans)
+            return Drawn(spans=spans, generation=self._generation, finished=self._is_finished)
+
+    async def read_global(self) -> None:
+        """Copy the global weights into shared memory."""
+        async with self._when(lambda: True):
+            await asyncio.to_thread(np.copyto, self._memory.array, self._global)
+
+    def interrupt(self) -> None:
+        """Make a request that is still waiting raise :class:`Superseded`. Work that has begun is completed."""
+        self._is_waiting = False
+        self._changed.set()
+
+    @contextlib.asynccontextmanager
+    async def _when(self, condition: Callable[[], bool]) -> AsyncIterator[None]:
+        """Serve a request of the loop: take the lock at a moment when ``condition`` holds."""
+        self._is_waiting = True
+        try:
+            while True:
+                await self._wait_for(lambda: condition() or not self._is_waiting)
+                async with self._lock:
+                    if condition():
+                        yield
+                        return
+                if not self._is_waiting:
+                    raise Superseded
+        finally:
+            self._is_waiting, self._replied_at = False, time.monotonic()
+
+    def _can_absorb(self) -> bool:
+        return self._is_training and not self._is_finished and (self._leased > 0 or self._drawn is not None)
+
+    def _is_obsolete(self) -> bool:
+        """Return whether the steps that the loop has not handed over belong to an abandoned chain or are too old."""
+        missed = (self._outer_step - self._seen_outer_step) // self._manifest.round.fragments
+        return self._is_finished or self._generation != self._seen_generation or self._manifest.stale.drops(missed)
+
+    def _may_step(self) -> bool:
+        # Waiting for the head lets the loop see a commit's event, global weights and local weights together.
+        is_current = self._head_step == self._outer_step
+        return self._can_absorb() and is_current and not self._is_held and self._allowance() > 0
+
+    def _allowance(self) -> int:
+        """Return the number of steps that the loop may take without another exchange."""
+        steps = UNLIMITED if self._until is None else self._until - self._steps
+        if self._drawn is None:
+            steps = min(steps, -(-self._leased // self._batch))
+        step_time = self._memory.read().step_time
+        if step_time == 0:
+            return min(steps, 1)
+        if 2 * step_time > self._patience:
+            # A round cannot wait for the end of such a long step, so the steps are handed over before it begins.
+            rules = self._manifest.round
+            return min(steps, max(rules.inner_steps // rules.fragments - self._steps, 1) if rules.by == "steps" else 1)
+        return steps
+
+    async def _proceed(self) -> Proceed:
+        load = self._is_stale or self._is_finished
+        if load:
+            await asyncio.to_thread(np.copyto, self._memory.array, self._global if self._is_finished else self.local)
+        reply = Proceed(
+            load=load, steps=max(self._allowance(), 1) if self._is_training and not self._is_finished else 1,
+            outer_step=self._head_step, finished=self._is_finished, generation=self._generation, peers=self._peers,
+            rejected=self._has_rejected,
+        )  # fmt: skip
+        self._is_stale = self._is_asked = self._has_rejected = False
+        self._seen_outer_step, self._seen_generation = self._outer_step, self._generation
+        return reply
+
+    def _add_change(self) -> bool:
+        """Add the change in shared memory to the local weights, unless it is not finite or too large to encode."""
+        change = self._memory.array
+        if not (-MAX_MAGNITUDE <= change.min() and change.max() <= MAX_MAGNITUDE):
+            return False
+        self.local += change
+        return True
+
+    def _take(self, count: int) -> list[tuple[int, int]]:
+        taken = []
+        while count and self._spans:
+            span = self._spans.popleft()
+            size = min(span.count, count)
+            taken.append((span.start, size))
+            count -= size
+            self._leased -= size
+            if size < span.count:
+                self._spans.appendleft(Span(span.start + size, span.count - size))
+        return taken
+
+
+class Superseded(Exception):
+    """The loop has stopped waiting for the reply to a request."""

@@ -1,0 +1,181 @@
+"""The :class:`.spec.ModelSpec` of a user's own ``torch.nn.Module``, of which atoll knows only the tensors."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from functools import cached_property
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+
+from atoll.protocol.base.errors import ConfigError
+from atoll.protocol.diloco.initial_weights import TensorSpec
+from atoll.protocol.rules.manifest import MAX_TENSORS
+
+from .files import MAX_SETTINGS, SINGLE_WEIGHTS, Pin, listing, obtain, stored
+from .module_config import ModuleConfig, needs_script
+from .spec import Floats, ModelSpec
+
+if TYPE_CHECKING:
+    import torch
+
+    from .network import Network
+
+INVENTORY_FILE = "config.json"
+
+Shapes = Annotated[
+    dict[str, tuple[Annotated[int, msgspec.Meta(ge=0, le=2**40)], ...]], msgspec.Meta(max_length=MAX_TENSORS)
+]
+"""Tensor shapes by name, in the module's order."""
+
+
+class Inventory(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The tensors of a module. The flat vector holds ``parameters`` followed by ``buffers``."""
+
+    parameters: Shapes
+    """The parameters that require gradients."""
+    buffers: Shapes
+    """The floating-point buffers that are averaged."""
+    frozen: Shapes
+    """The other tensors of the state dict."""
+    aliases: dict[str, str]
+    """For each further name of a tied tensor, the name under which it is listed above."""
+    embeddings: tuple[str, ...]
+    """The parameters that are embedding tables."""
+
+    @property
+    def averaged(self) -> Shapes:
+        """The tensors of the flat vector, in order."""
+        return self.parameters | self.buffers
+
+    def check(self, own: Inventory) -> None:
+        """Raise :class:`ConfigError`, naming the first differing tensor, unless ``own`` fits this run's inventory."""
+        for name in (*self.parameters, *own.parameters, *self.buffers, *self.frozen, *own.buffers, *self.aliases):
+            wanted, found = self._describe(name), own._describe(name)
+            if wanted != found:
+                raise ConfigError(
+                    f"the model differs from the run's: {name[:200]} is {found} here and {wanted} in the run; build "
+                    "the model as the organiser's script does"
+                )
+
+    def _describe(self, name: str) -> str:
+        if name in self.aliases:
+            return f"tied to {self.aliases[name][:200]}"
+        if name in self.parameters:
+            return f"a trained parameter of shape {list(self.parameters[name])}"
+        # Whether a buffer is averaged depends on its initial values, so only the run's inventory decides that.
+        shape = self.buffers.get(name, self.frozen.get(name))
+        return "missing" if shape is None else f"a buffer or frozen parameter of shape {list(shape)}"
+
+
+def is_variance(name: str) -> bool:
+    """Return whether a buffer is the running variance of a normalisation layer, which must not be negative."""
+    return name.rpartition(".")[2] == "running_var"
+
+
+class ModuleSpec(ModelSpec):
+    """A user's module. It can be averaged, stored and exported, but not built."""
+
+    config: ModuleConfig
+
+    def __init__(self, config: ModuleConfig) -> None:
+        self.config = config
+
+    @cached_property
+    def inventory(self) -> Inventory:
+        """The pinned list of tensors. Raises :class:`ConfigError` if it is invalid."""
+        with _only_file(self.config.pins()["config"]).open("rb") as file:
+            try:
+                found = msgspec.json.decode(file.read(MAX_SETTINGS), type=Inventory)
+            except msgspec.DecodeError as error:
+                raise ConfigError(f"the run's list of tensors is invalid: {error}") from None
+        if not found.parameters or not all(map(math.prod, found.averaged.values())):
+            raise ConfigError("the run's list of tensors is invalid: it has no parameters, or an empty one")
+        return found
+
+    @cached_property
+    def layers(self) -> Sequence[Sequence[TensorSpec]]:
+        tensors = [TensorSpec(name, shape, "zeros") for name, shape in self.inventory.averaged.items()]
+        return [list(layer) for _, layer in groupby(tensors, lambda tensor: _layer_of(tensor.name))]
+
+    @property
+    def embeddings(self) -> Collection[str]:
+        """The embedding tables and the buffers, which radial merging leaves to the plain mean."""
+        return {*self.inventory.embeddings, *self.inventory.buffers}
+
+    @property
+    def embedding_numbers(self) -> tuple[int, ...]:
+        names = self.embeddings
+        return tuple(number for number, name in enumerate(self.inventory.averaged) if name in names)
+
+    @property
+    def columns(self) -> tuple[int, ...]:
+        """A convolution kernel is a matrix with one row per output channel. A buffer is one row, which is sent whole."""
+        buffers = self.inventory.buffers
+        return tuple(
+            tensor.size if len(tensor.shape) < 2 or tensor.name in buffers else tensor.size // tensor.shape[0]
+            for tensor in self.tensors
+        )
+
+    @property
+    def buffers(self) -> int:
+        return sum(map(math.prod, self.inventory.buffers.values()))
+
+    @property
+    def total_parameters(self) -> int:
+        return self.parameters + sum(map(math.prod, self.inventory.frozen.values()))
+
+    @property
+    def summary(self) -> str:
+        return f"the organiser's own PyTorch module {self.config.name}"
+
+    def frozen_file(self) -> Path | None:
+        """Return the safetensors file with the frozen tensors, or None if the run does not share any."""
+        pin = self.config.pins().get("weights")
+        return _only_file(pin) if pin is not None else None
+
+    def build(self, flat: torch.Tensor, frozen_dtype: torch.dtype | None = None) -> Network:
+        raise needs_script(self.config.name)
+
+    def export(self, params: Floats, folder: Path, *, merge: bool = False) -> None:
+        """Write the module's state dict as safetensors, with the averaged tensors in float32."""
+        import torch
+        from safetensors.torch import save_file
+
+        frozen = self.frozen_file()
+        tensors = read_frozen(frozen, self.inventory) if frozen is not None else {}
+        for name, values in self.unflatten(params).items():
+            tensors[name] = torch.tensor(values).clamp_(min=0) if is_variance(name) else torch.tensor(values)
+        tensors |= {alias: tensors[name].clone() for alias, name in self.inventory.aliases.items() if name in tensors}
+        save_file(tensors, folder / SINGLE_WEIGHTS, {"format": "pt"})
+
+
+def read_frozen(path: Path, inventory: Inventory) -> dict[str, torch.Tensor]:
+    """Return the frozen tensors in ``path``. Raises :class:`ConfigError` unless they are those of ``inventory``."""
+    from safetensors import SafetensorError
+    from safetensors.torch import load_file
+
+    try:
+        tensors = load_file(path)
+    except SafetensorError as error:
+        raise ConfigError(f"the run's frozen weights cannot be read: {error}") from None
+    if {name: tuple(tensor.shape) for name, tensor in tensors.items()} != inventory.frozen:
+        raise ConfigError("the run's frozen weights do not match its list of tensors; create the run again")
+    return tensors
+
+
+def _only_file(pin: Pin) -> Path:
+    obtain(pin)
+    files = listing(pin)
+    if len(files) != 1:
+        raise ConfigError(f"the model's {pin.part} should be one file, but the run lists {len(files)}")
+    return stored(files[0].sha256)
+
+
+def _layer_of(name: str) -> list[str]:
+    """Return the path of a tensor's layer: up to the first index in its name, or else its module."""
+    parts = name.split(".")[:-1]
+    return next((parts[: at + 1] for at, part in enumerate(parts) if part.isdigit()), parts)

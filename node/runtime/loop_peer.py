@@ -1,0 +1,244 @@
+"""The peer process of a user's training loop: ``python -m atoll.node.runtime.loop_peer SOCKET MEMORY PARENT``.
+
+``atoll.join`` starts it with two inherited descriptors and its own process id. It is a node like any other, except that
+its island is a :class:`~atoll.node.islands.user_loop.LoopIsland`. A separate process keeps answering the other peers
+while the loop holds the interpreter lock or is stopped in a debugger. It never imports torch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from atoll.node.islands.loop_channel import (
+    MAX_LINE,
+    Attach,
+    Draw,
+    Event,
+    Failed,
+    Open,
+    Opened,
+    ReadGlobal,
+    Reply,
+    Sync,
+    ToLoop,
+    ToPeer,
+    Wanted,
+    encode,
+    to_peer,
+)
+from atoll.node.islands.shared_memory import SharedMemory
+from atoll.node.islands.user_loop import Floats, LoopIsland, Superseded
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import to_toml
+from atoll.node.models.module import ModuleSpec
+from atoll.protocol.base.errors import AtollError, ConfigError, ResourceError
+from atoll.protocol.base.shutdown import aside, ending, run_to_end
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.rules.commits import Position
+from atoll.protocol.wire.messages import better
+
+from .contributors import names_of
+from .daemon import run_peer, saving_every
+from .names import public_name
+from .preflight import has_to_compile, prepare
+from .session import Session, open_session, started, telling_failure
+
+POLL = 0.2
+"""Seconds between two checks of the parent process and of the other peers."""
+BACKLOG = 1 << 16
+"""The bytes of unread messages above which only commits, warnings and replies are still sent to a paused loop."""
+
+
+class LoopPeer:
+    """Runs the peer and answers the loop's requests.
+
+    Args:
+        reader: The loop's requests.
+        writer: The messages to the loop.
+        memory: The descriptor of the shared memory, which has room for all the loop's parameters and buffers.
+    """
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, memory: int) -> None:
+        self._reader, self._writer, self._memory = reader, writer, memory
+        self._loop = asyncio.get_running_loop()
+        self._requests: asyncio.Queue[ToPeer] = asyncio.Queue()
+        self._island: LoopIsland | None = None
+        self._peer: Peer | None = None
+        self._is_current = asyncio.Event()
+        """Set when this peer has caught up with the run, as far as it can tell."""
+        self._has_left = asyncio.Event()
+
+    async def run(self, parent: int) -> int:
+        """Serve the loop until it leaves, the process ``parent`` ends or the peer fails. Return the exit code."""
+        tasks = [self._spawn(self._listen), self._spawn(lambda: self._watch_parent(parent))]
+        try:
+            request = await self._requests.get()
+            assert isinstance(request, Open)
+            async with open_session(
+                address=request.address, state=Path(request.state), prefix="", listen=request.listen,
+                announce=request.announce, client_mode=request.client, seed=request.seed, timeout=request.timeout,
+                data=None, echo=self._on_event, needs_data=False,
+            ) as session:  # fmt: skip
+                with telling_failure(session.log):
+                    await self._take_part(session, request, tasks)
+                session.event("exit", code=ending().code, reason=ending().reason)
+            if self._peer is not None and self._peer.finished:
+                self._is_current.set()
+                await self._has_left.wait()  # A paused loop still has to load the final weights.
+            elif not self._has_left.is_set():
+                raise ResourceError("the peer process was asked to end by a signal; join the run again")
+        except AtollError as error:
+            self._send(Failed(type(error).__name__, str(error)))
+            return error.exit_code
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        return 0
+
+    async def _take_part(self, session: Session, request: Open, tasks: list[asyncio.Task[None]]) -> None:
+        manifest, spec = session.manifest, spec_of(session.model)
+        if not isinstance(spec, ModuleSpec):
+            raise ConfigError(f"the run {manifest.name} was not made with atoll.create_run; join it with `atoll node`")
+        spec.inventory.check(request.inventory)
+        if spec.parameters != manifest.state.parameters:
+            raise ConfigError(f"the manifest of the run {manifest.name} does not match its list of tensors")
+        reason = {"reason": "it is compiling its kernels, once on this machine"} if await aside(has_to_compile) else {}
+        session.event("state", state="starting", **reason)
+        await aside(prepare)
+        frozen = spec.frozen_file()
+        self._send(
+            Opened(
+                number=request.number, inventory=spec.inventory, frozen_file=str(frozen) if frozen else None,
+                manifest=to_toml(manifest), peer=session.signer.peer_id,
+            )
+        )  # fmt: skip
+        memory = SharedMemory(self._memory, spec.parameters)
+        island = self._island = LoopIsland(manifest, memory, lambda: self._send(Wanted()))
+        tasks.append(self._spawn(lambda: self._answer_all(island)))
+
+        async def on_head(position: Position, params: Floats) -> None:
+            await island.set_head(position.head.outer_step, params)
+
+        name = request.name if request.name is not None else public_name(session.signer.peer_id)
+        started(session, name, "own loop")
+        await run_peer(
+            session, island, self._watch_run(island, request.timeout), name=name, export=session.folder / "checkpoints",
+            reachable=not request.client, ask=not request.client and not request.announce,
+            keep_every=saving_every(spec.parameters) if request.keep_every is None else request.keep_every,
+            on_head=on_head, on_peer=self._set_peer,
+        )  # fmt: skip
+
+    def _set_peer(self, peer: Peer) -> None:
+        self._peer = peer
+
+    def _spawn(self, work: Callable[[], Any]) -> asyncio.Task[None]:
+        """Start a task without which the loop would wait forever, so that its failure ends the process."""
+
+        async def guarded() -> None:
+            try:
+                await work()
+            except Exception as error:
+                self._send(Failed(type(error).__name__, str(error)))
+                await self._leave()
+
+        return asyncio.create_task(guarded())
+
+    def _send(self, message: ToLoop) -> None:
+        if not self._writer.is_closing():
+            self._writer.write(encode(message))
+
+    def _on_event(self, record: dict[str, Any]) -> None:
+        if record["event"] == "commit" and record["took_part"]:
+            self._is_current.set()
+        if record["event"] in ("commit", "warning") or self._writer.transport.get_write_buffer_size() < BACKLOG:
+            self._loop.call_soon_threadsafe(self._send, Event(record))  # Storage threads log warnings too.
+
+    async def _listen(self) -> None:
+        with contextlib.suppress(ConnectionError):
+            while (line := await self._reader.readline()).endswith(b"\n"):
+                self._requests.put_nowait(to_peer.decode(line))
+                if self._island is not None:
+                    self._island.interrupt()
+        await self._leave()
+
+    async def _watch_parent(self, parent: int) -> None:
+        """Leave when the loop's process dies, even if its forked DataLoader workers keep the socket open."""
+        while os.getppid() == parent:  # noqa: ASYNC110
+            await asyncio.sleep(POLL)
+        await self._leave()
+
+    async def _leave(self) -> None:
+        self._has_left.set()
+        if self._island is not None:
+            await self._island.close()
+        # At the end of the run the peer stays until the others have the last commit, and then stops by itself.
+        if self._peer is None or not self._peer.finished:
+            signal.raise_signal(signal.SIGTERM)
+
+    async def _answer_all(self, island: LoopIsland) -> None:
+        while True:
+            request = await self._requests.get()
+            if not self._requests.empty():
+                continue  # The loop was interrupted, and has sent another request since.
+            with contextlib.suppress(Superseded):
+                reply = await self._answer(island, request)
+                reply.number = request.number
+                self._send(reply)
+
+    async def _answer(self, island: LoopIsland, request: ToPeer) -> Reply:
+        match request:
+            case Attach():
+                await self._is_current.wait()
+                return await island.attach()
+            case Sync():
+                await island.absorb(request)
+                if not self._requests.empty():
+                    raise Superseded
+                return await island.proceed() if request.proceed else Reply()
+            case Draw():
+                return await island.draw(request.count, request.wait)
+        assert isinstance(request, ReadGlobal)
+        await island.read_global()
+        return Reply()
+
+    async def _watch_run(self, island: LoopIsland, timeout: float) -> None:
+        """Keep the list of peers up to date, and notice when this peer is current without having been in a round."""
+        peer, began = self._peer, time.monotonic()
+        assert peer is not None
+        while True:
+            names = names_of(peer)
+            others = [other for other in peer.directory.candidates() if not peer.messenger.failing(other)]
+            island.set_peers({other: names.get(other, "") for other in others})
+            waited = time.monotonic() - began
+            if waited > peer.manifest.round.silence and peer.state in ("training", "waiting", "finished"):
+                heads = [known.record.head for known in peer.directory.known.values() if known.record is not None]
+                # Anyone can claim a better head, so a claim delays the loop only until the timeout.
+                if waited > timeout or not any(better(head, peer.head) for head in heads):
+                    self._is_current.set()
+            await asyncio.sleep(POLL)
+
+
+async def _serve(channel: int, memory: int, parent: int) -> int:
+    reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=channel), limit=MAX_LINE)
+    try:
+        return await LoopPeer(reader, writer, memory).run(parent)
+    finally:
+        writer.close()
+        with contextlib.suppress(OSError):  # This includes the timeout.
+            await asyncio.wait_for(writer.wait_closed(), 1.0)
+
+
+if __name__ == "__main__":
+    code = run_to_end(_serve(*map(int, sys.argv[1:])), service=True)
+    sys.stderr.flush()
+    os._exit(code)  # A thread may still be compiling kernels that nobody needs any more.
