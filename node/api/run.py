@@ -153,8 +153,8 @@ class Run:
         self._step_times: deque[float] = deque(maxlen=RECENT_STEPS)
         self._sync_at = self._head_at = 0
         """The loop's total steps at which the next exchange is due, and at which the last outer step arrived."""
-        self._revoked_until = 0
-        """The loop's total samples up to which batches may stem from a revoked lease."""
+        self._revoked_until = 0, 0
+        """The loop's total samples and steps up to which batches may stem from a revoked lease."""
         self._is_closed = self._holds_global = self._is_interrupted = False
         try:
             opened = world.on_leader(lambda: self._open(request()), Opened)
@@ -236,7 +236,7 @@ class Run:
         if self._link is not None:
             self._link.poll()
         count, is_wanted = self._world.add_up(count, self._link is not None and self._link.is_wanted)
-        is_revoked = self._totals.tokens < self._revoked_until
+        is_revoked = self._is_revoked()
         self._count(count, loss)
         commits = []
         if is_wanted or is_revoked or self._is_interrupted or self._totals.steps >= self._sync_at:
@@ -338,6 +338,11 @@ class Run:
         if self._holds_global:
             raise UsageError(f"{what} cannot be used while the model holds the global weights; leave that block first")
 
+    def _is_revoked(self) -> bool:
+        """Return whether the next batch may be a prefetched one. The step limit covers loops that count no samples."""
+        samples, steps = self._revoked_until
+        return self._totals.tokens < samples and self._totals.steps < steps
+
     def _count(self, samples: int, loss: SupportsFloat | None) -> None:
         """Add a step to the totals, and publish them for the peer's progress reports."""
         totals, now = self._totals, time.monotonic()
@@ -381,7 +386,7 @@ class Run:
         if status.generation != before.generation and self._sampler is not None:
             # The DataLoader has prefetched batches of the revoked lease, which the new chain may give to another peer.
             self._sampler.set_generation(status.generation)
-            self._revoked_until = self._sampler.yielded
+            self._revoked_until = self._sampler.yielded, self._totals.steps + self._manifest.round.inner_steps
         if status.rejected:
             warnings.warn(
                 "atoll: the model's weights are not finite, so the last steps were not sent and the weights were "
@@ -400,7 +405,7 @@ class Run:
             return drawn
         if not self._is_interrupted:
             # The next lease comes with a commit, and the round for it needs this peer's steps.
-            request = self._hand_over(discard=self._totals.tokens < self._revoked_until, proceed=False)
+            request = self._hand_over(discard=self._is_revoked(), proceed=False)
             self._world.on_leader(lambda: self._peer.ask(request, Reply), Reply)
             self._is_interrupted = False
         return self._world.on_leader(lambda: self._peer.ask(Draw(count=count, wait=True), Drawn), Drawn)
