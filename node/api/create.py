@@ -11,11 +11,12 @@ from typing import Any, Literal
 import msgspec
 import torch
 from safetensors.torch import save_file
+from torch.nn.functional import pad
 
 from atoll.node.models import files
 from atoll.node.models.config import read_model_table, to_toml
 from atoll.node.models.hub import cache_home, check_space
-from atoll.node.models.module import INVENTORY_FILE, Inventory
+from atoll.node.models.module import GAP, INVENTORY_FILE, Inventory
 from atoll.node.organiser.manifest_draft import complete, verify
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import NonFinite, StateError, UsageError
@@ -101,15 +102,20 @@ def create_run(
     if not share_frozen:
         aliases = {alias: first for alias, first in inventory.aliases.items() if first not in inventory.frozen}
         masks = {name: shape for name, shape in tensors.inventory().buffers.items() if name in inventory.frozen}
-        inventory = msgspec.structs.replace(inventory, frozen=masks, aliases=aliases)
+        inventory = msgspec.structs.replace(inventory, frozen=masks, aliases=aliases, is_complete=False)
     initial = {name: tensors.read_real(name).float() for name in inventory.averaged}
     frozen = {name: tensors.read(name) for name in inventory.frozen}
     for tensor, weights in initial.items():
         if not weights.isfinite().all():
             raise NonFinite(f"{tensor} contains NaN or infinite values; initialise the model before creating the run")
+    raw["model"] = {"source": "module", "name": tensors.class_name[:200]}
+    if raw["codec"]["name"] == "sparse" and (spacing := inventory.sparse_spacing()):
+        raw["model"]["buffer_spacing"] = spacing
+        initial[GAP.name] = torch.zeros(GAP.shape, dtype=torch.float32, device="cpu")
+        initial |= {name: pad(initial[name][..., None], (0, spacing - 1)) for name in inventory.buffers}
 
     def write() -> str:
-        raw["model"] = {"source": "module", "name": tensors.class_name[:200], **_store(inventory, initial, frozen)}
+        raw["model"] |= _store(inventory, initial, frozen)
         return _sign(raw, path, Path(key).expanduser(), overwrite)
 
     return Manifest.from_toml(world.on_leader(write, str))

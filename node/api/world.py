@@ -16,7 +16,7 @@ from atoll.protocol.base.errors import AtollError
 T = TypeVar("T")
 
 TIMEOUT = timedelta(days=365)
-"""How long ranks wait for the leader, which may itself be waiting for other peers. A rank's death is noticed at once."""
+"""How long ranks wait for the leader, which may be waiting for other peers. A rank's death is noticed at once."""
 
 
 class World:

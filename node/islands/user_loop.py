@@ -65,14 +65,19 @@ class LoopIsland(Island):
         manifest: The run's manifest.
         memory: The memory that is shared with the loop.
         on_wanted: Asks the loop for an exchange after its current step.
+        places: The parts of the run's flat vector that the shared memory holds, in order. The rest is padding.
     """
 
-    def __init__(self, manifest: Manifest, memory: SharedMemory, on_wanted: Callable[[], None]) -> None:
+    def __init__(
+        self, manifest: Manifest, memory: SharedMemory, on_wanted: Callable[[], None], places: Sequence[slice]
+    ) -> None:
         size = manifest.state.parameters
         self.local = np.zeros(size, np.float32)
         self.frozen = np.zeros(size, np.float32) if manifest.round.overlap else None
         self._global = np.zeros(size, np.float32)
         self._manifest, self._memory, self._on_wanted = manifest, memory, on_wanted
+        ends = np.cumsum([len(self.local[place]) for place in places])
+        self._shared = list(zip(places, np.split(memory.array, ends[:-1]), strict=True))
         self._batch = max(int(manifest.inner.get("batch", 1)), 1)
         self._patience = manifest.round.silence / 2
         self._copy_time = 4 * size / SLOWEST_COPY
@@ -310,7 +315,7 @@ class LoopIsland(Island):
     async def read_global(self) -> None:
         """Copy the global weights into shared memory."""
         async with self._when(lambda: True):
-            await asyncio.to_thread(np.copyto, self._memory.array, self._global)
+            await asyncio.to_thread(self._share, self._global)
 
     def interrupt(self) -> None:
         """Make a request that is still waiting raise :class:`Superseded`. Work that has begun is completed."""
@@ -363,7 +368,7 @@ class LoopIsland(Island):
     async def _proceed(self) -> Proceed:
         load = self._is_stale or self._is_finished
         if load:
-            await asyncio.to_thread(np.copyto, self._memory.array, self._global if self._is_finished else self.local)
+            await asyncio.to_thread(self._share, self._global if self._is_finished else self.local)
         reply = Proceed(
             load=load, steps=max(self._allowance(), 1) if self._is_training and not self._is_finished else 1,
             outer_step=self._head_step, finished=self._is_finished, generation=self._generation, peers=self._peers,
@@ -376,10 +381,15 @@ class LoopIsland(Island):
     def _add_change(self) -> bool:
         """Add the change in shared memory to the local weights, unless it is not finite or too large to encode."""
         change = self._memory.array
-        if not (-MAX_MAGNITUDE <= change.min() and change.max() <= MAX_MAGNITUDE):
+        if not (change.min() >= -MAX_MAGNITUDE and change.max() <= MAX_MAGNITUDE):
             return False
-        self.local += change
+        for place, values in self._shared:
+            self.local[place] += values
         return True
+
+    def _share(self, weights: Floats) -> None:
+        for place, values in self._shared:
+            values[:] = weights[place]
 
     def _take(self, count: int) -> list[tuple[int, int]]:
         taken = []

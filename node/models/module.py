@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 
 from atoll.protocol.base.errors import ConfigError
+from atoll.protocol.codecs.sparse import KEPT, STRETCH
 from atoll.protocol.diloco.initial_weights import TensorSpec
 from atoll.protocol.rules.manifest import MAX_TENSORS
 
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     from .network import Network
 
 INVENTORY_FILE = "config.json"
+GAP = TensorSpec(".gap", (STRETCH,), "zeros")
+"""Zeros before spaced buffers, so that no stretch of the sparse codec holds both parameters and buffers."""
 
 Shapes = Annotated[
     dict[str, tuple[Annotated[int, msgspec.Meta(ge=0, le=2**40)], ...]], msgspec.Meta(max_length=MAX_TENSORS)
@@ -45,15 +48,28 @@ class Inventory(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """For each further name of a tied tensor, the name under which it is listed above."""
     embeddings: tuple[str, ...]
     """The parameters that are embedding tables."""
+    is_complete: bool = True
+    """Whether ``frozen`` lists all the other tensors. It does not if peers load frozen weights by themselves."""
 
     @property
     def averaged(self) -> Shapes:
         """The tensors of the flat vector, in order."""
         return self.parameters | self.buffers
 
+    def sparse_spacing(self) -> int | None:
+        """Return the ``buffer_spacing`` for the sparse codec, or None if there are no buffers or too many.
+
+        Buffers have no error feedback, so next to parameters they would never be among the largest values. With the
+        full spacing, the codec keeps every one. Less is used if the vector would grow by more than half.
+        """
+        trained, buffers = (sum(map(math.prod, shapes.values())) for shapes in (self.parameters, self.buffers))
+        spacing = min(max(trained // 2, 1 << 18) // buffers, STRETCH // KEPT) if buffers else 0
+        return spacing if spacing > 1 else None
+
     def check(self, own: Inventory) -> None:
         """Raise :class:`ConfigError`, naming the first differing tensor, unless ``own`` fits this run's inventory."""
-        for name in (*self.parameters, *own.parameters, *self.buffers, *self.frozen, *own.buffers, *self.aliases):
+        listed = (*self.parameters, *own.parameters, *self.buffers, *self.frozen, *own.buffers, *self.aliases)
+        for name in (*listed, *own.frozen, *own.aliases) if self.is_complete else listed:
             wanted, found = self._describe(name), own._describe(name)
             if wanted != found:
                 raise ConfigError(
@@ -98,22 +114,26 @@ class ModuleSpec(ModelSpec):
 
     @cached_property
     def layers(self) -> Sequence[Sequence[TensorSpec]]:
-        tensors = [TensorSpec(name, shape, "zeros") for name, shape in self.inventory.averaged.items()]
+        spacing = self.config.buffer_spacing
+        tensors = [TensorSpec(name, shape, "zeros") for name, shape in self.inventory.parameters.items()]
+        tensors += [GAP] if spacing else []
+        for name, shape in self.inventory.buffers.items():
+            tensors.append(TensorSpec(name, (*shape, spacing) if spacing else shape, "zeros"))
         return [list(layer) for _, layer in groupby(tensors, lambda tensor: _layer_of(tensor.name))]
 
     @property
     def embeddings(self) -> Collection[str]:
         """The embedding tables and the buffers, which radial merging leaves to the plain mean."""
-        return {*self.inventory.embeddings, *self.inventory.buffers}
+        return {*self.inventory.embeddings, *self.inventory.buffers, GAP.name}
 
     @property
     def embedding_numbers(self) -> tuple[int, ...]:
         names = self.embeddings
-        return tuple(number for number, name in enumerate(self.inventory.averaged) if name in names)
+        return tuple(number for number, tensor in enumerate(self.tensors) if tensor.name in names)
 
     @property
     def columns(self) -> tuple[int, ...]:
-        """A convolution kernel is a matrix with one row per output channel. A buffer is one row, which is sent whole."""
+        """A convolution kernel has one row per output channel. A buffer is one row, which is sent whole."""
         buffers = self.inventory.buffers
         return tuple(
             tensor.size if len(tensor.shape) < 2 or tensor.name in buffers else tensor.size // tensor.shape[0]
@@ -122,7 +142,13 @@ class ModuleSpec(ModelSpec):
 
     @property
     def buffers(self) -> int:
-        return sum(map(math.prod, self.inventory.buffers.values()))
+        return self.parameters - sum(map(math.prod, self.inventory.parameters.values()))
+
+    @property
+    def places(self) -> tuple[slice, slice]:
+        """Where the values of the parameters and of the buffers are in the flat vector."""
+        trained, spacing = self.parameters - self.buffers, self.config.buffer_spacing
+        return slice(0, trained), slice(trained + GAP.size if spacing else trained, self.parameters, spacing)
 
     @property
     def total_parameters(self) -> int:
@@ -147,7 +173,9 @@ class ModuleSpec(ModelSpec):
 
         frozen = self.frozen_file()
         tensors = read_frozen(frozen, self.inventory) if frozen is not None else {}
-        for name, values in self.unflatten(params).items():
+        stored_tensors = self.unflatten(params)
+        for name, shape in self.inventory.averaged.items():
+            values = stored_tensors[name] if stored_tensors[name].shape == shape else stored_tensors[name][..., 0]
             tensors[name] = torch.tensor(values).clamp_(min=0) if is_variance(name) else torch.tensor(values)
         tensors |= {alias: tensors[name].clone() for alias, name in self.inventory.aliases.items() if name in tensors}
         save_file(tensors, folder / SINGLE_WEIGHTS, {"format": "pt"})

@@ -26,6 +26,8 @@ class ModuleConfig(Table):
     """The SHA-256 of the list that pins the initial values of the averaged tensors."""
     weights_hash: str | None = Field(default=None, pattern=SHA256)
     """The SHA-256 of the list that pins the frozen tensors, if the run shares them."""
+    buffer_spacing: int | None = Field(default=None, ge=2, le=64)
+    """The distance between two buffer values in the flat vector. Zeros in between make the sparse codec send all."""
 
     context: ClassVar[int] = 1
     """A sample counts as one token."""

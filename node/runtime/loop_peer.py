@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
 import socket
@@ -122,8 +123,8 @@ class LoopPeer:
                 manifest=to_toml(manifest), peer=session.signer.peer_id,
             )
         )  # fmt: skip
-        memory = SharedMemory(self._memory, spec.parameters)
-        island = self._island = LoopIsland(manifest, memory, lambda: self._send(Wanted()))
+        memory = SharedMemory(self._memory, sum(map(math.prod, spec.inventory.averaged.values())))
+        island = self._island = LoopIsland(manifest, memory, lambda: self._send(Wanted()), spec.places)
         tasks.append(self._spawn(lambda: self._answer_all(island)))
 
         async def on_head(position: Position, params: Floats) -> None:

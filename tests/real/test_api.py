@@ -171,7 +171,7 @@ def test_peers_learn_and_end_with_the_same_weights(lab, dtype, options):
 
     (a, seen_a), (b, seen_b) = lab.together(*(lambda n=n: asyncio.run(in_a_notebook(n)) for n in "ab"))
     assert floats(a) == floats(b)
-    assert a.body[1].running_mean.any()
+    assert a.body[1].running_mean.count_nonzero() > 24
     assert loss_of(a) < 2.0
     # The last batch of each peer may hold filler indices, whose step is discarded.
     seen = seen_a[:-8] + seen_b[:-8]

@@ -1,0 +1,131 @@
+"""``atoll.create_run``, the commands that read its manifest, and what ``atoll.join`` refuses before it connects."""
+
+import subprocess
+import sys
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+import atoll
+from atoll.node.api.tensors import ModuleTensors
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import read_model_table
+from atoll.node.organiser.manifest_draft import read_template
+from atoll.protocol.base.errors import ConfigError, ManifestError, NonFinite, UsageError
+from atoll.protocol.rules.manifest import Manifest
+from tests.api_models import Net, floats
+
+
+@pytest.fixture
+def create(tmp_path):
+    return lambda model, **options: atoll.create_run(model, tmp_path / "run.toml", key=tmp_path / "key", **options)
+
+
+def spec(manifest):
+    return spec_of(read_model_table(manifest.model))
+
+
+def test_importing_atoll_loads_nothing_heavy():
+    code = "import atoll, sys; assert 'join' in dir(atoll); assert not {'torch', 'numpy'} & set(sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_only_trained_parameters_and_finite_buffers_are_averaged(create):
+    manifest = create(Net())
+    inventory = spec(manifest).inventory
+    assert list(inventory.parameters) == [
+        "embed.weight",
+        "body.0.weight",
+        "body.0.bias",
+        "body.1.weight",
+        "body.1.bias",
+    ]
+    assert list(inventory.buffers) == ["body.1.running_mean", "body.1.running_var"]
+    assert set(inventory.frozen) == {"mask", "fixed.weight", "fixed.bias", "body.1.num_batches_tracked"}
+    assert inventory.aliases == {"head.weight": "embed.weight"}
+    assert (manifest.protocol, manifest.state.buffers) == (2, 64)
+    with pytest.raises(ManifestError, match="needs protocol = 2"):
+        manifest.replace(protocol=1)
+    assert "buffers" not in manifest.replace(state={"buffers": 0}).canonical().decode()
+
+
+@pytest.mark.parametrize("codec", ["float32", "float16", "int8", "int4", "sparse", "lowrank"])
+def test_the_initial_weights_export_as_the_state_dict(create, tmp_path, codec):
+    model, other = Net(), Net()
+    found = spec(create(model, codec=codec, fragments=2, overlap=3))
+    found.export(found.initial(), tmp_path)
+    other.load_state_dict(load_file(tmp_path / "model.safetensors"))
+    assert floats(other) == floats(model)
+    assert found.initial()[found.places[1]].tolist() == [0.0] * 32 + [1.0] * 32
+
+
+def test_the_commands_read_the_manifest(create, tmp_path, capsys, monkeypatch):
+    from atoll.node.commands import manifest as commands
+
+    path, manifest = tmp_path / "run.toml", create(Net())
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "another machine"))
+    assert commands.check(path) == commands.show(path) == commands.sign(path, tmp_path / "key") == 0
+    assert Manifest.load(path) == manifest
+    output = capsys.readouterr().out
+    assert "atoll.join" in output
+    assert dict(manifest.inner) == {"batch": 32}
+    with pytest.raises(ManifestError, match="organiser's script"):
+        read_template(path)
+
+
+def test_another_run_is_not_overwritten_by_accident(create):
+    model = Net()
+    assert create(model) == create(model)
+    with pytest.raises(UsageError, match="overwrite=True"):
+        create(Net())
+    assert create(Net(), overwrite=True).signature
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (lambda m: setattr(m.head, "weight", nn.Parameter(torch.zeros(16, 32))), r"head\.weight .* tied to embed"),
+        (lambda m: m.fixed.requires_grad_(True), r"fixed\.weight is a trained parameter .* frozen"),
+        (lambda m: m.body.pop(1), r"body\.1\.weight is missing here .* \[32\]"),
+        (lambda m: m.body.append(nn.Linear(2, 2).requires_grad_(False)), r"body\.3\.weight .* missing in the run"),
+        (lambda m: m.register_buffer("more", torch.zeros(2)), r"more is .* \[2\] here and missing"),
+    ],
+)
+def test_the_first_difference_is_named(create, change, message):
+    inventory, model = spec(create(Net())).inventory, Net()
+    inventory.check(ModuleTensors(nn.DataParallel(model.bfloat16())).inventory())
+    change(model)
+    with pytest.raises(ConfigError, match=message):
+        inventory.check(ModuleTensors(model).inventory())
+
+
+def test_unshared_frozen_tensors_may_differ(create):
+    model = Net()
+    inventory = spec(create(Net(), share_frozen=False)).inventory
+    model.fixed = nn.Linear(32, 32, bias=False).requires_grad_(False)
+    inventory.check(ModuleTensors(model).inventory())
+    assert list(inventory.frozen) == ["mask"]
+
+
+def test_mistakes_are_named(create, tmp_path):
+    broken = nn.Linear(2, 2)
+    broken.bias.data[0] = float("nan")
+    for model, options, kind, message in [
+        (broken, {}, NonFinite, "bias"),
+        (nn.ReLU(), {}, ConfigError, "nothing to train"),
+        (nn.LazyLinear(2), {}, ConfigError, "forward pass"),
+        (nn.Linear(2, 2, device="meta"), {}, ConfigError, "meta"),
+        ({}, {}, UsageError, "torch.nn.Module"),
+        (Net(), {"inner_steps": 0}, ManifestError, "inner_steps"),
+        (Net(), {"codec": "zip"}, ManifestError, "codec"),
+        (Net(), {"settings": {"lr": 1}}, UsageError, "settings"),
+    ]:
+        with pytest.raises(kind, match=message):
+            create(model, **options)
+    assert not list(tmp_path.iterdir())
+    with pytest.raises(UsageError, match="no file"):
+        atoll.join(f"@{tmp_path}/address", Net())
+    with pytest.raises(UsageError, match="client"):
+        atoll.join("address", Net(), client=True, listen="/ip4/127.0.0.1/tcp/0")
