@@ -33,6 +33,7 @@ class ModuleConfig(Table):
     """A sample counts as one token."""
     seed: ClassVar[int] = 0
     tokenizer: ClassVar[None] = None
+    tokenizer_hash: ClassVar[None] = None
 
     def pins(self) -> dict[Part, Pin]:
         """Return the pinned parts of the model, which the run's peers serve."""
