@@ -3,7 +3,8 @@
     python -m bench.api_hivemind [--rounds N]
 
 Both train the same model on the same data with the same inner optimizer, and average about every 50 steps of 50 ms.
-Both use their default timeouts. The third process is killed when it reaches half of the rounds. The wall time runs
+hivemind's matchmaking time is cut to 1 s to fit such short rounds, and all other timeouts are the defaults.
+The third process is killed when it reaches half of the rounds. The wall time runs
 from the first step of any process to the last step of the survivors, and the loss is on held-out data.
 """
 
