@@ -358,7 +358,9 @@ def _invitation(manifest: Manifest, address: str, file: Path | None, *, is_shari
         f"training begins when {begins} {'nodes are' if begins > 1 else 'node is'} there",
         f"to join: atoll node {address}{text}",
     ]
-    if file is not None:
+    if manifest.model.get("source") == "module":
+        lines[-1] = f'to join, in the training script: atoll.join("{address}", model)'
+    elif file is not None:
         lines.append(f"to join on this machine: atoll node {shlex.quote(f'@{file.absolute()}')}{text}")
     return [*lines, f"to see who is there: atoll status {address}"]
 

@@ -73,6 +73,10 @@ def export(
         return 0
     loader = "peft.AutoPeftModelForCausalLM" if record["format"] == "peft" else "transformers.AutoModelForCausalLM"
     typer.echo(f"wrote {output}: outer step {record['outer_step']}, {record['tokens']:,} tokens")
+    if record["format"] == "safetensors":
+        file = json_module.dumps(str(output / "model.safetensors"))
+        typer.echo(f"load it with model.load_state_dict(safetensors.torch.load_file({file}))")
+        return 0
     typer.echo(f"load it with {loader}.from_pretrained({json_module.dumps(str(output))})")
     return 0
 

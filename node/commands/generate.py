@@ -41,11 +41,13 @@ def generate(
 
     Example:  atoll generate runs/demo-20260131-120000/checkpoint --prompt 'import os' --length 200
     """
+    from atoll.node.models.module_config import require_known_model
     from atoll.node.organiser.saved_weights import read_weights
     from atoll.node.training.generate import sample
 
     prompt = repair_text(prompt)
     found = read_weights(checkpoint)
+    require_known_model(found.metadata.model)
     text = sample(found.params, found.model, prompt, length, temperature, seed, device)
     if json:
         print_json({"checkpoint": str(checkpoint), "prompt": prompt, "text": text})

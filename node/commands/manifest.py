@@ -315,7 +315,8 @@ def sign(
             'owner = "" to make another run of it'
         )
     signed = unsigned.sign(owner)
-    served = publish(list(tables.model.pins().values()), files_beside(file))
+    with looking_in(files_beside(file)):
+        served = publish(list(tables.model.pins().values()), files_beside(file))
     pinning.publish(tables.data, files_beside(file))
     _write(file, _edited(text.decode(), signed))
     if fresh:
@@ -389,6 +390,9 @@ def _describe_model(manifest: Manifest, tables: Tables) -> None:
     frozen = model.total_parameters - model.parameters
     size = f"{model.parameters:,} " + (f"trained and {frozen:,} frozen parameters" if frozen else "parameters")
     typer.echo(printable(f"model: {size}, {model.summary}"))
+    if manifest.model.get("source") == "module":
+        typer.echo("training: each peer's own loop, which joins with atoll.join(address, model)")
+        return
     rate = inner.lr if inner.optimizer == "muon" else inner.adamw_lr
     budget = manifest.round.every * manifest.budget.rounds if manifest.round.by == "tokens" else 0
     length = f", about {budget:,.0f} tokens" if budget else ""

@@ -103,6 +103,8 @@ class Job:
         for section, name in (("codec", "rank"), ("codec", "window"), ("codec", "kept"), ("round", "least_steps")):
             if not manifest[section][name]:
                 del manifest[section][name]
+        if not manifest["state"]["buffers"]:
+            del manifest["state"]["buffers"]
         manifest["codec"]["version"] = codec_version or manifest["codec"]["version"]
         if manifest["codec"]["version"] == 1:
             del manifest["codec"]["version"]

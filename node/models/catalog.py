@@ -6,6 +6,8 @@ from .builtin import BuiltinSpec
 from .config import AnyModelConfig, ModelConfig
 from .hf import HFSpec
 from .lora import LoraSpec
+from .module import ModuleSpec
+from .module_config import ModuleConfig
 from .spec import ModelSpec
 
 
@@ -13,4 +15,6 @@ def spec_of(config: AnyModelConfig) -> ModelSpec:
     """Return the model that ``config`` describes. No file is read until the model is used."""
     if isinstance(config, ModelConfig):
         return BuiltinSpec(config)
+    if isinstance(config, ModuleConfig):
+        return ModuleSpec(config)
     return HFSpec(config) if config.lora_rank is None else LoraSpec(config)

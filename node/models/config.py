@@ -20,6 +20,7 @@ from atoll.protocol.rules.manifest import Manifest
 from .data_config import DataConfig
 from .files import SHA256, Part, Pin
 from .hub import REPOSITORY, REVISION
+from .module_config import ModuleConfig, is_module
 from .presets import DEFAULT_PRESET, INNER, PRESETS
 from .table import Table, validated
 
@@ -188,11 +189,13 @@ class HFModelConfig(_ModelFiles):
         return list(dict.fromkeys(own + super().unpinned()))
 
 
-AnyModelConfig = ModelConfig | HFModelConfig
+AnyModelConfig = ModelConfig | HFModelConfig | ModuleConfig
 
 
 def read_model_table(table: Mapping[str, Any]) -> AnyModelConfig:
     """Return the typed ``[model]`` table of either kind. Raises :class:`ManifestError`."""
+    if is_module(table):
+        return validated(ModuleConfig, table, "model")
     return validated(HFModelConfig, table, "model") if "source" in table else ModelConfig.from_table(table)
 
 
@@ -234,7 +237,11 @@ class InnerConfig(Table):
 def to_toml(manifest: Manifest, auto: Collection[tuple[str, str]] = ()) -> str:
     """The manifest as TOML with a comment to every field, those of the node's tables included. auto: of a draft, see
     :meth:`Manifest.to_toml`."""
-    return manifest.to_toml(descriptions(), auto)
+    comments = descriptions()
+    if is_module(manifest.model):
+        comments["model"] = _described(ModuleConfig)
+        comments["inner"] = {"batch": "The typical number of samples in one step, by which leases are sized."}
+    return manifest.to_toml(comments, auto)
 
 
 def descriptions() -> dict[str, dict[str, str]]:

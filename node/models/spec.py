@@ -104,6 +104,11 @@ class ModelSpec(ABC):
         """The value of the manifest's ``state.columns``. A vector counts as one row."""
         return tuple(tensor.shape[-1] if tensor.shape else 1 for tensor in self.tensors)
 
+    @property
+    def buffers(self) -> int:
+        """The value of the manifest's ``state.buffers``."""
+        return 0
+
     def tokenizer_folder(self) -> Path | None:
         """Return the folder of the model's tokenizer, or None if the model reads bytes."""
         pin = self.config.pins().get("tokenizer")

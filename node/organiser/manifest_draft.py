@@ -28,6 +28,7 @@ from atoll.node.models.config import (
     to_toml,
 )
 from atoll.node.models.files import looking_in
+from atoll.node.models.module_config import is_module, require_known_model
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
 from atoll.node.models.spec import ModelSpec
 from atoll.protocol.base.errors import DataError, ManifestError, VersionError
@@ -267,6 +268,7 @@ def read_template(path: str | os.PathLike[str], data: Paths | None = None) -> Ma
 
     Arguments as of :func:`read_draft`, and errors as of that and :func:`verify`."""
     manifest = read_draft(path, data)
+    require_known_model(manifest.model)
     with naming(path), looking_in(files_beside(Path(path))):
         verify(manifest, trial=True)
     return manifest
@@ -312,7 +314,8 @@ def complete(raw: Mapping[str, Any]) -> dict[str, Any]:
         full["protocol"] = protocol_needed(tables)
     full["model"] = {**tables.model.to_table(), **full["model"]}
     full["data"] = {**tables.data.to_table(), **full.get("data", {})}
-    full["inner"] = {**tables.inner.to_table(), **full.get("inner", {})}
+    if not is_module(full["model"]):  # A user's own loop brings its own optimizer.
+        full["inner"] = {**tables.inner.to_table(), **full.get("inner", {})}
     for section, usual in Manifest.SUGGESTED.items():
         if isinstance(full.setdefault(section, {}), Mapping):
             full[section] = {**usual, **full[section]}
@@ -384,6 +387,7 @@ def _complete_state(section: dict[str, Any], model: ModelSpec, rules: Any, codec
     factors, radial = packed.get("name") == "lowrank", several.get("average") == "radial"
     shapes = [(tensor.size // columns, columns) for tensor, columns in zip(model.tensors, model.columns, strict=True)]
     section.setdefault("parameters", parameters)
+    section.setdefault("buffers", model.buffers)
     largest = max(m * n for m, n in shapes) if factors else 0
     section.setdefault("chunk", suggested_chunk(parameters, several.get("fragments"), largest))
     if several.get("fragments") == 1 and not factors and not radial:
@@ -461,6 +465,8 @@ def verify(manifest: Manifest, *, trial: bool = False) -> Tables:
                 f"state.theta0: the model's initial state has the digest {digest}, found {state.theta0}; if you have "
                 f"changed the model, {anew(manifest, 'state')}"
             )
+    if state.buffers != model.buffers:
+        problems.append(f"state.buffers: the model has {model.buffers}, found {state.buffers}; delete the line")
     if round_.average == "radial" and state.embeddings != model.embedding_numbers:
         problems.append(
             f"state.embeddings: those of the model are {list(model.embedding_numbers)}, found "

@@ -17,6 +17,7 @@ from atoll.node.models.config import HFModelConfig, ModelConfig
 from atoll.node.models.export import Checkpoint
 from atoll.node.models.hub import check_space
 from atoll.node.models.lora import ADAPTER_CONFIG, LoraSpec
+from atoll.node.models.module_config import ModuleConfig
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.printable import printable
 
@@ -65,16 +66,19 @@ def _write(checkpoint: Checkpoint, temporary: Path, final: Path, is_adapter: boo
     config, spec = checkpoint.model, spec_of(checkpoint.model)
     spec.export(checkpoint.params, temporary, merge=not is_adapter)
     tokenizer = load_tokenizer(spec.tokenizer_folder())
-    tokenizer.save(temporary)
+    is_state_dict = isinstance(config, ModuleConfig)
+    if not is_state_dict:
+        tokenizer.save(temporary)
     if isinstance(config, ModelConfig):
         _update_json(temporary / "config.json", eos_token_id=tokenizer.end_of_text)
-    elif is_adapter and isinstance(spec, LoraSpec) and config.revision is None:
+    elif is_adapter and isinstance(spec, LoraSpec) and spec.config.revision is None:
         # The base is not on the Hub, and the organiser's folder may not exist on this machine.
         shutil.copytree(spec.weights_folder(), temporary / "base")
         tokenizer.save(temporary / "base")
         _update_json(temporary / ADAPTER_CONFIG, base_model_name_or_path=str(final / "base"))
     metadata, provenance = checkpoint.metadata, checkpoint.provenance
-    record = asdict(metadata) | asdict(provenance) | {"format": "peft" if is_adapter else "transformers"}
+    kind = "safetensors" if is_state_dict else "peft" if is_adapter else "transformers"
+    record = asdict(metadata) | asdict(provenance) | {"format": kind}
     record["model"], record["data"] = _without_folders(record["model"]), _without_folders(record["data"])
     record["files"] = sorted({*os.listdir(temporary), "README.md", RECORD_FILE})
     (temporary / "README.md").write_text(_model_card(checkpoint, record, final.name), "utf-8")
@@ -133,14 +137,18 @@ def _model_card(checkpoint: Checkpoint, record: dict[str, Any], folder_name: str
     }
     people = [f"- {_code(name) + ' ' if name else ''}{_code(peer)}" for peer, name in record["contributors"].items()]
     package, loader = ("peft", "AutoPeftModelForCausalLM") if is_adapter else ("transformers", "AutoModelForCausalLM")
+    usage = [f"from {package} import {loader}", "", f"model = {loader}.from_pretrained({json.dumps(folder_name)})"]
+    if isinstance(config, ModuleConfig):
+        header.remove("pipeline_tag: text-generation")
+        file = json.dumps(f"{folder_name}/model.safetensors")
+        usage = ["from safetensors.torch import load_file", "", f"model.load_state_dict(load_file({file}))"]
     lines = [
         "---", *header, "---", "",
         f"# {_code(record['name'])}", "",
         f"Peers trained this model together with atoll {atoll.__version__}, which implements DiLoCo.", "",
         "| | |", "| --- | --- |", *(f"| {key} | {value} |" for key, value in facts.items()), "",
         "## Use", "",
-        "```python", f"from {package} import {loader}", "",
-        f"model = {loader}.from_pretrained({json.dumps(folder_name)})", "```", "",
+        "```python", *usage, "```", "",
         "## Contributors", "",
         "These peers contributed to the commits that the source of this export has seen." if people else
         "The source of this export does not record its contributors.", "",

@@ -22,6 +22,7 @@ from atoll.node.models.files import Part
 from atoll.node.models.hf import HFSpec
 from atoll.node.models.hub import REPOSITORY, Snapshot, cache_home, check_space, list_files
 from atoll.node.models.lora import ADAPTER_CONFIG
+from atoll.node.models.module_config import ModuleConfig, is_module
 from atoll.protocol.base.errors import ConfigError, ManifestError
 
 from .saved_weights import read_initial
@@ -35,6 +36,8 @@ LFS_POINTER = b"version https://git-lfs"
 
 def inner_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
     """Return the ``[inner]`` values that suit a ``[model]`` table better than those of the demo."""
+    if is_module(model):
+        return {}
     if "lora_rank" in model:
         rate = 2e-4
     elif model.get("from_scratch") is True:
@@ -77,7 +80,8 @@ def check_model(config: AnyModelConfig) -> None:
     """Raise :class:`ManifestError` if a model is not pinned, or its tokenizer or context do not fit it."""
     if missing := config.unpinned():
         raise ManifestError(f"model.{missing[0]}: missing; sign the manifest to compute it")
-    _check_limits(config)
+    if not isinstance(config, ModuleConfig):
+        _check_limits(config)
 
 
 def _check_limits(config: AnyModelConfig) -> None:

@@ -124,7 +124,7 @@ async def _train_on(feed: DataFeed | None, session: Session, options: NodeOption
             # A round in flight must not take the cores on which training goes on.
             session.transport.use_threads(min(cores() - island.threads, 2))
         started(session, name, island.device)
-        await _live(
+        await run_peer(
             session,
             island,
             island.watch(),
@@ -148,10 +148,10 @@ def saving_every(parameters: int) -> float:
     return min(max(4 * parameters / 1e6, 5.0), 900.0)
 
 
-async def _live(
+async def run_peer(
     session: Session, island: Island | None, *beside: Coroutine[Any, Any, None], name: str, export: Path | None = None,
     finish: Finish = Finish.exit, reachable: bool = True, ask: bool = False, keep_every: float = 0.0,
-    keep_contributions: int = 0,
+    keep_contributions: int = 0, on_peer: Callable[[Peer], None] | None = None,
     on_head: Callable[[Position, NDArray[np.float32]], Coroutine[Any, Any, None]] | None = None,
     afterwards: Callable[[Waiting], Coroutine[Any, Any, None]] | None = None, over: Callable[[], None] | None = None,
 ) -> None:  # fmt: skip
@@ -161,6 +161,7 @@ async def _live(
     ask: let others find out whether they can reach this peer, where the user has not said it. Who cannot be reached is
     a client of the DHT, an observer too.
     afterwards: what is left to do once the peer has ended, and a signal may cut short.
+    on_peer: Called with the peer before it starts.
     over: called when the run is over, though the peer goes on.
     """
     manifest = session.manifest
@@ -200,6 +201,8 @@ async def _live(
         linger=float("inf") if finish is Finish.stay else 30.0, keep_every=keep_every, witnesses=witnesses,
     )  # fmt: skip
 
+    if on_peer is not None:
+        on_peer(peer)
     failure: BaseException | None = None
 
     def ended(task: asyncio.Task[None]) -> None:
@@ -433,7 +436,7 @@ async def _observe(session: Session, options: ObserverOptions) -> None:
 
     scoring = asyncio.create_task(score())
     try:
-        await _live(session, None, _ends(scoring), name="observer", ask=True, on_head=head, afterwards=rest)
+        await run_peer(session, None, _ends(scoring), name="observer", ask=True, on_head=head, afterwards=rest)
     finally:
         scoring.cancel()
         await asyncio.gather(scoring, return_exceptions=True)

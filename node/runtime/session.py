@@ -18,6 +18,7 @@ import atoll
 from atoll.node.data.pinning import Paths, absolute, as_list, join_paths
 from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig, read_model_table, to_toml
 from atoll.node.models.files import served_digests, stored
+from atoll.node.models.module_config import require_known_model
 from atoll.node.monitor.join_diagnostics import tell_reasons
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError, DataError, ManifestError, NetworkError, ResourceError, UsageError
@@ -118,6 +119,7 @@ async def open_session(
             model = read_model_table(manifest.model)
             source = DataConfig.from_table(manifest.data)
             if needs_data:
+                require_known_model(manifest.model)
                 source = data_of(manifest, data, val_data, may_download=True)
             from atoll.protocol.sync.server import serve_manifest
 

@@ -77,6 +77,11 @@ class Island(ABC):
     """The incarnation number. It grows whenever an island with an encoder dies and loses its uncommitted progress."""
 
     @property
+    def is_paused(self) -> bool:
+        """Whether training has stopped for an unknown time. The peer still joins rounds, which do not wait for it."""
+        return False
+
+    @property
     def lacks(self) -> str:
         """The resource that the island is waiting for indefinitely, such as ``memory``.
 

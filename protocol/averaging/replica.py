@@ -278,7 +278,7 @@ class Replica:
         check_outer(outer.lr, outer.momentum, outer.optimizer)
         members = len(body.seal.members)
         fragment, part = body.fragment, self.layout.fragment(body.fragment)
-        rank = body.seal.rank
+        rank, buffers = body.seal.rank, self.manifest.state.buffers
         # The period of delayed momentum counts the outer steps of this fragment only.
         phase = (body.outer_step - 1) // self.layout.fragments % outer.period
 
@@ -302,6 +302,8 @@ class Replica:
                 residual = self.residual[span]
                 self._unpacked(self.codec, fragment, index, rank, payload, residual)
                 np.subtract(x, residual, out=residual)
+                # A buffer returns to its true value in every round, so feeding its error back would overshoot.
+                residual[max(self.layout.parameters - buffers - span.start, 0) :] = 0
             elif sent and self.residual is not None:
                 self.residual[span] = 0
             new = self.state.params[span]
@@ -317,7 +319,7 @@ class Replica:
                 lengthen(index, scratch)
                 self.state.step(
                     self.layout.place(fragment, index), scratch, lr=outer.lr, mu=outer.momentum, kind=outer.optimizer,
-                    phase=phase, period=outer.period,
+                    phase=phase, period=outer.period, buffers=buffers,
                 )  # fmt: skip
             if local is None and shift is None:
                 return len(new) if mine else 0, run

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from atoll.protocol.diloco.round_schedule import PAUSED
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.transport import PeerId
 
@@ -50,6 +51,8 @@ class Reports:
         if core.moving:
             steps, tokens, ready = 0, 0, False
             eta = accounts.inner_steps / self._layout.fragments * progress.step_time
+        if self._island.is_paused and not ready:
+            eta = PAUSED
         return Report(head, steps, tokens, progress.leased, ready, eta, progress.step_time, core.last_round)
 
     def live(self) -> dict[PeerId, Report]:

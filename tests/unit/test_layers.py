@@ -35,6 +35,7 @@ ORDER = {
         "swarm",
         "compare",
         "commands",
+        "api",
     ],
 }
 

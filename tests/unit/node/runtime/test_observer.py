@@ -19,7 +19,7 @@ from atoll.protocol.wire.messages import Head
 
 def test_an_observer_finds_out_whether_it_can_be_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody has to dial it in a round; but a server of the DHT that answers nobody costs all who look something up."""
-    signature = inspect.signature(daemon._live)
+    signature = inspect.signature(daemon.run_peer)
     lived: list[dict[str, Any]] = []
 
     async def live(*arguments: Any, **named: Any) -> None:
@@ -32,7 +32,7 @@ def test_an_observer_finds_out_whether_it_can_be_reached(monkeypatch: pytest.Mon
     async def aside(work: Any) -> Any:
         return SimpleNamespace(ngrams=dict) if work is not dict else {}
 
-    monkeypatch.setattr(daemon, "_live", live)
+    monkeypatch.setattr(daemon, "run_peer", live)
     monkeypatch.setattr(daemon, "aside", aside)
     monkeypatch.setattr(daemon, "started", lambda *_: None)
     manifest = SimpleNamespace(outer_steps=1, round=SimpleNamespace(fragments=1))
@@ -64,7 +64,7 @@ def test_an_observer_that_is_told_to_leave_after_the_run_scores_no_more(monkeypa
         told.set()
         await leaving
 
-    monkeypatch.setattr(daemon, "_live", live)
+    monkeypatch.setattr(daemon, "run_peer", live)
     monkeypatch.setattr(daemon, "_evaluator", lambda *_: SimpleNamespace(ngrams=dict, loss=loss))
     monkeypatch.setattr(daemon, "prepare", lambda: None)
     monkeypatch.setattr(daemon, "started", lambda *_: None)
