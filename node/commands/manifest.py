@@ -136,7 +136,8 @@ def sign(
             'owner = "" to make a new run from it'
         )
     signed = unsigned.sign(owner)
-    served = publish(list(tables.model.pins().values()), files_beside(file))
+    with looking_in(files_beside(file)):
+        served = publish(list(tables.model.pins().values()), files_beside(file))
     pinning.publish(tables.data, files_beside(file))
     write_manifest(file, with_values(text.decode(), signed))
     if fresh:

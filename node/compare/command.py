@@ -198,7 +198,7 @@ def _alone(folder: Path) -> Iterator[None]:
             lock = FileLock(folder / "lock")
     except LockHeld as held:
         raise StateLocked(
-            f"another `atoll compare` works in {folder}; wait for it, or choose another --out{held.advice}"
+            f"another `atoll compare` is using {folder}; wait for it, or choose another --out{held.advice}"
         ) from None
     with contextlib.closing(lock):
         yield

@@ -22,6 +22,7 @@ from atoll.node.models.config import (
     descriptions,
     read_model_table,
 )
+from atoll.node.models.module_config import is_module
 from atoll.node.models.spec import ModelSpec
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.diloco.fragments import make_layout
@@ -176,7 +177,8 @@ def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables)
     """Add to ``full`` the defaults that need neither the model's files nor the data. ``raw`` has the given fields."""
     full["model"] = {**tables.model.to_table(), **full["model"]}
     full["data"] = {**tables.data.to_table(), **full.get("data", {})}
-    full["inner"] = {**tables.inner.to_table(), **full.get("inner", {})}
+    if not is_module(full["model"]):  # A user's own loop brings its own optimizer.
+        full["inner"] = {**tables.inner.to_table(), **full.get("inner", {})}
     for section, usual in Manifest.SUGGESTED.items():
         if isinstance(full.setdefault(section, {}), Mapping):
             full[section] = {**usual, **full[section]}
@@ -245,6 +247,7 @@ def _complete_state(section: dict[str, Any], model: ModelSpec, rules: Any, codec
     factors, radial = packed.get("name") == "lowrank", several.get("average") == "radial"
     shapes = [(tensor.size // columns, columns) for tensor, columns in zip(model.tensors, model.columns, strict=True)]
     section.setdefault("parameters", parameters)
+    section.setdefault("buffers", model.buffers)
     largest = max(m * n for m, n in shapes) if factors else 0
     section.setdefault("chunk", suggested_chunk(parameters, several.get("fragments"), largest))
     if several.get("fragments") == 1 and not factors and not radial:

@@ -17,6 +17,7 @@ from atoll.node.models.config import (
     to_toml,
 )
 from atoll.node.models.files import looking_in
+from atoll.node.models.module_config import require_known_model
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
 from atoll.protocol.base.errors import ManifestError, VersionError
 from atoll.protocol.rules.manifest import (
@@ -234,6 +235,7 @@ def read_template(path: str | os.PathLike[str], data: Paths | None = None) -> Ma
     arguments and errors are those of :func:`read_draft`.
     """
     manifest = read_draft(path, data)
+    require_known_model(manifest.model)
     with naming(path), looking_in(files_beside(Path(path))):
         verify(manifest, trial=True)
     warn(unused_settings(manifest), path)

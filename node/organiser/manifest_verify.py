@@ -72,6 +72,8 @@ def verify(manifest: Manifest, *, trial: bool = False, digest: bool = True) -> T
                 f"state.theta0: the model's initial state has the digest {expected}, found {state.theta0}; if you have "
                 f"changed the model, {anew(manifest, 'state')}"
             )
+    if state.buffers != model.buffers:
+        problems.append(f"state.buffers: the model has {model.buffers}, found {state.buffers}; delete the line")
     if round_.average == "radial" and state.embeddings != model.embedding_numbers:
         problems.append(
             f"state.embeddings: those of the model are {list(model.embedding_numbers)}, found "

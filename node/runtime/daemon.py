@@ -129,7 +129,7 @@ async def _train_on(feed: DataFeed | None, session: Session, options: NodeOption
             # A round that overlaps training must leave the trainer's cores alone.
             session.transport.use_threads(min(cores() - island.threads, 2))
         started(session, name, island.device)
-        await _live(
+        await run_peer(
             session,
             island,
             island.watch(),
@@ -156,10 +156,10 @@ def saving_every(parameters: int) -> float:
     return min(max(4 * parameters / 1e6, 5.0), 900.0)
 
 
-async def _live(
+async def run_peer(
     session: Session, island: Island | None, *beside: Coroutine[Any, Any, None], name: str, export: Path | None = None,
     finish: Finish = Finish.exit, reachable: bool = True, ask: bool = False, keep_every: float = 0.0,
-    keep_contributions: int = 0,
+    keep_contributions: int = 0, on_peer: Callable[[Peer], None] | None = None,
     on_head: Callable[[Position, NDArray[np.float32]], Coroutine[Any, Any, None]] | None = None,
     afterwards: Callable[[Waiting], Coroutine[Any, Any, None]] | None = None, over: Callable[[], None] | None = None,
 ) -> None:  # fmt: skip
@@ -170,6 +170,7 @@ async def _live(
         ask: Whether to have other peers test our reachability. An unreachable peer becomes a DHT client.
         afterwards: Final work after the peer has stopped. A signal may cut it short.
         over: Called when the run finishes, even if the peer keeps serving.
+        on_peer: Called with the peer before it starts.
     """
     manifest = session.manifest
     exporter = _Exporter(session, export) if export is not None else None
@@ -208,6 +209,8 @@ async def _live(
         linger=float("inf") if finish is Finish.stay else 30.0, keep_every=keep_every, witnesses=witnesses,
     )  # fmt: skip
 
+    if on_peer is not None:
+        on_peer(peer)
     failure: BaseException | None = None
 
     def ended(task: asyncio.Task[None]) -> None:
@@ -441,7 +444,7 @@ async def _observe(session: Session, options: ObserverOptions) -> None:
 
     scoring = asyncio.create_task(score())
     try:
-        await _live(session, None, _ends(scoring), name="observer", ask=True, on_head=head, afterwards=rest)
+        await run_peer(session, None, _ends(scoring), name="observer", ask=True, on_head=head, afterwards=rest)
     finally:
         scoring.cancel()
         await asyncio.gather(scoring, return_exceptions=True)

@@ -30,6 +30,10 @@ from .optim import InnerOptimizer, progress_of_run
 
 LISTENS = 1.0
 """The target number of seconds between two points at which a step can be interrupted. A sequence is never split."""
+EFFICIENT_TOKENS = 512
+"""Fewer tokens than this in one pass use a CPU poorly, so a step is not cut finer than that unless it is very slow."""
+LONGEST_PART = 3.0
+"""The seconds that such a pass may take. A coordinator waits for a member for at least one failure timeout."""
 MOVED_AT_ONCE = 1 << 24
 """The most elements of a shift that are copied to the device at a time."""
 
@@ -201,7 +205,7 @@ class Learner:
         mask = None if batch.mask is None else torch.from_numpy(batch.mask).to(self.device, non_blocking=True)
         counted = None if batch.mask is None else int(batch.mask.sum())
         total = torch.zeros((), device=self.device)
-        at_once = max(min(int(LISTENS / self._pace), len(tokens)), 1) if between is not None else len(tokens)
+        at_once = self._uninterrupted(tokens.shape[1] - 1) if between is not None else len(tokens)
         began, done, listened = time.monotonic(), 0, 0
         for part in tokens.split(min(self.micro_batch, at_once)):
             if between is not None and done - listened >= at_once:
@@ -221,6 +225,11 @@ class Learner:
         mean = float(total)
         self._pace = (time.monotonic() - began) / len(tokens)
         return mean if counted != 0 else math.nan
+
+    def _uninterrupted(self, context: int) -> int:
+        """Return the number of sequences between two points at which a step can be interrupted."""
+        efficient = min(-(-EFFICIENT_TOKENS // context), int(LONGEST_PART / self._pace))
+        return max(int(LISTENS / self._pace), efficient, 1)
 
     def _autocast(self) -> contextlib.AbstractContextManager[object]:
         if self.dtype is torch.float32:

@@ -210,7 +210,9 @@ def test_a_sequence_that_never_fits_is_said_so(text: np.ndarray, monkeypatch: py
 
 def test_a_long_step_can_be_interrupted_between_sequences(text: np.ndarray) -> None:
     interrupted, whole = learner(text), learner(text)
-    interrupted._pace = 1.0
+    interrupted._pace = 1.4
+    assert (interrupted._uninterrupted(128), interrupted._uninterrupted(512)) == (2, 1)
+    interrupted._pace = 2.0
     calls = []
     loss = interrupted.step(np.arange(8), 0, 5, lambda: calls.append(1))
     assert len(calls) == 7
