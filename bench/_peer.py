@@ -242,7 +242,8 @@ class BenchPeer:
         rates: bytes per second of each peer's link, up and down, as the roster states them; unknown, and equal parts,
         without. learn: whether the peer takes what it sees of this round into account in what it states."""
         from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
-        from atoll.protocol.averaging.round import Round, Surroundings
+        from atoll.protocol.averaging.round import Round
+        from atoll.protocol.averaging.round_state import Surroundings
         from atoll.protocol.wire.messages import GENESIS, Member, hash_of
         from atoll.protocol.wire.transport import PeerId
 

@@ -91,16 +91,33 @@ def find_column(source: Source, field: str | None) -> str:
     return choose_column(name, values, field)
 
 
+EXAMPLE_COLUMNS = (
+    ("instruction", "input", "output"),
+    ("instruction", "context", "response"),
+    ("instruction", "output"),
+    ("instruction", "response"),
+    ("prompt", "completion"),
+    ("prompt", "response"),
+    ("question", "answer"),
+    ("input", "output"),
+)
+"""Columns that together hold one example of instruction data, so that none of them may be used alone."""
+
+
 def choose_column(name: str, values: dict[str, list[Any]], field: str | None) -> str:
     """Return the key of the text column, given some values of each column of the table ``name``."""
     usable = [key for key, found in values.items() if any(isinstance(v, str) or _conversation(v) for v in found)]
+    # The turns of a prompt are no conversation by themselves, but they can be joined with those of the answer.
+    joinable = {key for key, found in values.items() if key in usable or any(_turns(v) for v in found)}
     columns = printable(", ".join(list(values)[:20]))[:400] or "none"
     if field:
-        if column_key(field) in usable or all(key in usable for key in _keys(field)):
+        if column_key(field) in usable or ("," in field and joinable.issuperset(_keys(field))):
             return column_key(field)
         raise NoTextColumn(f"{name} has no text column {field!r} (its columns: {columns}); correct --text-field")
     if known := next((key for key in TEXT_COLUMNS if key in usable), None):
         return known
+    if joined := next((keys for keys in EXAMPLE_COLUMNS if joinable.issuperset(keys)), None):
+        return ",".join(joined)
     prose = [key for key in usable if any(not isinstance(v, str) or _looks_like_prose(v) for v in values[key])]
     if len(prose) == 1:
         return prose[0]
@@ -176,6 +193,8 @@ class Reader:
                 cells = row if column in row else {column_key(key): cell for key, cell in row.items()}
                 found = [cells.get(key, BROKEN) for key in ([column] if column in cells else keys[1:])]
                 is_text = len(found) > 1 and all(isinstance(cell, str | None) for cell in found)
+                if len(found) > 1 and all(isinstance(cell, list) for cell in found):
+                    found = [[turn for cell in found for turn in cell]]
                 value = "\n".join(filter(None, found)) if is_text else found[0] if len(found) == 1 else BROKEN
             if column in TEXT_COLUMNS[:3] and isinstance(value, str) and value.startswith("["):
                 with contextlib.suppress(ValueError, RecursionError):  # CSV can hold a conversation only as JSON.
@@ -198,7 +217,13 @@ def _is_undecodable(text: str) -> bool:
 
 
 def _conversation(value: Any) -> list[dict[str, Any]]:
-    """Return the turns of a conversation in the OpenAI or ShareGPT form, or an empty list if it is not one."""
+    """Return the turns of a conversation with an assistant, or an empty list if ``value`` is not one."""
+    turns = _turns(value)
+    return turns if any(turn["role"] == "assistant" for turn in turns) else []
+
+
+def _turns(value: Any) -> list[dict[str, Any]]:
+    """Return a list of turns in the OpenAI or ShareGPT form, or an empty list if ``value`` is not one."""
     turns = []
     for turn in value if isinstance(value, list) else ():
         if not isinstance(turn, dict):
@@ -211,7 +236,7 @@ def _conversation(value: Any) -> list[dict[str, Any]]:
         if not isinstance(role, str) or not isinstance(content, str) or _is_undecodable(role + content):
             return []
         turns.append({"role": ROLES.get(role.lower(), role.lower()), "content": content, **calls})
-    return turns if any(turn["role"] == "assistant" for turn in turns) else []
+    return turns
 
 
 def _tokens(source: Source) -> Iterator[Chunk]:

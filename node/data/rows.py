@@ -173,7 +173,9 @@ def _find_header(lines: list[str], delimiters: str, wanted: Collection[str]) -> 
     """Return the delimiter and the number of lines above the header."""
     for number, line in enumerate(lines[:TITLE_ROWS]):
         for delimiter in delimiters:
-            if any(column_key(cell).strip('"') in wanted for cell in line.split(delimiter)):
+            # Quoted text is masked, so that a word between its commas is not taken for a column name.
+            masked = re.sub(r'"[^"]*(?:"|$)', lambda quoted: quoted[0].replace(delimiter, " "), line)
+            if any(column_key(cell).strip('"') in wanted for cell in masked.split(delimiter)):
                 return delimiter, number
     best = (0, delimiters[0], 0)
     for delimiter in delimiters:

@@ -190,12 +190,36 @@ def _split_words(name: str) -> list[tuple[Split, bool]]:
     return found
 
 
+def _stem_words(name: str) -> tuple[str, ...]:
+    return tuple(re.findall(r"[^\W\d_]+", Path(plain_name(name)).stem))
+
+
+def check_all_used(selection: Selection, candidates: Sequence[Candidate], paths: Sequence[str]) -> None:
+    """Raise :class:`DataError` if every file at one of the ``paths`` that the user has named was skipped."""
+    for given in paths:
+        root = Path(os.path.abspath(os.path.expanduser(given)))
+        own = [file.name for file in candidates if file.path is not None and file.path.is_relative_to(root)]
+        reasons = {name: selection.skipped[name] for name in own if name in selection.skipped}
+        if own and len(reasons) == len(own) and set(reasons.values()) != {"test split"}:
+            raise DataError(
+                f"no file of {given} would be used ({printable(own[0])}: {reasons[own[0]]}); name its files "
+                "themselves, or leave it out"
+            )
+
+
 def _assign_splits(files: Sequence[Candidate]) -> None:
-    """Set each file's split. A name such as the_last_test.txt counts only beside files that are named for training."""
+    """Set each file's split.
+
+    A longer name such as corpus_val.txt counts only beside files that are named for training, or beside corpus.txt.
+    """
+    stems = {_stem_words(file.name) for file in files}
     undecided = [(file, _split_words(file.name)) for file in files if file.split is None]
     has_train = any(split == "train" for _, words in undecided for split, _ in words)
     for file, words in undecided:
-        file.split = next((split for split, is_alone in words if is_alone or has_train), "train")
+        own = _stem_words(file.name)
+        rest = tuple(word for word in own if word not in SPLITS)
+        counts = has_train or (rest != own and rest in stems)
+        file.split = next((split for split, is_alone in words if is_alone or counts), "train")
     if all(file.is_named and file.split != "train" for file, _ in undecided):
         for file, _ in undecided:
             file.split = "train"

@@ -20,7 +20,7 @@ from .documents import Chunk, Reader, format_of
 from .index import Index, IndexedFile, Member, Shard, group, shard_size
 from .packing import check_ids, pack
 from .rows import MAX_ROW, is_json_lines
-from .selection import Candidate, Selection, local_candidates, select
+from .selection import Candidate, Selection, check_all_used, local_candidates, select
 from .streams import Source, compression_of, detect_encoding, head_of
 from .tokenizer import ByteTokenizer, Tokenizer
 
@@ -58,7 +58,11 @@ def select_local(config: DataConfig) -> Selection:
     """Choose the files to use among those at ``config.path`` and ``config.val_path``."""
     if not (paths := split_paths(config.path)):
         raise DataError(f'[data] source = "{config.source}" needs path = "…", a folder or a file')
-    return select(local_candidates(paths, split_paths(config.val_path)), config.text_field, ", ".join(paths))
+    val_paths = split_paths(config.val_path)
+    candidates = local_candidates(paths, val_paths)
+    selection = select(candidates, config.text_field, ", ".join(paths))
+    check_all_used(selection, candidates, [*paths, *val_paths])
+    return selection
 
 
 def source_of(member: Member, path: Path, *, is_extracted: bool = False) -> Source:

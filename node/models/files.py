@@ -106,14 +106,15 @@ def add_part(files: Mapping[str, Path], *, is_permanent: bool = False) -> str:
 
     Args:
         files: The files, by the names that they have in the model.
-        is_permanent: Whether the files never change where they are, so that a symbolic link is enough.
+        is_permanent: Whether the files never change where they are, so that a symbolic link is enough. Other
+            files are copied, because their owner may edit them later.
     """
     entries = []
     with cache_errors():
         for name, path in sorted(files.items()):
             entries.append(PinnedFile(name, path.stat().st_size, _sha256(path)))
             if not _has(entries[-1].sha256):
-                link(path, stored(entries[-1].sha256), symbolic=is_permanent)
+                link(path, stored(entries[-1].sha256), symbolic=is_permanent, copy=not is_permanent)
         data = msgspec.json.encode(entries)
         digest = hashlib.sha256(data).hexdigest()
         with new_file(stored(digest)) as temporary:
@@ -266,13 +267,13 @@ def _sha256(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def link(source: Path, target: Path, *, symbolic: bool = False) -> None:
-    """Make ``target`` a link to ``source``, or a copy where the file system has no links."""
+def link(source: Path, target: Path, *, symbolic: bool = False, copy: bool = False) -> None:
+    """Make ``target`` a link to ``source``, or a copy if ``copy`` is set or the file system has no links."""
     source = source.resolve()
     if target.exists() and target.samefile(source):
         return
     with new_file(target) as temporary:
-        for make in (os.symlink, os.link) if symbolic else (os.link,):
+        for make in () if copy else (os.symlink, os.link) if symbolic else (os.link,):
             with contextlib.suppress(OSError):
                 make(source, temporary)
                 return

@@ -53,7 +53,9 @@ class ModelChoice:
         if self.context == 0:
             warn(["--context 0 has no effect, so the model's default context is used"])
         given = {"tokenizer": self.tokenizer, "context": self.context, "lora_rank": self.lora}
-        return table | {key: value for key, value in (given | {"base_dtype": self.base_dtype}).items() if value}
+        return table | {
+            key: value for key, value in (given | {"base_dtype": self.base_dtype}).items() if value is not None
+        }
 
     def _check(self) -> None:
         sources = {"--preset": self.preset, "--model": self.model, "--init-from": self.init_from}

@@ -104,7 +104,10 @@ def _update_json(path: Path, **values: Any) -> None:
 
 def _without_folders(table: dict[str, Any]) -> dict[str, Any]:
     """Shorten the organiser's absolute paths to their last part, because exports get published."""
-    return {k: Path(v).name if isinstance(v, str) and v.startswith("/") else v for k, v in table.items()}
+    return {
+        k: "|".join(Path(part).name for part in v.split("|")) if isinstance(v, str) and v.startswith("/") else v
+        for k, v in table.items()
+    }
 
 
 def _code(value: object) -> str:

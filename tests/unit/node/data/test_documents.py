@@ -13,9 +13,10 @@ import pyarrow as pa
 import pytest
 
 from atoll.node.data import load, pin, rows
-from atoll.node.data.documents import Reader
+from atoll.node.data.documents import Reader, find_column
 from atoll.node.data.pinning import data_table, publish, sharded_table, survey_of
-from atoll.node.data.survey import source_of
+from atoll.node.data.streams import Source
+from atoll.node.data.survey import select_local, source_of
 from atoll.node.data.tokenizer import ByteTokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
@@ -170,3 +171,35 @@ def test_a_mismatch_of_text_names_the_file(tmp_path):
     put(tmp_path / "a", {"b.txt": "changed"})
     with pytest.raises(DataError, match=r"b\.txt has other content"):
         load(pinned, 8, tmp_path)
+
+
+def test_both_halves_of_an_instruction_example_are_used(tmp_path):
+    (tmp_path / "a.jsonl").write_text(json.dumps({"prompt": "What is two and two?", "completion": "4"}))
+    assert survey(tmp_path).first == "What is two and two?\n4"
+
+
+def test_the_turns_of_a_prompt_and_its_completion_are_one_conversation(tmp_path):
+    turns = [{"role": "user", "content": "Hello"}, {"role": "assistant", "content": "Hi"}]
+    (tmp_path / "a.jsonl").write_text(json.dumps({"prompt": turns[:1], "completion": turns[1:]}))
+    source = Source("a.jsonl", tmp_path / "a.jsonl")
+    assert [chunk.messages for chunk in Reader().read(source, find_column(source, None))] == [turns]
+
+
+def test_a_column_name_inside_quoted_text_does_not_make_a_header(tmp_path):
+    (tmp_path / "a.csv").write_text('id,review\n1,a very good film indeed\n2,"nice acting, story, and music too"\n')
+    assert survey(tmp_path).first == "a very good film indeed"
+
+
+def test_split_names_count_beside_a_file_without_one(tmp_path):
+    for name in ("corpus", "corpus_val", "corpus_test", "the_acid_test"):
+        (tmp_path / f"{name}.txt").write_text(TEXT)
+    splits = {file.name: file.split for file in survey(tmp_path).selection.files}
+    assert splits == {"corpus.txt": "train", "the_acid_test.txt": "train", "corpus_val.txt": "validation"}
+
+
+def test_a_named_folder_is_never_dropped_silently(tmp_path):
+    for name, data in (("tokens/train.bin", struct.pack("<600H", *range(1000, 1600))), ("more/a.txt", b"some text")):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_bytes(data)
+    with pytest.raises(DataError, match=r"no file of .*more would be used"):
+        select_local(DataConfig(source="files", path=f"{tmp_path / 'tokens'}|{tmp_path / 'more'}"))

@@ -264,3 +264,10 @@ def test_an_export_replaces_only_an_earlier_export_and_only_when_forced(llama, t
     export_model(found, out, merge=True, force=True)
     assert {"notes.txt", "model.safetensors"} <= {path.name for path in out.iterdir()}
     assert not (out / "adapter_config.json").exists()
+
+
+def test_editing_the_organisers_folder_leaves_the_pinned_files_intact(tmp_path):
+    (tmp_path / "weights").write_bytes(b"before the edit")
+    pin = files.Pin("initial", files.add_part({files.INITIAL_FILE: tmp_path / "weights"}))
+    (tmp_path / "weights").write_bytes(b"after the edit")
+    assert (files.folder_of(pin) / files.INITIAL_FILE).read_bytes() == b"before the edit"
