@@ -26,6 +26,7 @@ ValDataOption = Annotated[
     list[str] | None,
     typer.Option(
         "--val-data",
+        envvar="ATOLL_VAL_DATA",
         metavar="PATH",
         help="Validation data, which is never trained on; repeatable. \\[default: recognised by file name]",
         show_default=False,

@@ -329,7 +329,7 @@ class Scheduler(ABC, Generic[PeerT]):
 
 
 def _layout(manifest: Manifest, scenario: Scenario) -> ChunkLayout:
-    """Return the manifest's layout, regrouped into runs of neighbouring chunks if ``scenario.fragments`` is set."""
+    """Split an unfragmented layout into ``scenario.fragments`` groups of chunks. Return any other unchanged."""
     layout, count = manifest.layout, scenario.fragments
     if layout.fragments > 1 or count == 1:
         return layout

@@ -174,7 +174,7 @@ def _find_header(lines: list[str], delimiters: str, wanted: Collection[str]) -> 
     for number, line in enumerate(lines[:TITLE_ROWS]):
         for delimiter in delimiters:
             # Quoted text is masked, so that a word between its commas is not taken for a column name.
-            masked = re.sub(r'"[^"]*(?:"|$)', lambda quoted: quoted[0].replace(delimiter, " "), line)
+            masked = '"'.join(part.replace(delimiter, " ") if i % 2 else part for i, part in enumerate(line.split('"')))
             if any(column_key(cell).strip('"') in wanted for cell in masked.split(delimiter)):
                 return delimiter, number
     best = (0, delimiters[0], 0)

@@ -52,10 +52,9 @@ class ModelChoice:
             raise UsageError("--base-dtype sets how frozen weights are held, so it needs --lora RANK")
         if self.context == 0:
             warn(["--context 0 has no effect, so the model's default context is used"])
-        given = {"tokenizer": self.tokenizer, "context": self.context, "lora_rank": self.lora}
-        return table | {
-            key: value for key, value in (given | {"base_dtype": self.base_dtype}).items() if value is not None
-        }
+        given = {"tokenizer": self.tokenizer, "context": self.context}
+        given |= {"lora_rank": self.lora, "base_dtype": self.base_dtype}
+        return table | {key: value for key, value in given.items() if value is not None}
 
     def _check(self) -> None:
         sources = {"--preset": self.preset, "--model": self.model, "--init-from": self.init_from}

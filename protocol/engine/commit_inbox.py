@@ -179,9 +179,9 @@ class Incoming:
         return {hash_of(commit.body.seal) for _, commit in self.commits}
 
     def overtakes(self, base: Head, fragment: int | None, flight: Flight | None = None) -> bool:
-        """Return whether a commit in the inbox takes the slot of the round for ``base`` and ``fragment``.
+        """Return whether a commit in the inbox supersedes the round for ``base`` and ``fragment``.
 
-        ``flight`` is that round, if it is already running.
+        ``flight`` is that round, if it is already running. A commit that is held back for it does not count.
         """
         return any(
             self.takes(commit, base, fragment) and not (flight is not None and self._waits(commit, flight))

@@ -84,7 +84,7 @@ class Anchors:
         return open_anchor(sealed, self._signer, self._manifest.run_id, self._manifest.owner, sender)
 
     def learn(self, sealed: bytes, sender: PeerId) -> bool:
-        """Adopt a received anchor if it is valid and newer than ours, and return whether it was. It may be empty."""
+        """Adopt a received anchor if it is valid and newer, and return whether it was adopted. Empty bytes are not."""
         if not sealed or sealed == self.sealed:
             return False
         try:

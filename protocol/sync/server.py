@@ -450,7 +450,7 @@ class _Client:
         return now - self.waits_since if self.waits_since is not None else 0.0
 
     def used(self, now: float) -> dict[_Use, float]:
-        """Return the item in use mapped to ``now``, or an empty dict."""
+        """Return ``{item: now}`` for the item that this client last requested, or ``{}`` if there is none."""
         return {self.uses: now} if self.uses is not None else {}
 
 

@@ -307,7 +307,7 @@ def test_sockets_avoid_a_drive_that_cannot_hold_them(monkeypatch: pytest.MonkeyP
         folder = PrivateFolder()
         assert folder.intact()
         folder.remove()
-        assert not folder.path.is_relative_to(drive)
+        assert folder.path.is_relative_to(drive) == (lacks == "locks"), "sockets work without locks"
         assert not os.listdir(drive)
 
 
