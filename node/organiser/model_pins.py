@@ -25,8 +25,6 @@ from atoll.node.models.lora import ADAPTER_CONFIG
 from atoll.node.models.module_config import ModuleConfig, is_module
 from atoll.protocol.base.errors import ConfigError, ManifestError
 
-from .saved_weights import read_initial
-
 MODEL_PINS = tuple(("model", f"{part}_hash") for part in ("config", "tokenizer", "weights", "initial"))
 """The fields that signing computes from the files."""
 DEFAULT_CONTEXT = 1024
@@ -207,6 +205,8 @@ def _add_random_weights(config: HFModelConfig) -> str:
 
 def _pin_initial(table: dict[str, Any]) -> None:
     from safetensors.numpy import save
+
+    from .saved_weights import read_initial
 
     path = Path(os.path.expanduser(table["init_from"])).absolute()
     spec = spec_of(read_model_table(table))

@@ -60,7 +60,7 @@ def test_results_of_other_rows_are_not_announced(options, capsys):
         ('model.source = "hf"', "model.source"),
         ('model.tokenizer = "gpt2"', "model.tokenizer"),
         ("model.lora_rank = 8", "model.lora_rank"),
-        ('model.files = "auto"', "model.files"),
+        ('model.init_from = "old"', "model.init_from"),
         ('data.source = "parquet"', "'parquet'"),
     ],
 )
