@@ -179,8 +179,9 @@ def data_of(
         return source.model_copy(
             update={"path": join_paths(absolute(paths)), "val_path": join_paths(absolute(val_data))}
         )
-    if len(paths) > 1 or val_data:
-        raise UsageError(f"the run {manifest.name} trains on one folder or file; give --data once, and no --val-data")
+    if val_data:
+        raise UsageError(f"the run {manifest.name} holds out part of its one folder or file; leave out --val-data")
+    paths = paths[-1:]  # Such a run has one path, so a later --data replaces an earlier one.
     try:
         "".join(paths).encode()
     except UnicodeEncodeError:
