@@ -42,6 +42,10 @@ class TrainerCallback(transformers.TrainerCallback):  # type: ignore[misc]
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         if self._follow_schedule and not isinstance(_scheduler(kwargs), LambdaLR):
             raise UsageError("follow_schedule needs a schedule that depends only on the step, such as linear or cosine")
+        if args.load_best_model_at_end:
+            raise UsageError(
+                "load_best_model_at_end would replace the run's final weights with local ones; turn it off"
+            )
         self.close()
         self.run = join(self._address, kwargs["model"], **self._options)
         self._update(self.run, state, control, kwargs)

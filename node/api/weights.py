@@ -41,6 +41,9 @@ class Weights:
                 raise ConfigError(f"the shape of {name} has changed from {list(shape)} to {list(now.shape)}")
             if place is not None:
                 place.copy_(now).sub_(self._base[name].float())
+                if now.dtype is not torch.float32:
+                    # A large constant, such as a mask, may be infinite in half precision without having changed.
+                    place.masked_fill_((now == self._base[name]).to(place.device), 0.0)
                 self._base[name] = now
 
     def load(self, *, is_base: bool = True) -> None:

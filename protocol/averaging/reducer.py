@@ -254,7 +254,7 @@ class Reducer:
                     elif now > self._cutoff:
                         self._leave_out(member, f"no chunk {index} before the round's cut-off")
                     elif late and self._waited[member] > self._share:
-                        self._leave_out(member, f"no chunk {index} early enough to finish the part in time")
+                        self._leave_out(member, f"no chunk {index} in time to finish the partition")
                     elif paced:
                         # Wake exactly at the limit, or members that take turns being slow would each gain extra time.
                         stands = self._slack + self._travel - self._stood

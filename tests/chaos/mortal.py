@@ -103,7 +103,7 @@ def instrument(fate: Fate, *, reachable: bool) -> None:
     likely = "reducer" if reachable else "member"
 
     def before(owner: type, name: str, look: Callable[..., None]) -> None:
-        method = vars(owner)[name]
+        method = getattr(owner, name)
 
         @wraps(method)
         def looking(*args: Any, **named: Any) -> Any:
@@ -113,7 +113,7 @@ def instrument(fate: Fate, *, reachable: bool) -> None:
         setattr(owner, name, looking)
 
     def after(owner: type, name: str, look: Callable[..., None]) -> None:
-        method = vars(owner)[name]
+        method = getattr(owner, name)
 
         @wraps(method)
         def looking(*args: Any, **named: Any) -> Any:
