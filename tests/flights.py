@@ -54,7 +54,7 @@ class Measured:
     """One run, between its second and its last but one round of each fragment."""
 
     idle: float
-    """Share of the time in which a trainer stood still, for the peer where it is largest."""
+    """Share of the time in which the trainer stood still."""
     seconds: float
     """Of a round, from its seal to its commit, the median."""
     between: float
@@ -82,12 +82,15 @@ def measure(
     flights = InFlight(swarm, "p0")
     for index in range(peers):
         swarm.add(f"p{index}")
-    marks: list[tuple[float, list[float], int, int]] = []
+    marks: list[tuple[float, float, int, int]] = []
 
     def mark(name: str, event: str, fields: dict[str, Any]) -> None:
         if (name, event) == ("p0", "commit") and fragments <= fields["outer_step"] <= (rounds - 1) * fragments:
-            idle = [lives[-1].island.idle for lives in swarm.lives.values() if lives[-1].island is not None]
-            marks.append((swarm.network.loop.time(), idle, swarm.hosts["p0"].bytes_sent, len(flights.seconds)))
+            island = swarm.life("p0").island
+            assert island is not None
+            marks.append(
+                (swarm.network.loop.time(), island.idle, swarm.hosts["p0"].bytes_sent, len(flights.seconds))
+            )  # fmt: skip
 
     swarm.hooks.append(mark)
 
@@ -101,8 +104,7 @@ def measure(
     assert swarm.violations == [], swarm.violations
     (began, before, sent, first), (ended, after, total, last) = marks[0], marks[-1]
     return Measured(
-        idle=max(b - a for a, b in zip(before, after, strict=True)) / (ended - began),
-        seconds=statistics.median(flights.seconds[first:last]),
+        idle=(after - before) / (ended - began), seconds=statistics.median(flights.seconds[first:last]),
         between=statistics.mean(b[0] - a[0] for a, b in pairwise(marks)), most=flights.most,
         link=(total - sent) / (ended - began) / bandwidth,
     )  # fmt: skip

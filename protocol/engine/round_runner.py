@@ -164,10 +164,6 @@ class Rounds:
                 return
             roster_id = hash_of(hello.seal)
             self._check_hello(peer, hello, roster_id)
-            if any(m.peer == self._me and m.nonce != self._core.nonce for m in hello.seal.members):
-                # An earlier incarnation joined this round. The members hear this process, so they would not time out.
-                self._messenger.post(peer, Voided(roster_id, "this peer has restarted"))
-                return
             if self._flights.of(roster_id) is None:
                 self._engagement.offer_seal(peer, Sealed(hello.seal, hello.signature))
             try:

@@ -168,7 +168,10 @@ class Timing:
                 peer for peer, report in live.items()
                 if not report.leased and self.may_call_for(peer, now)
             ]  # fmt: skip
-            return Due.LEASES if without and self._has_time_for_leases(wait) else None
+            # Lease rounds are cheap, but a peer that claims to have no samples must not trigger them back to back.
+            near = wait <= 2 * self._silence or not self._reached(self._core.base_since + self._silence / 2)
+            near = near or len(flights) > 0
+            return Due.LEASES if without and not near else None
         if self.quorum_since is None:
             self.quorum_since = now
         if not trainers and flights:
@@ -185,19 +188,6 @@ class Timing:
             if peer in self._reports.heard:  # Our own report is not in ``heard``, and never expires.
                 self._reached(self._reports.gone_at(peer, self._reports.heard[peer][1]))
         return Due.ROUND if self._reached(over) or not late else None
-
-    def _has_time_for_leases(self, wait: float) -> bool:
-        """Return whether a lease-only round may start, if the next regular round is expected in ``wait`` seconds."""
-        since = self._core.base_since
-        # Lease rounds are cheap, but peers that claim to have no samples must not trigger them back to back.
-        if self._flights or not self._reached(since + self._silence / 10):
-            return False
-        if len(self._directory.candidates()) >= self._rules.max_group:
-            # Not everyone fits in one group, so a lease round may compete with a round that this peer cannot see.
-            return wait > 2 * self._silence and self._reached(since + self._silence / 2)
-        # An imminent round grants leases too. But a hung trainer reports the same short wait for ever, so we rely
-        # on it for one failure timeout only.
-        return wait > self._silence / 5 or self._reached(since + self._silence)
 
     async def stand_back(self, error: ResourceError) -> None:
         """Let other peers coordinate while our dead or hung island restarts."""

@@ -293,8 +293,7 @@ def test_an_anchor_older_than_anybodys_log_is_said_and_changes_nothing() -> None
 
     swarm.network.run(main())
     assert swarm.violations == []
-    assert sum(bool(commit.body.chunks) for commit in swarm.commits.values()) == 40
-    assert len(swarm.commits) <= 42, "one lease-only commit at the start, and at most one for the late peer"
+    assert len(swarm.commits) == 41
     assert not any(fields["held"] for _, _, fields in swarm.named("anchor"))
     assert [f for _, _, f in swarm.named("commit") if f["contributors"].get("sim-late", 0) > 0], (
         "it joined all the same"

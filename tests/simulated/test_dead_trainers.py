@@ -116,9 +116,7 @@ def test_trainers_whose_steps_change_nothing_do_not_drive_the_run(sound: int, ov
     rounds = [commit.body for commit in swarm.chain(swarm.best_head().id)]
     averaged = [body for body in rounds if body.chunks]
     # H steps take 2 s.
-    for_leases = sum(body.seal.leases for body in rounds)
-    assert len(rounds) - for_leases <= 60 / 2 * 1.2
-    assert for_leases <= 60 / 2 / 2
+    assert len(rounds) <= 60 / 2 * 1.2
     assert len(averaged) >= (20 if sound else 0)
     for body in averaged:
         weights = {swarm.name_of(member.peer): member.weight for member in body.seal.members}
