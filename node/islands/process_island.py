@@ -206,6 +206,10 @@ class TrainerProcess(Island):
         """The number of times that the child has been restarted."""
         return self._supervisor.restarts
 
+    @restarts.setter
+    def restarts(self, count: int) -> None:
+        self._supervisor.restarts = count
+
     @property
     def failed(self) -> AtollError | None:
         """Why the island cannot train, or None while it can. After too many restarts, the failure is permanent."""
