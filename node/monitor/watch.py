@@ -1,0 +1,78 @@
+"""Connects the events of a node or an observer to the monitoring of :mod:`atoll.protocol.watch`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+from atoll.protocol.base.shutdown import ending
+from atoll.protocol.watch.feed import Feed
+from atoll.protocol.watch.options import WatchOptions
+from atoll.protocol.watch.service import Watch
+from atoll.protocol.wire.address import RunAddress
+
+if TYPE_CHECKING:
+    from atoll.protocol.base.event_log import EventLog
+    from atoll.protocol.libp2p.transport import HivemindTransport
+    from atoll.protocol.rules.manifest import Manifest
+    from atoll.protocol.storage.store import Store
+    from atoll.protocol.wire.identity import Ed25519Signer
+
+DRAIN = 4.0
+"""Seconds that a peer waits at the end of the run for monitors to fetch its last commit and loss."""
+
+
+class OpenSession(Protocol):
+    """The parts of :class:`atoll.node.runtime.session.Session` that monitoring uses."""
+
+    folder: Path
+    manifest: Manifest
+    signer: Ed25519Signer
+    transport: HivemindTransport
+    store: Store
+    log: EventLog
+
+
+class NodeWatch(Watch):
+    """Answers the monitors of other peers, and runs this peer's own monitor if its options ask for one.
+
+    Args:
+        options: The monitoring options.
+        echo: Also receives every event that is passed to :meth:`on_event`.
+    """
+
+    def __init__(self, options: WatchOptions, echo: Callable[[dict[str, Any]], None]) -> None:
+        super().__init__(options)
+        self._echo = echo
+        self._feed: Feed | None = None
+
+    def on_event(self, event: dict[str, Any]) -> None:
+        """Handle one event. Pass this method to the event log as ``echo``."""
+        if self._feed is not None:
+            self._feed.on_event(event)
+        self._echo(event)
+
+    @contextlib.asynccontextmanager
+    async def attached(self, session: OpenSession, address: str, *, reachable: bool = True) -> AsyncIterator[None]:
+        """Serve and monitor for the duration of the block.
+
+        Args:
+            session: The peer's session.
+            address: The run address. Its bootstrap peers may poll this peer even if an access list omits them.
+            reachable: Whether the peer accepts connections.
+        """
+        run, manifest = RunAddress.parse(address), session.manifest
+        bootstrap_peers = frozenset(run.peer_ids)
+        feed = self._feed = Feed(
+            session.transport, session.store, lambda peer: manifest.admits(peer) or peer in bootstrap_peers,
+            reachable=reachable,
+        )  # fmt: skip
+        await feed.start()
+        async with self.running(
+            session.transport, session.signer, manifest, session.folder, session.log, str(run), feed
+        ):
+            yield
+            if ending().signal is None:
+                await feed.drain(DRAIN)

@@ -1,0 +1,247 @@
+"""Combines the updates and the history into the view of a run that the API, the metrics and the loggers publish."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections import Counter, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from atoll.protocol.base.event_log import is_missing, missing
+
+from .history import Contributor, History
+from .updates import LossRow, PeerRow, RunInfo, Update
+
+LEADERS = 10
+ROUNDS = 20
+"""The number of recent rounds in the timeline."""
+PACE_STEPS = 20
+"""The number of recent outer steps from which the throughput and the finish are estimated."""
+SETTLES_IN = 5.0
+"""Seconds after the first report of a loss until it is passed to the loggers. Other peers report in the meantime."""
+OPEN_LOSSES = 1024
+"""The number of recent losses for which further reports are accepted."""
+MAX_REPORTS = 64
+"""The most peers whose reports make up one loss."""
+DIVERGED_FACTOR, DIVERGED_NATS = 1.5, 1.0
+"""A loss counts as diverging if it exceeds its lowest value by both margins. docker/monitoring/alerts.yml agrees."""
+LIVE = ("training", "averaging", "waiting")
+"""The states of peers that count towards the quorum."""
+ROLES = {"serving": "bootstrap", "observing": "observer"}
+
+Scalars = Callable[[int, dict[str, float]], None]
+"""Receives an outer step and values by name."""
+
+
+class _Step(NamedTuple):
+    time: float
+    outer_step: int
+    tokens: int
+
+
+@dataclass
+class _Reports:
+    """The values that peers have reported for one loss."""
+
+    since: float
+    is_logged: bool
+    values: dict[str, float] = field(default_factory=dict)
+
+
+class Board:
+    """The current view of a run.
+
+    Args:
+        run: The run.
+        history: Its stored history.
+        on_scalars: Called once with each new value that belongs in TensorBoard or Weights & Biases.
+        clock: Returns the Unix time.
+    """
+
+    def __init__(
+        self, run: RunInfo, history: History, on_scalars: Scalars = lambda step, values: None,
+        clock: Callable[[], float] = time.time,
+    ) -> None:  # fmt: skip
+        self.run = run
+        self.history = history
+        self._on_scalars = on_scalars
+        self._clock = clock
+        self._peers: list[PeerRow] = []
+        self._reports: dict[tuple[int, bool], _Reports] = {}
+        self._pace: deque[_Step] = deque(maxlen=PACE_STEPS + 1)
+        for commit in reversed(history.commits(2 * PACE_STEPS)):
+            self._advance(_Step(commit["time"], commit["outer_step"], commit["tokens"]))
+        self._updated = self._curve_version = clock()
+        self._view: dict[str, Any] | None = None
+
+    def apply(self, update: Update) -> None:
+        """Add an update to the view and the history."""
+        self._peers, self._updated, self._view = update.peers, self._clock(), None
+        for chain in update.chains:
+            for commit in self.history.add_chain(chain):
+                if self._advance(_Step(commit.time, commit.outer_step, commit.tokens)):
+                    values = {"tokens": commit.tokens, "members": len(commit.members), "seconds": commit.seconds}
+                    values["tokens_per_second"] = self._rates()[1]
+                    scalars = {f"round/{name}": value for name, value in values.items() if value is not None}
+                    self._on_scalars(commit.outer_step, scalars)
+        if update.peers and all(peer.device is None for peer in update.peers):
+            # No peer serves commits, as in a run of version 0.1.0 nodes, so their records are the only source.
+            best = max(update.peers, key=lambda peer: (peer.weight, peer.outer_step))
+            if best.outer_step and (not self._pace or best.weight >= self._pace[-1].tokens):
+                self._advance(_Step(self._clock(), best.outer_step, best.weight))
+        self.history.name_contributors((peer.peer, peer.name) for peer in update.peers)
+        self.history.add_failures(update.failures)
+        for loss in update.losses:
+            self._add_loss(loss)
+        self.log_losses(SETTLES_IN)
+        self.history.flush()
+
+    def _advance(self, step: _Step) -> bool:
+        """Record an outer step, and return whether it is new."""
+        if self._pace and step.outer_step <= self._pace[-1].outer_step:
+            return False
+        self._pace.append(step)
+        return step.outer_step > 0
+
+    def _add_loss(self, loss: LossRow) -> None:
+        key = loss.outer_step, loss.is_validation
+        if key not in self._reports:
+            stored = self.history.losses(loss.is_validation, loss.outer_step, 1)
+            if stored and stored[0][0] == loss.outer_step:
+                return  # Peers send their notes again after this process has restarted.
+            self._reports[key] = _Reports(self._clock(), is_logged=False)
+            if len(self._reports) > OPEN_LOSSES:
+                del self._reports[next(iter(self._reports))]
+        values = self._reports[key].values
+        if len(values) < MAX_REPORTS:
+            values[loss.peer] = loss.value
+            self.history.set_loss(loss.is_validation, loss.outer_step, statistics.median(values.values()))
+            self._curve_version = self._clock()
+
+    def log_losses(self, min_age: float) -> None:
+        """Pass the losses that were first reported at least ``min_age`` seconds ago to the loggers."""
+        now = self._clock()
+        for (step, is_validation), reports in sorted(self._reports.items(), key=lambda item: item[0]):
+            if not reports.is_logged and now - reports.since >= min_age:
+                reports.is_logged = True
+                name = "loss/validation" if is_validation else "loss/train"
+                self._on_scalars(step, {name: statistics.median(reports.values.values())})
+
+    def _rates(self) -> tuple[float | None, float | None]:
+        """Return the seconds per outer step and the averaged tokens per second over the recent outer steps."""
+        if len(self._pace) < 2 or (seconds := self._pace[-1].time - self._pace[0].time) < 0.01:
+            return None, None
+        first, last = self._pace[0], self._pace[-1]
+        return seconds / (last.outer_step - first.outer_step), max(last.tokens - first.tokens, 0) / seconds
+
+    def curves(self) -> dict[str, Any]:
+        """Return the response of ``/api/curve``."""
+        return {"train": self.history.curve(False), "validation": self.history.curve(True)}
+
+    def view(self) -> dict[str, Any]:
+        """Return the response of ``/api/run`` with all peers. It is computed once per update; do not modify it."""
+        if self._view is None:
+            self._view = self._build()
+        return self._view
+
+    def _build(self) -> dict[str, Any]:
+        run, last = self.run, self._pace[-1] if self._pace else _Step(0.0, 0, 0)
+        live = [peer for peer in self._peers if peer.state in LIVE]
+        is_finished = last.outer_step >= run.outer_steps
+        state = "finished" if is_finished else "waiting" if len(live) < run.quorum else "training"
+        step_seconds, speed = self._rates()
+        remaining = None
+        if step_seconds is not None and speed is not None and state == "training":
+            waited = max(self._updated - last.time, 0.0)
+            remaining = (run.outer_steps - last.outer_step) * step_seconds - min(waited, step_seconds)
+            speed *= min(2 * step_seconds / max(waited, 1e-3), 1.0)  # The throughput falls while a round is overdue.
+        contributors = self.history.contributors() or {
+            peer.peer: Contributor(peer.name, peer.tokens, 0) for peer in self._peers if peer.tokens
+        }
+        losses = self._losses("train_loss", False) | self._losses("validation_loss", True)
+        non_finite = sum(peer.is_finite is False for peer in self._peers)
+        is_rising = any(_is_rising(losses[name], losses[f"best_{name}"]) for name in ("train_loss", "validation_loss"))
+        peers = [_peer(peer, contributors.get(peer.peer)) for peer in self._peers]
+        peers.sort(key=lambda row: (row["role"] != "node", -row["tokens"], row["name"], row["peer"]))
+        return {
+            "run_id": run.run_id, "name": run.name, "state": state, "parameters": run.parameters,
+            "outer_step": last.outer_step, "outer_steps": run.outer_steps, "tokens": last.tokens,
+            "tokens_per_second": _rounded(speed if state == "training" else 0.0),
+            "seconds_per_outer_step": _rounded(step_seconds), "eta_seconds": _rounded(remaining),
+            "last_step_time": round(last.time, 1) if self._pace else None, **losses,
+            "non_finite_peers": non_finite, "diverging": is_rising or 2 * non_finite > max(len(live), 1),
+            "next_round": None if is_finished else self._next_round(live), "nodes": len(live), "quorum": run.quorum,
+            "aborted_rounds": self.history.failure_count(), "join": run.join,
+            "peer_count": len(peers), "peers": peers, "contributor_count": len(contributors),
+            "leaderboard": _leaderboard(contributors), "rounds": self._rounds(),
+            "curve_version": self._curve_version, "updated": round(self._updated, 1),
+        }  # fmt: skip
+
+    def _losses(self, name: str, is_validation: bool) -> dict[str, float | None]:
+        last = self.history.last_loss(is_validation)
+        if last is None:
+            return {name: None, f"best_{name}": None}
+        best = min(last[1], *(value for _, value in self.history.curve(is_validation)))
+        return {name: _rounded(last[1]), f"best_{name}": _rounded(best)}
+
+    def _next_round(self, live: list[PeerRow]) -> str:
+        """Return a sentence that says what the next round is waiting for."""
+        if len(live) < self.run.quorum:
+            starting = sum(peer.state in ("starting", "joining") for peer in self._peers)
+            more = f", and {starting} more {'is' if starting == 1 else 'are'} starting" if starting else ""
+            return f"Waiting for nodes: {missing(len(live), self.run.quorum)}{more}."
+        if averaging := sum(peer.state == "averaging" for peer in live):
+            return f"A round is in progress: {averaging} of {len(live)} nodes are averaging."
+        reasons = Counter(peer.reason for peer in live if peer.reason)
+        if reasons and 2 * reasons.total() >= len(live):
+            reason, count = reasons.most_common(1)[0]
+            hint = " Enough nodes have announced themselves, so they may be unable to reach each other."
+            return f"{count} of {len(live)} nodes are waiting: {reason}.{hint if is_missing(reason) else ''}"
+        steps = [peer.steps for peer in live if peer.steps is not None]
+        if not steps:
+            return "Waiting for the nodes to finish their inner steps."
+        done = statistics.median_low(steps)
+        return f"Waiting for inner steps: the median node has taken {done}, and a round has {self.run.inner_steps}."
+
+    def _rounds(self) -> list[dict[str, Any]]:
+        rounds = [{"outcome": "aborted", **failure} for failure in self.history.failures(ROUNDS)]
+        commits = self.history.commits(ROUNDS + 1)
+        for commit, parent in zip(commits, [*commits[1:], None], strict=False):
+            is_known = parent is not None and parent["height"] == commit["height"] - 1
+            tokens = commit["tokens"] - parent["tokens"] if parent and is_known else None
+            rounds.append(
+                {
+                    "outcome": "committed", "round": commit["round"], "time": commit["time"],
+                    "outer_step": commit["outer_step"], "members": commit["members"],
+                    "seconds": _rounded(commit["seconds"]), "tokens": tokens if commit["height"] > 1 else 0,
+                }
+            )  # fmt: skip
+        rounds.sort(key=lambda row: (row["time"], row["round"]), reverse=True)
+        return [row | {"time": round(row["time"], 1)} for row in rounds[:ROUNDS]]
+
+
+def _peer(peer: PeerRow, contributor: Contributor | None) -> dict[str, Any]:
+    return {
+        "peer": peer.peer, "name": peer.name, "role": ROLES.get(peer.state, "node"), "state": peer.state,
+        "reason": peer.reason or None, "device": peer.device or None,
+        "connection": "direct" if peer.reachable else "outbound only", "outer_step": peer.outer_step,
+        "tokens": contributor.tokens if contributor else 0, "tokens_per_second": _rounded(peer.tokens_per_second),
+        "loss": _rounded(peer.loss), "version": peer.version,
+    }  # fmt: skip
+
+
+def _leaderboard(contributors: dict[str, Contributor]) -> list[dict[str, Any]]:
+    total = sum(contributor.tokens for contributor in contributors.values())
+    leaders = sorted(contributors.items(), key=lambda item: (-item[1].tokens, item[0]))[:LEADERS]
+    return [{"peer": peer, **row._asdict(), "share": _rounded(row.tokens / total)} for peer, row in leaders]
+
+
+def _is_rising(loss: float | None, best: float | None) -> bool:
+    return loss is not None and best is not None and loss > max(DIVERGED_FACTOR * best, best + DIVERGED_NATS)
+
+
+def _rounded(value: float | None) -> float | None:
+    """Round to five significant digits, which keeps responses small."""
+    return None if value is None else float(f"{value:.5g}")

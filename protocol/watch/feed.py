@@ -1,0 +1,207 @@
+"""The serving side of ``watch/1``: summarises a peer's events for the monitors that poll it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import statistics
+from collections import OrderedDict, deque
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, cast, get_args
+
+import msgspec
+
+from atoll.protocol.base.aio import Wakeup
+from atoll.protocol.base.errors import AtollError, TransportError
+from atoll.protocol.base.printable import printable
+from atoll.protocol.wire.messages import GENESIS, Head, decode, encode
+from atoll.protocol.wire.peer_records import MAX_NAME, State
+from atoll.protocol.wire.transport import PeerId, Stream, Transport
+
+from . import messages
+from .messages import Commits, Failure, GetStatus, Loss, Request, Status, TimedCommit, public_reason
+
+if TYPE_CHECKING:
+    from atoll.protocol.storage.store import Store
+
+REQUESTS_PER_SECOND = 50.0
+BYTES_PER_SECOND = 100_000.0
+"""With :data:`REQUESTS_PER_SECOND`, the budget that all monitors share, so that polling cannot slow down rounds."""
+BURST = 5.0
+"""Seconds of budget that may be spent in advance."""
+NOT_FINITE_FOR = 60.0
+"""Seconds for which a NaN or infinite value is reported."""
+MAX_MONITORS = 64
+WATCHED_WITHIN = 10.0
+"""Seconds after its last request for which a monitor counts as present."""
+
+
+class Feed:
+    """Collects the events of one peer, and answers monitors.
+
+    Args:
+        transport: The network.
+        store: The peer's commits.
+        admits: Returns whether a peer may ask.
+        reachable: Whether other peers can dial this one, until an event says otherwise.
+    """
+
+    def __init__(
+        self, transport: Transport, store: Store, admits: Callable[[PeerId], bool], *, reachable: bool = True
+    ) -> None:
+        self._transport = transport
+        self._store = store
+        self._admits = admits
+        self._status = Status(transport.nonce(), 0, "", "", "starting", "", reachable, GENESIS, 0, None, 0.0, True, [])
+        self._notes: deque[tuple[float, Loss | Failure]] = deque(maxlen=messages.MAX_NOTES)
+        self._applied: OrderedDict[bytes, tuple[float, float | None]] = OrderedDict()
+        """For each recent commit id, when it was applied and how long its round took."""
+        self._losses: deque[float] = deque(maxlen=60)
+        """The training losses that were reported since the last outer step."""
+        self._skipped = 0
+        self._not_finite_at = -math.inf
+        self._busy_until = -math.inf
+        self._is_reading = False
+        self._monitors: OrderedDict[PeerId, tuple[float, int, bool]] = OrderedDict()
+        """For each monitor, when it last asked, the note count that it got, and whether it knew the head by then."""
+        self._head_since = -math.inf
+        self._asked = Wakeup()
+
+    async def start(self) -> None:
+        """Start answering requests."""
+        await self._transport.serve(messages.PROTOCOL, self._handle)
+
+    def on_event(self, event: Mapping[str, Any]) -> None:
+        """Take note of one event of the peer's event log."""
+        now = self._transport.now()
+        match event["event"]:
+            case "start":
+                self._set(name=printable(event["name"], MAX_NAME), device=printable(event["device"], MAX_NAME))
+            case "trainer":
+                self._set(device=printable(str(event.get("name") or event["device"]), MAX_NAME))
+            case "state" if event["state"] in get_args(State):
+                self._set(state=event["state"], reason=public_reason(event.get("reason") or ""))
+            case "reachable":
+                self._set(reachable=event["reachable"])
+            case "progress":
+                loss = _finite(event.get("loss"))
+                if loss is not None and event.get("tokens_per_s"):
+                    self._losses.append(loss)
+                skipped = int(event.get("skipped") or 0)
+                if skipped > self._skipped:
+                    self._not_finite_at = now
+                self._skipped = skipped
+                self._set(steps=event["steps"], loss=loss, tokens_per_second=float(event.get("tokens_per_s") or 0))
+            case "commit":
+                self._on_commit(event, now)
+            case "digest" if (entry := self._store.log.get(bytes.fromhex(event["commit"]))) is not None:
+                if entry.head.height > self._status.head.height:  # The peer has restarted or caught up.
+                    self._set(head=entry.head)
+            case "evaluation":
+                if (loss := _finite(event["val_loss"])) is None:
+                    self._not_finite_at = now
+                else:
+                    self._note(Loss(event["outer_step"], True, loss))
+            case "void":
+                self._note(Failure(event["round"], 0.0, public_reason(event["reason"])))
+
+    def _on_commit(self, event: Mapping[str, Any], now: float) -> None:
+        head = Head(bytes.fromhex(event["id"]), event["height"], event["weight"], event["round"], event["outer_step"])
+        self._set(head=head)
+        self._head_since = now
+        self._applied[head.id] = now, event["seconds"] if event["took_part"] else None
+        if len(self._applied) > messages.MAX_COMMITS:
+            self._applied.popitem(last=False)
+        if event["averaged"] and event["contributors"].get(self._transport.peer_id) and self._losses:
+            self._note(Loss(head.outer_step, False, statistics.fmean(self._losses)))
+        if event["averaged"]:
+            self._losses.clear()
+
+    def _set(self, **fields: Any) -> None:
+        self._status = msgspec.structs.replace(self._status, **fields)
+
+    def _note(self, note: Loss | Failure) -> None:
+        self._notes.append((self._transport.now(), note))
+        self._set(count=self._status.count + 1)
+
+    def status(self, request: GetStatus) -> Status:
+        """Return the current status with the notes that the sender of ``request`` has not seen."""
+        now, status = self._transport.now(), self._status
+        unseen = status.count - (request.count if request.session == status.session else 0)
+        notes = [
+            Failure(note.round, now - made, note.reason) if isinstance(note, Failure) else note
+            for made, note in (list(self._notes)[-unseen:] if unseen > 0 else [])
+        ]
+        return msgspec.structs.replace(status, notes=notes, is_finite=now - self._not_finite_at > NOT_FINITE_FOR)
+
+    async def commits(self, above: int) -> Commits:
+        """Return the newest commits above a height, as far as the store still has them."""
+        # The default thread pool is used, because rounds wait for the threads of the transport.
+        found = await asyncio.to_thread(self._read, self._status.head.id, above)
+        now, page = self._transport.now(), []
+        for commit_id, data in reversed(found):
+            applied, seconds = self._applied.get(commit_id, (None, None))
+            page.append(TimedCommit(data, None if applied is None else now - applied, seconds))
+        return Commits(page)
+
+    def _read(self, head: bytes, above: int) -> list[tuple[bytes, bytes]]:
+        """Return the ids and bytes of one page of commits, newest first."""
+        found, size = [], 0
+        with contextlib.suppress(AtollError, OSError):  # The peer itself reports a damaged store.
+            for entry in reversed(self._store.chain(head, above + 1)[-messages.MAX_COMMITS :]):
+                if size > messages.PAGE_BYTES or (data := self._store.commit_bytes(entry.id)) is None:
+                    break
+                found.append((entry.id, data))
+                size += len(data)
+        return found
+
+    async def _handle(self, stream: Stream) -> None:
+        if not self._admits(stream.peer) or self._busy_until - self._transport.now() > BURST:
+            return
+        self._spend(1 / REQUESTS_PER_SECOND)
+        with contextlib.suppress(TransportError, TimeoutError):
+            async with asyncio.timeout(messages.TIMEOUT):
+                request = decode(await stream.receive(messages.REQUEST_LIMIT), cast(Any, Request), stream.peer)
+                response: Status | Commits
+                if isinstance(request, GetStatus):
+                    response = self.status(request)
+                    self._remember(stream.peer, response.count)
+                elif self._is_reading:
+                    return
+                else:
+                    self._is_reading = True
+                    try:
+                        response = await self.commits(request.above)
+                    finally:
+                        self._is_reading = False
+                if self._busy_until - self._transport.now() > BURST:
+                    return
+                frame = encode(response)
+                self._spend(len(frame) / BYTES_PER_SECOND)
+                await stream.send(frame)
+                await stream.receive(0)  # Wait for the other side to close, or the response could be lost.
+
+    def _spend(self, seconds: float) -> None:
+        self._busy_until = max(self._busy_until, self._transport.now()) + seconds
+
+    def _remember(self, monitor: PeerId, count: int) -> None:
+        previous, _, _ = self._monitors.pop(monitor, (-math.inf, 0, False))
+        # A monitor fetches commits between two status requests, so it has the head by the second one.
+        self._monitors[monitor] = self._transport.now(), count, previous > self._head_since
+        if len(self._monitors) > MAX_MONITORS:
+            self._monitors.popitem(last=False)
+        self._asked.pulse()
+
+    async def drain(self, seconds: float) -> None:
+        """Wait for at most ``seconds`` until the present monitors have the last commit and all notes."""
+        deadline = self._transport.now() + seconds
+        while (now := self._transport.now()) < deadline and any(
+            now - asked < WATCHED_WITHIN and not (count == self._status.count and has_head and asked > self._head_since)
+            for asked, count, has_head in self._monitors.values()
+        ):
+            await self._asked.wait(deadline - now)
+
+
+def _finite(value: float | None) -> float | None:
+    return float(value) if value is not None and abs(value) <= 1e30 else None

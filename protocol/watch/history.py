@@ -1,0 +1,213 @@
+"""The history of a run in an SQLite file: commits, losses, aborted rounds and each peer's contribution."""
+
+from __future__ import annotations
+
+import math
+import sqlite3
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from .updates import CommitRow, FailureRow
+
+HISTORY_FILE = "history.sqlite"
+CURVE_POINTS = 300
+"""The most points in a downsampled loss curve."""
+KEPT_ROSTERS = 1024
+"""The number of recent commits whose members are kept, so that a fork can take back their credit."""
+MAX_FAILURES = 1000
+MAX_CONTRIBUTORS = 10_000
+
+_SCHEMA = """
+CREATE TABLE IF NOT EXISTS run (id TEXT, failures INTEGER);
+CREATE TABLE IF NOT EXISTS commits (
+    height INTEGER PRIMARY KEY, id TEXT, round INTEGER, outer_step INTEGER, tokens INTEGER, weight INTEGER, time REAL,
+    seconds REAL, members INTEGER, credits BLOB
+);
+CREATE TABLE IF NOT EXISTS losses (
+    is_validation INTEGER, outer_step INTEGER, value REAL, PRIMARY KEY (is_validation, outer_step)
+) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS failures (round INTEGER PRIMARY KEY, time REAL, reason TEXT);
+CREATE TABLE IF NOT EXISTS contributors (peer TEXT PRIMARY KEY, name TEXT, tokens REAL, rounds INTEGER);
+"""
+
+
+class Contributor(NamedTuple):
+    name: str
+    tokens: int
+    rounds: int
+
+
+class History:
+    """Stores the history of one run. Its memory use does not grow with the length of the run.
+
+    Changes become durable with :meth:`flush`. The methods raise ``sqlite3.Error`` if the disk fails.
+
+    Args:
+        path: The database file, or None to keep the history in memory.
+        run_id: The run's id in hex.
+
+    Raises:
+        sqlite3.DatabaseError: The file is damaged or belongs to another run.
+    """
+
+    def __init__(self, path: Path | None, run_id: str) -> None:
+        # The state folder has its own lock, and some network drives do not support the locks of SQLite.
+        self._db = sqlite3.connect(":memory:" if path is None else f"{path.absolute().as_uri()}?nolock=1", uri=True)
+        try:
+            self._db.executescript(_SCHEMA)
+            stored = self._db.execute("SELECT id FROM run").fetchone()
+            if stored is None:
+                self._db.execute("INSERT INTO run VALUES (?, 0)", (run_id,))
+            elif stored[0] != run_id:
+                raise sqlite3.DatabaseError("it belongs to another run")
+            self.flush()
+        except sqlite3.Error:
+            self._db.close()
+            raise
+        self._curves: dict[bool, tuple[int, dict[int, tuple[int, float]]]] = {False: (0, {}), True: (0, {})}
+        """For each kind of loss, the outer steps per point and the points by their index."""
+        self._changed_from: dict[bool, float] = {False: 0, True: 0}
+
+    @classmethod
+    def open(cls, folder: Path, run_id: str, warn: Callable[[str], None]) -> History:
+        """Open the history in a state folder. An unusable file is renamed, and an unusable disk is not written to."""
+        path = folder / HISTORY_FILE
+        try:
+            try:
+                return cls(path, run_id)
+            except sqlite3.OperationalError:
+                raise
+            except sqlite3.DatabaseError as error:
+                kept = path.replace(path.with_suffix(".old"))
+                warn(f"the history in {path} cannot be used ({error}); it was renamed to {kept.name}")
+                return cls(path, run_id)
+        except (sqlite3.Error, OSError) as error:
+            warn(f"the history cannot be stored in {path} ({error}); it will be lost when this process ends")
+            return cls(None, run_id)
+
+    def flush(self) -> None:
+        self._db.commit()
+
+    def close(self) -> None:
+        self._db.close()
+
+    # --- commits
+
+    def add_chain(self, chain: Sequence[CommitRow]) -> list[CommitRow]:
+        """Store consecutive commits, and return those that were new.
+
+        If they conflict with stored commits, the heavier chain is kept, as it is by the peers.
+        """
+        first, last = chain[0], chain[-1]
+        query = "SELECT height, id FROM commits WHERE height BETWEEN ? AND ?"
+        stored = dict(self._db.execute(query, (first.height - 1, last.height)))
+        ids = {first.height - 1: first.parent} | {commit.height: commit.id for commit in chain}
+        conflict = next((height for height, commit in ids.items() if stored.get(height, commit) != commit), None)
+        if conflict is not None:
+            tip = self.commits(1)[0]
+            if (last.weight, last.height) < (tip["weight"], tip["height"]):
+                return []
+            for (credits,) in self._db.execute("SELECT credits FROM commits WHERE height >= ?", (conflict,)).fetchall():
+                self._credit(msgspec.msgpack.decode(credits) if credits else {}, -1)
+            self._db.execute("DELETE FROM commits WHERE height >= ?", (conflict,))
+        new = [commit for commit in chain if stored.get(commit.height) != commit.id]
+        for commit in new:
+            self._db.execute(
+                "INSERT OR REPLACE INTO commits VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                (commit.height, commit.id, commit.round, commit.outer_step, commit.tokens, commit.weight, commit.time,
+                 commit.seconds, len(commit.members), msgspec.msgpack.encode(commit.members)),
+            )  # fmt: skip
+            self._db.execute("UPDATE commits SET credits = NULL WHERE height = ?", (commit.height - KEPT_ROSTERS,))
+            self._credit(commit.members, 1)
+        self._trim("contributors", "tokens", MAX_CONTRIBUTORS)
+        return new
+
+    def _credit(self, members: dict[str, int], sign: int) -> None:
+        self._db.executemany(
+            "INSERT INTO contributors VALUES (?1, '', ?2, ?3) "
+            "ON CONFLICT (peer) DO UPDATE SET tokens = tokens + ?2, rounds = rounds + ?3",
+            [(peer, float(sign * tokens), sign) for peer, tokens in members.items() if tokens],
+        )
+
+    def _trim(self, table: str, order: str, keep: int) -> None:
+        if (extra := self._db.execute(f"SELECT count(*) FROM {table}").fetchone()[0] - keep) > 0:
+            query = f"DELETE FROM {table} WHERE rowid IN (SELECT rowid FROM {table} ORDER BY {order} LIMIT ?)"
+            self._db.execute(query, (extra,))
+
+    def commits(self, limit: int) -> list[dict[str, Any]]:
+        """Return the newest commits, newest first."""
+        return self._rows(
+            "SELECT height, id, round, outer_step, tokens, weight, time, seconds, members FROM commits "
+            "ORDER BY height DESC LIMIT ?",
+            limit,
+        )
+
+    def _rows(self, query: str, *values: int) -> list[dict[str, Any]]:
+        cursor = self._db.execute(query, values)
+        names = [column[0] for column in cursor.description]
+        return [dict(zip(names, row, strict=True)) for row in cursor]
+
+    def name_contributors(self, names: Iterable[tuple[str, str]]) -> None:
+        """Store the names of contributors, given as pairs of peer id and name."""
+        self._db.executemany("UPDATE contributors SET name = ?2 WHERE peer = ?1 AND name != ?2", names)
+
+    def contributors(self) -> dict[str, Contributor]:
+        """Return everybody whose tokens are in a stored commit, by peer id."""
+        rows = self._db.execute("SELECT peer, name, tokens, rounds FROM contributors WHERE tokens > 0")
+        return {peer: Contributor(name, int(tokens), rounds) for peer, name, tokens, rounds in rows}
+
+    # --- aborted rounds
+
+    def add_failures(self, failures: Sequence[FailureRow]) -> None:
+        """Store aborted rounds. Every member reports the same round, and the first report is kept."""
+        if failures:
+            rows = [(failure.round, failure.time, failure.reason) for failure in failures]
+            added = self._db.executemany("INSERT OR IGNORE INTO failures VALUES (?, ?, ?)", rows).rowcount
+            self._db.execute("UPDATE run SET failures = failures + ?", (added,))
+            self._trim("failures", "time", MAX_FAILURES)
+
+    def failures(self, limit: int) -> list[dict[str, Any]]:
+        """Return the newest aborted rounds, newest first."""
+        return self._rows("SELECT round, time, reason FROM failures ORDER BY time DESC LIMIT ?", limit)
+
+    def failure_count(self) -> int:
+        return int(self._db.execute("SELECT failures FROM run").fetchone()[0])
+
+    # --- losses
+
+    def set_loss(self, is_validation: bool, outer_step: int, value: float) -> None:
+        self._db.execute("INSERT OR REPLACE INTO losses VALUES (?, ?, ?)", (is_validation, outer_step, value))
+        self._changed_from[is_validation] = min(self._changed_from[is_validation], outer_step)
+
+    def losses(self, is_validation: bool, first: int, limit: int) -> list[tuple[int, float]]:
+        """Return up to ``limit`` pairs of outer step and loss, from outer step ``first`` on."""
+        query = "SELECT outer_step, value FROM losses WHERE is_validation = ? AND outer_step >= ? ORDER BY 1 LIMIT ?"
+        return self._db.execute(query, (is_validation, first, limit)).fetchall()
+
+    def last_loss(self, is_validation: bool) -> tuple[int, float] | None:
+        """Return the highest outer step that has a loss, and that loss."""
+        query = "SELECT outer_step, value FROM losses WHERE is_validation = ? ORDER BY 1 DESC LIMIT 1"
+        row: tuple[int, float] | None = self._db.execute(query, (is_validation,)).fetchone()
+        return row
+
+    def curve(self, is_validation: bool) -> list[tuple[int, float]]:
+        """Return the loss as at most :data:`CURVE_POINTS` means over equal ranges of outer steps.
+
+        Only the ranges that have changed since the previous call are read again.
+        """
+        stride, points = self._curves[is_validation]
+        first = self._changed_from[is_validation]
+        if first < math.inf and (last := self.last_loss(is_validation)) is not None:
+            if (wanted := 1 << (last[0] // CURVE_POINTS).bit_length()) != stride:
+                stride, points, first = wanted, {}, 0
+            rows = self._db.execute(
+                "SELECT outer_step / ?1, max(outer_step), avg(value) FROM losses "
+                "WHERE is_validation = ?2 AND outer_step >= ?3 GROUP BY 1",
+                (stride, is_validation, int(first) // stride * stride),
+            )
+            points |= {index: (step, float(f"{value:.5g}")) for index, step, value in rows}
+            self._curves[is_validation], self._changed_from[is_validation] = (stride, points), math.inf
+        return sorted(points.values())

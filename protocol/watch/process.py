@@ -1,0 +1,99 @@
+"""The monitor process: stores a peer's updates, serves the web page, and feeds the loggers.
+
+It reads the lines of :mod:`.updates` from standard input and writes notices to standard output. It ends when its input
+is closed, so it never outlives the peer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import sqlite3
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import msgspec
+
+from atoll.protocol.base.printable import printable
+
+from .board import Board
+from .history import History
+from .loggers import Loggers, Notify
+from .updates import Notice, Settings, Update
+
+NICENESS = 10
+"""The process runs at a low priority, so that training gets the CPU first."""
+MAX_CONNECTIONS = 900
+"""Further viewers get status 503. This stays below the usual limit of 1,024 open files."""
+MAX_LINE = 1 << 26
+CLOSE_LOGGERS = 30.0
+
+
+async def serve(notify: Notify) -> None:
+    """Process the standard input until it ends."""
+    lines = asyncio.StreamReader(MAX_LINE)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
+    settings = msgspec.json.decode(await lines.readline(), type=Settings)
+
+    def warn(message: str) -> None:
+        notify(Notice("warning", {"message": printable(message)}))
+
+    folder = Path(os.fsdecode(settings.folder))
+    history, loggers = History.open(folder, settings.run.run_id, warn), Loggers(settings, notify)
+    board, has_warned = Board(settings.run, history, loggers.write), False
+    board.view()  # Read the stored curves before the first viewer asks.
+    async with _page(board, settings.listener):
+        while (line := await lines.readline()).endswith(b"\n"):
+            try:
+                board.apply(msgspec.json.decode(line, type=Update))
+            except sqlite3.Error as error:
+                if not has_warned:
+                    warn(f"the run's history cannot be stored in {folder}: {error}")
+                has_warned = True
+    board.log_losses(0.0)
+    history.close()
+    loggers.close(CLOSE_LOGGERS)
+
+
+@contextlib.asynccontextmanager
+async def _page(board: Board, listener: int | None) -> AsyncIterator[None]:
+    """Serve the page on an inherited socket for the duration of the block."""
+    if listener is None:
+        yield
+        return
+    import uvicorn
+
+    from .web import create_app
+
+    config = uvicorn.Config(
+        create_app(board), http="h11", ws="none", lifespan="off", log_level="error", access_log=False,
+        server_header=False, limit_concurrency=MAX_CONNECTIONS,
+    )  # fmt: skip
+    server = uvicorn.Server(config)
+    serving = asyncio.create_task(server.serve([socket.socket(fileno=listener)]))
+    try:
+        yield
+    finally:
+        server.should_exit = server.force_exit = True
+        await asyncio.wait([serving], timeout=1.0)
+
+
+def main() -> None:
+    os.nice(NICENESS)
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # A service manager signals all processes; the peer ends this one.
+    notices = os.dup(1)
+    os.dup2(2, 1)  # Whatever a library prints goes to the log file.
+
+    def notify(notice: Notice) -> None:
+        with contextlib.suppress(OSError):
+            os.write(notices, msgspec.json.encode(notice) + b"\n")
+
+    asyncio.run(serve(notify))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,175 @@
+"""Runs the monitoring of one peer: polls the run, and supervises the monitor process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Self
+
+import msgspec
+
+from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.base.shutdown import ending
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.identity import Signer
+from atoll.protocol.wire.transport import Transport
+
+from .feed import Feed
+from .options import WatchOptions, listen, url_of
+from .poller import Poller
+from .updates import Notice, RunInfo, Settings, Update
+
+LOG_FILE = "monitor.log"
+RESTART_AFTER = (2.0, 300.0)
+"""Minimum and maximum seconds before a monitor process that has ended is started again."""
+MAX_BACKLOG = 1 << 24
+"""Updates are dropped while the monitor process has this many bytes left to read."""
+CLOSE_WITHIN = 30.0
+CLOSE_AFTER_SIGNAL = 2.0
+"""Seconds for the monitor process to finish after a signal. Ctrl-C has to end a peer within ten seconds."""
+
+
+class Watch:
+    """The monitoring that a command's options ask for. Use it as a context manager.
+
+    The constructor opens the page's port, so that a mistake is reported before the peer joins the network.
+
+    Raises:
+        UsageError: An option is malformed, or wandb is not installed.
+        ResourceError: The port is taken, or the TensorBoard folder is not writable.
+    """
+
+    def __init__(self, options: WatchOptions) -> None:
+        options.check()
+        self._options = options
+        self._listener = listen(str(options.http)) if options.serves_page else None
+        self.url = url_of(self._listener) if self._listener is not None else None
+        self._process: asyncio.subprocess.Process | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        if self._listener is not None:
+            self._listener.close()
+
+    @contextlib.asynccontextmanager
+    async def running(
+        self, transport: Transport, signer: Signer, manifest: Manifest, folder: Path, log: EventLog, address: str,
+        feed: Feed | None = None,
+    ) -> AsyncIterator[None]:  # fmt: skip
+        """Monitor the run for the duration of the block. A failure of the monitoring only causes a warning.
+
+        Args:
+            transport: The peer's network.
+            signer: Verifies records and commits.
+            manifest: The run's manifest.
+            folder: The state folder, which holds the history.
+            log: The peer's event log.
+            address: The run address, for the join command.
+            feed: The peer's own feed, or None for a bootstrap peer.
+        """
+        options = self._options
+        if not options.is_enabled:
+            yield
+            return
+        settings = Settings(
+            describe_run(manifest, address), os.fsencode(folder.absolute()), signer.peer_id,
+            None if self._listener is None else self._listener.fileno(),
+            None if options.tensorboard is None else os.fsencode(options.tensorboard.absolute()), options.wandb,
+        )  # fmt: skip
+        poller = Poller(transport, signer, manifest, feed)
+        supervising = asyncio.create_task(self._supervise(settings, folder / LOG_FILE, log))
+        polling = asyncio.create_task(self._poll(poller, log))
+        if self.url is not None:
+            log.write("web", url=self.url)
+        try:
+            yield
+        finally:
+            polling.cancel()
+            try:
+                await asyncio.wait([polling])
+                self._send(await poller.last_update(1.0 if ending().signal is None else 0.2))
+                await self._close(supervising)
+            finally:
+                supervising.cancel()
+                await asyncio.wait([supervising])
+
+    async def _poll(self, poller: Poller, log: EventLog) -> None:
+        while True:
+            try:
+                await poller.run(self._send)
+            except Exception as error:
+                logging.getLogger(__name__).debug("polling failed", exc_info=True)
+                log.write("warning", message=f"polling the run for the monitor failed, and restarts shortly: {error!r}")
+                await asyncio.sleep(30.0)
+
+    def _send(self, message: Settings | Update) -> None:
+        pipe = self._process and self._process.stdin
+        if pipe and not pipe.is_closing() and pipe.transport.get_write_buffer_size() < MAX_BACKLOG:
+            pipe.write(msgspec.json.encode(message) + b"\n")
+
+    async def _close(self, supervising: asyncio.Task[None]) -> None:
+        """End the input of the monitor process, and give it time to store and upload the rest."""
+        process, self._process = self._process, None
+        if process is None or process.stdin is None:
+            return
+        process.stdin.close()
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        while not supervising.done():
+            if loop.time() - began > (CLOSE_WITHIN if ending().signal is None else CLOSE_AFTER_SIGNAL):
+                return
+            await asyncio.wait([supervising], timeout=0.2)
+
+    async def _supervise(self, settings: Settings, output: Path, log: EventLog) -> None:
+        """Keep a monitor process running until :meth:`_close` has ended it."""
+        pause = RESTART_AFTER[0]
+        while True:
+            try:
+                code = await self._run_process(settings, output, log)
+                if self._process is None:
+                    return
+                cause = f"ended with code {code}; its output is in {output}"
+            except OSError as error:
+                cause = f"could not start: {error}"
+            self._process = None
+            log.write("warning", message=f"the monitor process {cause}. It restarts in {pause:.0f} s")
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, RESTART_AFTER[1])
+
+    async def _run_process(self, settings: Settings, output: Path, log: EventLog) -> int:
+        with output.open("ab") as errors:
+            # -P keeps a folder named wandb in the working directory from hiding that package.
+            process = self._process = await asyncio.create_subprocess_exec(
+                sys.executable, "-P", "-m", "atoll.protocol.watch.process", stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE, stderr=errors, start_new_session=True,
+                pass_fds=() if settings.listener is None else (settings.listener,),
+            )  # fmt: skip
+        assert process.stdout is not None
+        try:
+            self._send(settings)
+            async for line in process.stdout:
+                with contextlib.suppress(msgspec.DecodeError):
+                    notice = msgspec.json.decode(line, type=Notice)
+                    log.write(notice.event, **notice.fields)
+            return await process.wait()
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.wait()
+
+
+def describe_run(manifest: Manifest, address: str) -> RunInfo:
+    """Return what the page shows about a run. The join command is left out unless the run admits everybody."""
+    data = " --data PATH" if manifest.data.get("source") == "text" else ""
+    join = f"atoll node {address}{data}" if manifest.access.admit == "open" else None
+    return RunInfo(
+        manifest.run_id.hex(), manifest.name, manifest.outer_steps, manifest.round.inner_steps, manifest.round.quorum,
+        manifest.state.parameters, join,
+    )  # fmt: skip

@@ -1,0 +1,98 @@
+"""What a peer sends to its monitor process: one line of :class:`Settings`, then a line of :class:`Update` per poll."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class RunInfo(msgspec.Struct, frozen=True):
+    """The facts about a run that never change."""
+
+    run_id: str
+    name: str
+    outer_steps: int
+    inner_steps: int
+    quorum: int
+    parameters: int
+    join: str | None
+    """The command that joins the run, or None if the run does not admit everybody."""
+
+
+class Settings(msgspec.Struct, frozen=True):
+    run: RunInfo
+    folder: bytes
+    """The state folder, which holds the history. Paths are bytes, because they need not be valid Unicode."""
+    peer: str
+    listener: int | None = None
+    """The file descriptor of the web page's listening socket."""
+    tensorboard: bytes | None = None
+    wandb: str | None = None
+
+
+class PeerRow(msgspec.Struct, frozen=True):
+    """One peer that is present. It holds no address, so none can reach a viewer."""
+
+    peer: str
+    name: str
+    state: str
+    reachable: bool
+    outer_step: int
+    weight: int
+    """The chain weight of its head."""
+    tokens: int = 0
+    """The tokens that its record claims to have contributed since it started."""
+    version: str | None = None
+    device: str | None = None
+    """None, like the remaining fields, if the peer has not answered ``watch/1`` recently."""
+    reason: str | None = None
+    steps: int | None = None
+    loss: float | None = None
+    tokens_per_second: float | None = None
+    is_finite: bool | None = None
+
+
+class CommitRow(msgspec.Struct, frozen=True):
+    """A commit whose signatures have been verified."""
+
+    height: int
+    id: str
+    parent: str
+    round: int
+    outer_step: int
+    tokens: int
+    """The total of averaged tokens along the chain."""
+    weight: int
+    time: float
+    seconds: float | None
+    members: dict[str, int]
+    """The tokens that the commit averaged from each member."""
+
+
+class LossRow(msgspec.Struct, frozen=True):
+    peer: str
+    outer_step: int
+    is_validation: bool
+    value: float
+
+
+class FailureRow(msgspec.Struct, frozen=True):
+    round: int
+    time: float
+    reason: str
+
+
+class Update(msgspec.Struct):
+    """All peers that are present, and what is new since the previous update."""
+
+    peers: list[PeerRow] = []
+    chains: list[list[CommitRow]] = []
+    """Sequences of consecutive commits, oldest first."""
+    losses: list[LossRow] = []
+    failures: list[FailureRow] = []
+
+
+class Notice(msgspec.Struct, frozen=True):
+    """A line from the monitor process, which the peer writes to its event log."""
+
+    event: str
+    fields: dict[str, str]
