@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -41,11 +41,13 @@ class NodeWatch(Watch):
     Args:
         options: The monitoring options.
         echo: Also receives every event that is passed to :meth:`on_event`.
+        is_data_shared: Whether this peer was started without ``--data``, so that others need none either.
     """
 
-    def __init__(self, options: WatchOptions, echo: Callable[[dict[str, Any]], None]) -> None:
+    def __init__(self, options: WatchOptions, echo: Callable[[dict[str, Any]], None], *, is_data_shared: bool) -> None:
         super().__init__(options)
         self._echo = echo
+        self._is_data_shared = is_data_shared
         self._feed: Feed | None = None
 
     def on_event(self, event: dict[str, Any]) -> None:
@@ -54,25 +56,35 @@ class NodeWatch(Watch):
             self._feed.on_event(event)
         self._echo(event)
 
-    @contextlib.asynccontextmanager
-    async def attached(self, session: OpenSession, address: str, *, reachable: bool = True) -> AsyncIterator[None]:
-        """Serve and monitor for the duration of the block.
+    async def during(
+        self, work: Coroutine[Any, Any, None], session: OpenSession, address: str, *, reachable: bool = True
+    ) -> None:
+        """Serve and monitor while ``work`` runs.
 
         Args:
+            work: The peer's main work.
             session: The peer's session.
             address: The run address. Its bootstrap peers may poll this peer even if an access list omits them.
             reachable: Whether the peer accepts connections.
         """
-        run, manifest = RunAddress.parse(address), session.manifest
-        bootstrap_peers = frozenset(run.peer_ids)
-        feed = self._feed = Feed(
-            session.transport, session.store, lambda peer: manifest.admits(peer) or peer in bootstrap_peers,
-            reachable=reachable,
-        )  # fmt: skip
-        await feed.start()
-        async with self.running(
-            session.transport, session.signer, manifest, session.folder, session.log, str(run), feed
-        ):
-            yield
-            if ending().signal is None:
-                await feed.drain(DRAIN)
+        with contextlib.closing(work):
+            run, manifest = RunAddress.parse(address), session.manifest
+            bootstrap_peers = frozenset(run.peer_ids)
+            feed = self._feed = Feed(
+                session.transport, session.store, lambda peer: manifest.admits(peer) or peer in bootstrap_peers,
+                reachable=reachable,
+            )  # fmt: skip
+            await feed.start()
+            async with self.running(
+                session.transport, session.signer, manifest, session.folder, session.log.write, str(run), feed=feed,
+                is_data_shared=self._is_data_shared,
+            ):  # fmt: skip
+                await work
+                if ending().signal is None:
+                    await feed.drain(DRAIN)
+
+
+def logger_arguments(options: WatchOptions) -> list[str]:
+    """Return the command line arguments that pass ``--tensorboard`` and ``--wandb`` on to another process."""
+    values = {"tensorboard": options.tensorboard and options.tensorboard.absolute(), "wandb": options.wandb}
+    return [f"--{name}={value}" for name, value in values.items() if value]

@@ -77,7 +77,8 @@ class Feed:
         now = self._transport.now()
         match event["event"]:
             case "start":
-                self._set(name=printable(event["name"], MAX_NAME), device=printable(event["device"], MAX_NAME))
+                device = self._status.device or printable(event["device"], MAX_NAME)
+                self._set(name=printable(event["name"], MAX_NAME), device=device)
             case "trainer":
                 self._set(device=printable(str(event.get("name") or event["device"]), MAX_NAME))
             case "state" if event["state"] in get_args(State):

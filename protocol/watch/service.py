@@ -7,13 +7,14 @@ import contextlib
 import logging
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import msgspec
 
-from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.base.printable import printable
+from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.base.shutdown import ending
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Signer
@@ -24,6 +25,8 @@ from .options import WatchOptions, listen, url_of
 from .poller import Poller
 from .updates import Notice, RunInfo, Settings, Update
 
+SOURCE = "monitor"
+"""The ``source`` field of the events that monitoring writes."""
 LOG_FILE = "monitor.log"
 RESTART_AFTER = (2.0, 300.0)
 """Minimum and maximum seconds before a monitor process that has ended is started again."""
@@ -35,7 +38,7 @@ CLOSE_AFTER_SIGNAL = 2.0
 
 
 class Watch:
-    """The monitoring that a command's options ask for. Use it as a context manager.
+    """The monitoring that a command's options ask for. Use it with ``async with``.
 
     The constructor opens the page's port, so that a mistake is reported before the peer joins the network.
 
@@ -51,17 +54,17 @@ class Watch:
         self.url = url_of(self._listener) if self._listener is not None else None
         self._process: asyncio.subprocess.Process | None = None
 
-    def __enter__(self) -> Self:
+    async def __aenter__(self) -> Self:
         return self
 
-    def __exit__(self, *error: object) -> None:
+    async def __aexit__(self, *error: object) -> None:
         if self._listener is not None:
             self._listener.close()
 
     @contextlib.asynccontextmanager
     async def running(
-        self, transport: Transport, signer: Signer, manifest: Manifest, folder: Path, log: EventLog, address: str,
-        feed: Feed | None = None,
+        self, transport: Transport, signer: Signer, manifest: Manifest, folder: Path, log: Events, address: str, *,
+        feed: Feed | None = None, is_data_shared: bool = False,
     ) -> AsyncIterator[None]:  # fmt: skip
         """Monitor the run for the duration of the block. A failure of the monitoring only causes a warning.
 
@@ -70,16 +73,17 @@ class Watch:
             signer: Verifies records and commits.
             manifest: The run's manifest.
             folder: The state folder, which holds the history.
-            log: The peer's event log.
+            log: Receives the events ``web`` and ``warning``.
             address: The run address, for the join command.
             feed: The peer's own feed, or None for a bootstrap peer.
+            is_data_shared: Whether nodes receive the run's data from peers, and so join without ``--data``.
         """
         options = self._options
         if not options.is_enabled:
             yield
             return
         settings = Settings(
-            describe_run(manifest, address), os.fsencode(folder.absolute()), signer.peer_id,
+            describe_run(manifest, address, is_data_shared), os.fsencode(folder.absolute()), signer.peer_id,
             None if self._listener is None else self._listener.fileno(),
             None if options.tensorboard is None else os.fsencode(options.tensorboard.absolute()), options.wandb,
         )  # fmt: skip
@@ -87,7 +91,7 @@ class Watch:
         supervising = asyncio.create_task(self._supervise(settings, folder / LOG_FILE, log))
         polling = asyncio.create_task(self._poll(poller, log))
         if self.url is not None:
-            log.write("web", url=self.url)
+            log("web", source=SOURCE, url=self.url)
         try:
             yield
         finally:
@@ -100,13 +104,13 @@ class Watch:
                 supervising.cancel()
                 await asyncio.wait([supervising])
 
-    async def _poll(self, poller: Poller, log: EventLog) -> None:
+    async def _poll(self, poller: Poller, log: Events) -> None:
         while True:
             try:
                 await poller.run(self._send)
             except Exception as error:
                 logging.getLogger(__name__).debug("polling failed", exc_info=True)
-                log.write("warning", message=f"polling the run for the monitor failed, and restarts shortly: {error!r}")
+                log("warning", source=SOURCE, message=f"the monitor failed to poll the run, and will retry: {error!r}")
                 await asyncio.sleep(30.0)
 
     def _send(self, message: Settings | Update) -> None:
@@ -127,7 +131,7 @@ class Watch:
                 return
             await asyncio.wait([supervising], timeout=0.2)
 
-    async def _supervise(self, settings: Settings, output: Path, log: EventLog) -> None:
+    async def _supervise(self, settings: Settings, output: Path, log: Events) -> None:
         """Keep a monitor process running until :meth:`_close` has ended it."""
         pause = RESTART_AFTER[0]
         while True:
@@ -139,11 +143,11 @@ class Watch:
             except OSError as error:
                 cause = f"could not start: {error}"
             self._process = None
-            log.write("warning", message=f"the monitor process {cause}. It restarts in {pause:.0f} s")
+            log("warning", source=SOURCE, message=f"the monitor process {cause}. It restarts in {pause:.0f} s")
             await asyncio.sleep(pause)
             pause = min(2 * pause, RESTART_AFTER[1])
 
-    async def _run_process(self, settings: Settings, output: Path, log: EventLog) -> int:
+    async def _run_process(self, settings: Settings, output: Path, log: Events) -> int:
         with output.open("ab") as errors:
             # -P keeps a folder named wandb in the working directory from hiding that package.
             process = self._process = await asyncio.create_subprocess_exec(
@@ -157,7 +161,7 @@ class Watch:
             async for line in process.stdout:
                 with contextlib.suppress(msgspec.DecodeError):
                     notice = msgspec.json.decode(line, type=Notice)
-                    log.write(notice.event, **notice.fields)
+                    log(notice.event, source=SOURCE, **notice.fields)
             return await process.wait()
         finally:
             if process.returncode is None:
@@ -165,11 +169,19 @@ class Watch:
                 await process.wait()
 
 
-def describe_run(manifest: Manifest, address: str) -> RunInfo:
+def describe_run(manifest: Manifest, address: str, is_data_shared: bool = False) -> RunInfo:
     """Return what the page shows about a run. The join command is left out unless the run admits everybody."""
-    data = " --data PATH" if manifest.data.get("source") == "text" else ""
+    data = " --data PATH" if manifest.data.get("source") in ("text", "files", "private") and not is_data_shared else ""
     join = f"atoll node {address}{data}" if manifest.access.admit == "open" else None
     return RunInfo(
         manifest.run_id.hex(), manifest.name, manifest.outer_steps, manifest.round.inner_steps, manifest.round.quorum,
         manifest.state.parameters, join,
     )  # fmt: skip
+
+
+def describe_event(event: Mapping[str, Any]) -> str | None:
+    """Return the console line for an event that monitoring has written, and None for any other event."""
+    if event.get("source") != SOURCE:
+        return None
+    text = f"watch the run at {event.get('url')}" if event["event"] == "web" else f"warning: {event.get('message')}"
+    return printable(text)

@@ -1,0 +1,21 @@
+"""Serves the run's web page from a bootstrap peer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.base.refusal_log import Events
+from atoll.protocol.watch.service import describe_event
+
+
+def monitor_events(log: EventLog, say: Callable[[str], None]) -> Events:
+    """Return a function that writes the monitor's events to the event log and also passes them to ``say`` as text."""
+
+    def write(event: str, /, **fields: Any) -> None:
+        log.write(event, **fields)
+        if text := describe_event({"event": event, **fields}):
+            say(text)
+
+    return write
