@@ -45,9 +45,10 @@ RUN python3 -m venv /opt/atoll \
 COPY --from=requirements /tmp/requirements.txt /tmp/
 RUN pip install --no-cache-dir -c /tmp/constraints.txt -r /tmp/requirements.txt
 
-# The unprivileged user owns only the state folder and the folder in which the run address is shared.
+# The unprivileged user owns only the state folders and the folder in which the run address is shared. A new volume
+# takes its owner from the folder that it is mounted on, so every mount point of compose.yaml exists here.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /state --shell /usr/sbin/nologin atoll \
-    && install -d -o atoll -g atoll -m 750 /state /run/atoll
+    && install -d -o atoll -g atoll -m 750 /state /run/atoll /nodes /nodes/node-1 /nodes/node-2 /nodes/node-3
 COPY --from=wheel /wheels /tmp/wheels
 RUN pip install --no-cache-dir --no-deps --no-index /tmp/wheels/*.whl
 COPY docker/entrypoint.sh /usr/local/bin/atoll-entrypoint
@@ -67,6 +68,6 @@ EXPOSE 31330/tcp
 
 # A running process is not enough: a healthy node has taken part in the run within ATOLL_HEALTHY_WITHIN seconds.
 HEALTHCHECK --interval=30s --timeout=20s --start-period=300s --retries=3 \
-    CMD ["sh", "-c", "exec atoll status --state \"$ATOLL_STATE\" --max-age \"${ATOLL_HEALTHY_WITHIN:-300}\""]
+    CMD ["atoll-entrypoint", "health"]
 ENTRYPOINT ["atoll-entrypoint"]
 CMD ["node"]

@@ -1,6 +1,9 @@
-# A complete swarm on one machine: a bootstrap peer and three nodes, running the same commands as on separate machines.
+# A complete swarm on one machine: a bootstrap peer, three nodes and an observer, running the same commands as on
+# separate machines. The run's web page is at http://127.0.0.1:8080/.
 #
 #   docker compose -f docker/compose.yaml up --build
+#   docker compose -f docker/compose.yaml up --scale node=5
+#   docker compose -f docker/compose.yaml --profile monitoring up     (adds Prometheus and Grafana)
 #
 # All settings are optional. Set them in the environment or in the file docker/.env:
 #   ATOLL_MANIFEST_FILE   absolute path of your signed manifest ($PWD/run.toml); without it, the bootstrap peer creates
@@ -9,6 +12,7 @@
 #   ATOLL_ROUNDS          number of rounds of the demo run
 #   ATOLL_ANNOUNCE        addresses at which nodes reach the bootstrap peer, separated by spaces
 #   ATOLL_PUBLISH         host address on which the bootstrap peer's port is published (default: 127.0.0.1)
+#   ATOLL_HTTP_PUBLISH    host address and port of the web page (default: 127.0.0.1:8080)
 #   ATOLL_HEALTHY_WITHIN  a node is unhealthy after this many seconds without a commit
 #   ATOLL_DEVICE, ATOLL_THREADS   see `atoll node --help`
 #   PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS, TORCH_INDEX_URL, CUDA   build arguments of the image
@@ -75,6 +79,7 @@ services:
       ATOLL_ANNOUNCE: ${ATOLL_ANNOUNCE:-/dns4/bootstrap/tcp/31330}
       ATOLL_ADDRESS_FILE: /run/atoll/address
       ATOLL_ROUNDS: ${ATOLL_ROUNDS:-60}
+      ATOLL_HTTP: 0.0.0.0:8080
     volumes:
       - bootstrap:/state
       - address:/run/atoll
@@ -88,6 +93,7 @@ services:
           create_host_path: false
     ports:
       - "${ATOLL_PUBLISH:-127.0.0.1}:31330:31330"
+      - "${ATOLL_HTTP_PUBLISH:-127.0.0.1:8080}:8080"
     healthcheck:
       # Checks that libp2p answers, the run address is written, and the event log was updated recently.
       test: [CMD, atoll-entrypoint, probe, 127.0.0.1, "31330", --written, /run/atoll/address, --fresh, /state/events.jsonl]
@@ -96,31 +102,64 @@ services:
       start_period: 120s
       retries: 3
 
-  node-1:
+  node:
     <<: *node
+    deploy:
+      replicas: 3
     environment:
       <<: *node-environment
-      ATOLL_NAME: node-1
-    volumes: [node-1:/state, address:/run/atoll:ro, *text]
+      # Each replica takes the first free state folder in here, and is named after it.
+      ATOLL_NODES_FOLDER: /nodes
+    volumes:
+      - cache:/state
+      - nodes:/nodes
+      # The first three state folders are volumes of their own, so that a swarm started with atoll 0.1.0 resumes.
+      - node-1:/nodes/node-1
+      - node-2:/nodes/node-2
+      - node-3:/nodes/node-3
+      - address:/run/atoll:ro
+      - *text
 
-  node-2:
+  # The observer computes the validation loss that the page shows.
+  observer:
     <<: *node
-    environment:
-      <<: *node-environment
-      ATOLL_NAME: node-2
-    volumes: [node-2:/state, address:/run/atoll:ro, *text]
+    command: [observe]
+    volumes: [observer:/state, address:/run/atoll:ro, *text]
 
-  node-3:
-    <<: *node
+  prometheus:
+    profiles: [monitoring]
+    image: prom/prometheus:v2.53.0
+    restart: unless-stopped
+    volumes:
+      - ./monitoring/prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - ./monitoring/alerts.yml:/etc/prometheus/alerts.yml:ro
+      - prometheus:/prometheus
+    ports: ["127.0.0.1:9090:9090"]
+
+  grafana:
+    profiles: [monitoring]
+    image: grafana/grafana:11.1.0
+    restart: unless-stopped
     environment:
-      <<: *node-environment
-      ATOLL_NAME: node-3
-    volumes: [node-3:/state, address:/run/atoll:ro, *text]
+      GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/atoll/dashboard.json
+      GF_ANALYTICS_REPORTING_ENABLED: "false"
+      GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
+      GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES: "false"
+    volumes:
+      - ./monitoring/grafana-datasource.yml:/etc/grafana/provisioning/datasources/atoll.yml:ro
+      - ./monitoring/dashboard.json:/etc/atoll/dashboard.json:ro
+    ports: ["127.0.0.1:3000:3000"]
 
 volumes:
   bootstrap:
+  observer:
+  nodes:
   node-1:
   node-2:
   node-3:
+  # The nodes share their downloads and compiled kernels.
+  cache:
   # The bootstrap peer writes the run address here, and the nodes read it.
   address:
+  prometheus:

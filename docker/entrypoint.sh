@@ -4,6 +4,9 @@
 #   bootstrap [OPTIONS]   a bootstrap peer. It serves the manifest at ATOLL_MANIFEST, or else the one mounted at
 #                         /etc/atoll/manifest.toml, or else a demo manifest that it creates and signs on its first start.
 #   node [OPTIONS]        a training node. It joins ATOLL_ADDRESS, or waits for an address in ATOLL_ADDRESS_FILE.
+#                         With ATOLL_NODES_FOLDER, it takes the first free state folder there (node-1, node-2, ...).
+#   observe [OPTIONS]     an observer. It finds the run in the same way as a node.
+#   health                the health check of a node or an observer.
 #   probe HOST PORT ...   the health check of a bootstrap peer.
 #   anything else         a program, or an atoll command (status, manifest, generate, ...).
 #
@@ -11,6 +14,8 @@
 set -eu
 
 state=${ATOLL_STATE:-/state}
+# This file names the state folder that this container has taken from ATOLL_NODES_FOLDER.
+claim=${TMPDIR:-/tmp}/atoll-state-folder
 
 # The bootstrap peer writes the run address once it is ready, and a node may start before that.
 wait_for_address() {
@@ -25,6 +30,29 @@ wait_for_address() {
         sleep 1
         waited=$((waited + 1))
     done
+}
+
+# Replicas of a Compose service are identical, so each one locks a state folder of its own. The node inherits the lock
+# as file descriptor 9, and the system releases it when the container ends.
+claim_state_folder() {
+    number=0
+    while :; do
+        number=$((number + 1))
+        ATOLL_STATE=$ATOLL_NODES_FOLDER/node-$number
+        mkdir -p "$ATOLL_STATE"
+        exec 9>>"$ATOLL_STATE.claim"
+        code=0
+        flock --nonblock --conflict-exit-code 100 9 || code=$?
+        if [ "$code" -eq 0 ]; then break; fi
+        if [ "$code" -ne 100 ]; then
+            echo "atoll: error: cannot lock $ATOLL_STATE.claim; ATOLL_NODES_FOLDER must be on a local disk" >&2
+            exit 6
+        fi
+    done
+    echo "$ATOLL_STATE" >"$claim"
+    export ATOLL_STATE ATOLL_NAME="${ATOLL_NAME:-node-$number}"
+    device=$(printenv "ATOLL_DEVICE_$number" || true)
+    if [ -n "$device" ]; then export ATOLL_DEVICE="$device"; fi
 }
 
 make_manifest() {
@@ -52,13 +80,19 @@ bootstrap)
     fi
     exec atoll bootstrap "$@"
     ;;
-node)
+node | observe)
+    command=${1:-node}
     if [ "$#" -gt 0 ]; then shift; fi
+    if [ "$command" = node ] && [ -n "${ATOLL_NODES_FOLDER:-}" ]; then claim_state_folder; fi
     if [ -z "${ATOLL_ADDRESS:-}" ] && [ -n "${ATOLL_ADDRESS_FILE:-}" ]; then
         wait_for_address
         export ATOLL_ADDRESS="@$ATOLL_ADDRESS_FILE"
     fi
-    exec atoll node "$@"
+    exec atoll "$command" "$@"
+    ;;
+health)
+    if [ -n "${ATOLL_NODES_FOLDER:-}" ] && [ -s "$claim" ]; then state=$(cat "$claim"); fi
+    exec atoll status --state "$state" --max-age "${ATOLL_HEALTHY_WITHIN:-300}"
     ;;
 probe)
     shift

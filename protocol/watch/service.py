@@ -83,9 +83,9 @@ class Watch:
             yield
             return
         settings = Settings(
-            describe_run(manifest, address, is_data_shared), os.fsencode(folder.absolute()), signer.peer_id,
+            describe_run(manifest, address, is_data_shared), os.fsencode(folder), signer.peer_id,
             None if self._listener is None else self._listener.fileno(),
-            None if options.tensorboard is None else os.fsencode(options.tensorboard.absolute()), options.wandb,
+            None if options.tensorboard is None else os.fsencode(options.tensorboard), options.wandb,
         )  # fmt: skip
         poller = Poller(transport, signer, manifest, feed)
         supervising = asyncio.create_task(self._supervise(settings, folder / LOG_FILE, log))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -82,6 +84,27 @@ def test_a_bootstrap_peer_takes_the_manifest_it_is_given(tmp_path: Path) -> None
     assert done.stdout == "atoll bootstrap address= manifest=/run.toml\n"
 
 
+def test_an_observer_takes_the_address_from_the_file(tmp_path: Path) -> None:
+    (tmp_path / "address").write_text("x")
+    done = entrypoint(tmp_path, "observe", ATOLL_ADDRESS_FILE=str(tmp_path / "address"))
+    assert done.stdout.startswith(f"atoll observe address=@{tmp_path}/address")
+
+
+@pytest.mark.skipif(shutil.which("flock") is None, reason="needs flock")
+def test_replicas_take_the_first_free_state_folder(tmp_path: Path) -> None:
+    def checked_folder() -> str:
+        variables = {"ATOLL_NODES_FOLDER": str(tmp_path / "nodes"), "ATOLL_ADDRESS": "x", "TMPDIR": str(tmp_path)}
+        assert entrypoint(tmp_path, "node", **variables).returncode == 0
+        return Path(entrypoint(tmp_path, "health", **variables).stdout.split()[3]).name
+
+    assert checked_folder() == "node-1"
+    with (tmp_path / "nodes" / "node-1.claim").open() as claim:
+        fcntl.flock(claim, fcntl.LOCK_EX)
+        assert checked_folder() == "node-2"
+    assert checked_folder() == "node-1"
+    assert entrypoint(tmp_path, "health").stdout.startswith(f"atoll status --state {tmp_path} --max-age 300 ")
+
+
 def test_other_commands_are_those_of_atoll(tmp_path: Path) -> None:
     assert entrypoint(tmp_path, "status", "--json").stdout.startswith("atoll status --json")
     assert entrypoint(tmp_path, "echo", "hello").stdout == "hello\n"
@@ -142,17 +165,20 @@ def test_probe_sees_a_closed_port() -> None:
     assert "does not answer" in done.stderr
 
 
-def services() -> dict[str, Any]:
+def services(profiles: list[str] | None = None) -> dict[str, Any]:
     composed = yaml.safe_load((DOCKER / "compose.yaml").read_text(encoding="utf-8"))
-    found: dict[str, Any] = composed["services"]
-    return found
+    return {name: service for name, service in composed["services"].items() if service.get("profiles") == profiles}
 
 
-def test_compose_has_one_bootstrap_and_three_nodes_with_state_of_their_own() -> None:
+def test_compose_has_a_bootstrap_peer_an_observer_and_scalable_nodes() -> None:
     found = services()
-    assert sorted(found) == ["bootstrap", "node-1", "node-2", "node-3"]
-    states = [volume for service in found.values() for volume in service["volumes"] if str(volume).endswith(":/state")]
-    assert len(set(states)) == 4
+    assert sorted(found) == ["bootstrap", "node", "observer"]
+    assert found["node"]["deploy"]["replicas"] == 3
+    assert not {"ports", "container_name"} & set(found["node"])
+    for number in (1, 2, 3):  # These volumes hold the state of a swarm that was started with version 0.1.0.
+        folder = f"{found['node']['environment']['ATOLL_NODES_FOLDER']}/node-{number}"
+        assert f"node-{number}:{folder}" in found["node"]["volumes"]
+        assert folder in (DOCKER / "Dockerfile").read_text(encoding="utf-8")
     for name, service in found.items():
         assert "shm_size" not in service
         assert service["init"] is True
@@ -215,14 +241,22 @@ def test_downloads_are_cached_in_the_volume() -> None:
 
 def test_compose_gives_gpus_to_the_nodes_and_to_nothing_else() -> None:
     more = yaml.safe_load((DOCKER / "compose.cuda.yaml").read_text(encoding="utf-8"))["services"]
-    assert sorted(more) == sorted(name for name in services() if name != "bootstrap")
+    assert sorted(more) == ["node"]
     for service in more.values():
         (device,) = service["deploy"]["resources"]["reservations"]["devices"]
         assert (device["driver"], device["capabilities"]) == ("nvidia", ["gpu"])
 
 
 def test_compose_publishes_to_this_machine_only_by_default() -> None:
-    assert services()["bootstrap"]["ports"] == ["${ATOLL_PUBLISH:-127.0.0.1}:31330:31330"]
+    assert services()["bootstrap"]["ports"] == [
+        "${ATOLL_PUBLISH:-127.0.0.1}:31330:31330",
+        "${ATOLL_HTTP_PUBLISH:-127.0.0.1:8080}:8080",
+    ]
+    monitoring = services(["monitoring"])
+    assert sorted(monitoring) == ["grafana", "prometheus"]
+    for service in monitoring.values():
+        assert all(port.startswith("127.0.0.1:") for port in service["ports"])
+        assert all((DOCKER / volume.split(":")[0]).is_file() for volume in service["volumes"] if volume[0] == ".")
 
 
 def test_dockerfile_copies_only_what_the_build_context_has() -> None:
@@ -243,6 +277,6 @@ def test_the_image_runs_as_an_ordinary_user_and_checks_its_health() -> None:
     user = re.findall(r"^USER (\S+)", text, re.MULTILINE)
     assert user
     assert not user[-1].startswith("0")
-    assert "atoll status" in text[text.index("HEALTHCHECK") :]
+    assert '["atoll-entrypoint", "health"]' in text[text.index("HEALTHCHECK") :]
     for argument in ("PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "PIP_FIND_LINKS", "TORCH_INDEX_URL", "CUDA"):
         assert set(re.findall(rf"^ARG {argument}=(.*)$", text, re.MULTILINE)) == {'""'}

@@ -332,7 +332,7 @@ def test_no_file_names_a_package_index() -> None:
 
 @checkout
 def test_scripts_are_executable() -> None:
-    for name in (".ci/run", ".ci/install_tests", "docker/entrypoint.sh"):
+    for name in (".ci/run", ".ci/install_programs", ".ci/install_tests", "docker/entrypoint.sh"):
         path = TREE / name
         assert os.access(path, os.X_OK), f"{name} is not executable"
         assert path.read_bytes().startswith(b"#!")

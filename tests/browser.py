@@ -1,0 +1,77 @@
+"""Opens pages in headless Chromium, and starts monitor processes for generated runs."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import urllib.request
+
+import msgspec
+
+from atoll.protocol.watch.options import url_of
+from atoll.protocol.watch.updates import Settings
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+# Chromium may resolve no name, so a page that needs the internet fails.
+FLAGS = ["--disable-gpu", "--disable-quic", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+
+
+@contextlib.contextmanager
+def chromium():
+    """Yield a Playwright browser."""
+    from playwright.sync_api import sync_playwright
+
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
+        with contextlib.closing(browser):
+            yield browser
+
+
+def open_page(browser, url, **options):
+    """Return a page, and the list in which its errors, dialogs and requests to other hosts are collected."""
+    page, problems = browser.new_page(**options), []
+    page.set_default_timeout(60_000)
+    page.on("pageerror", lambda error: problems.append(str(error)))
+    page.on("dialog", lambda dialog: (problems.append(dialog.message), dialog.dismiss()))
+    page.on("console", lambda message: message.type == "error" and problems.append(message.text))
+    page.on("request", lambda request: request.url.startswith(url) or problems.append(request.url))
+    page.goto(url)
+    return page, problems
+
+
+def fetch(url):
+    """Return the body of a URL on this machine as text, without using a proxy."""
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=60) as response:
+        return response.read().decode()
+
+
+class MonitorProcess:
+    """A monitor process on a free loopback port, which is fed by the caller instead of by a peer."""
+
+    def __init__(self, run, folder, env=None, **settings):
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            self.url = url_of(listener)
+            self.popen = subprocess.Popen(
+                [sys.executable, "-m", "atoll.protocol.watch.process"], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+                pass_fds=[listener.fileno()], env=os.environ | (env or {}),
+            )  # fmt: skip
+            self.send(Settings(run, os.fsencode(folder), "peer", listener.fileno(), **settings))
+        self.notices = b""
+
+    def send(self, message):
+        self.popen.stdin.write(msgspec.json.encode(message) + b"\n")
+        self.popen.stdin.flush()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        with self.popen:
+            try:
+                self.notices, _ = self.popen.communicate(timeout=120)
+            finally:
+                self.popen.kill()

@@ -1,0 +1,128 @@
+"""The view of a run, and its stored history."""
+
+import contextlib
+
+import pytest
+from msgspec.structs import replace
+
+from atoll.protocol.watch.board import Board
+from atoll.protocol.watch.history import CURVE_POINTS, HISTORY_FILE, History
+from atoll.protocol.watch.updates import FailureRow, LossRow, Update
+
+from .runs import RUN, commit, peer, peer_id, steps
+
+PEERS = [peer(0), peer(1)]
+
+
+class RecordingBoard(Board):
+    """A board whose clock the test sets, and which records what it logs."""
+
+    def __init__(self, history):
+        self.now, self.logged = 50.0, []
+        super().__init__(RUN, history, lambda *entry: self.logged.append(entry), clock=lambda: self.now)
+
+
+@pytest.fixture
+def board():
+    with contextlib.closing(History(None, RUN.run_id)) as history:
+        yield RecordingBoard(history)
+
+
+def test_throughput_and_finish_follow_from_recent_steps(board):
+    board.apply(steps(1, 5, PEERS))
+    view = board.view()
+    assert (view["outer_step"], view["tokens"], view["tokens_per_second"]) == (5, 1000, 20)
+    assert view["eta_seconds"] == 995 * 10
+    board.now += 200
+    board.apply(Update(PEERS))
+    assert board.view()["tokens_per_second"] == 2
+    board.apply(Update(PEERS[:1]))
+    assert (board.view()["state"], board.view()["eta_seconds"]) == ("waiting", None)
+
+
+@pytest.mark.parametrize(
+    ("peers", "words"),
+    [
+        ([peer(0), peer(1, state="joining"), peer(2, state="observing")], "needs are here, and 1 more"),
+        ([peer(0), peer(1, state="averaging")], "1 of 2 nodes are averaging"),
+        ([peer(n, reason="1 of 2 peers that a round needs are here") for n in (0, 1)], "unable to reach each other"),
+        (PEERS, "has taken 7, and a round has 50"),
+    ],
+)  # fmt: skip
+def test_the_view_says_what_the_next_round_waits_for(board, peers, words):
+    board.apply(Update(peers))
+    assert words in board.view()["next_round"]
+
+
+def test_a_heavier_fork_takes_back_credit_and_a_lighter_one_is_ignored(board):
+    def credits():
+        return {row["peer"]: row["tokens"] for row in board.view()["leaderboard"]}
+
+    chain = [commit(1), commit(2), commit(3)]
+    board.apply(Update(PEERS, [chain, chain]))
+    board.apply(Update(PEERS, [[commit(2, (0, 2), fork="x", parent_fork="")]]))
+    assert credits() == {peer_id(0): 300, peer_id(1): 300}
+    board.apply(Update(PEERS, [[commit(3, (0, 2), fork="x", parent_fork=""), commit(4, (0, 2), fork="x")]]))
+    assert credits() == {peer_id(0): 400, peer_id(1): 200, peer_id(2): 200}
+
+
+def test_released_nodes_are_shown_from_their_records(board):
+    board.apply(Update([peer(0, device=None, outer_step=4, weight=900, tokens=400, reachable=False)]))
+    view = board.view()
+    assert (view["outer_step"], view["tokens"]) == (4, 900)
+    assert (view["peers"][0]["tokens"], view["peers"][0]["connection"]) == (400, "outbound only")
+
+
+def test_a_loss_is_the_median_of_the_reports_and_is_logged_once(board):
+    board.apply(Update(PEERS, losses=[LossRow("a", 1, False, 2.0), LossRow("b", 1, False, 1e9)]))
+    board.apply(Update(PEERS, losses=[LossRow("c", 1, False, 3.0)]))
+    for _ in range(2):
+        board.now += 10
+        board.apply(Update(PEERS))
+    assert (board.view()["train_loss"], board.logged) == (3.0, [(1, {"loss/train": 3.0})])
+
+
+@pytest.mark.parametrize(
+    ("losses", "is_finite", "expected"),
+    [([5.5, 2.0, 2.4], True, False), ([0.2, 0.5], True, False), ([5.5, 60.0], True, True), ([5.5], False, True)],
+)
+def test_divergence(board, losses, is_finite, expected):
+    rows = [LossRow("a", step, True, value) for step, value in enumerate(losses)]
+    board.apply(Update([replace(row, is_finite=is_finite) for row in PEERS], losses=rows))
+    assert board.view()["diverging"] is expected
+
+
+def test_an_aborted_round_counts_once_and_appears_in_order(board):
+    board.apply(Update(PEERS, [[commit(1), commit(2)]], failures=[FailureRow(7, 15.0, "late")] * 2))
+    assert board.view()["aborted_rounds"] == 1
+    assert [row["outcome"] for row in board.view()["rounds"]] == ["committed", "aborted", "committed"]
+
+
+def test_the_history_survives_a_restart_and_curves_stay_small(tmp_path):
+    with contextlib.closing(History.open(tmp_path, RUN.run_id, pytest.fail)) as history:
+        board = Board(RUN, history)
+        for first in range(1, 900, 75):
+            board.apply(steps(first, first + 74, PEERS))
+            before = board.curves(), board.view()["leaderboard"]
+    assert CURVE_POINTS / 2 <= len(before[0]["train"]) <= CURVE_POINTS
+    with contextlib.closing(History.open(tmp_path, RUN.run_id, pytest.fail)) as history:
+        board = Board(RUN, history, lambda *entry: pytest.fail("logged again"))
+        board.apply(steps(826, 900, PEERS))
+        board.log_losses(0)
+        assert (board.curves(), board.view()["leaderboard"]) == before
+        assert board.view()["outer_step"] == 900
+
+
+@pytest.mark.parametrize("fault", ["damaged", "another run", "a folder"])
+def test_an_unusable_history_causes_only_a_warning(tmp_path, fault):
+    path, warnings = tmp_path / HISTORY_FILE, []
+    if fault == "another run":
+        History(path, "other").close()
+    elif fault == "damaged":
+        path.write_bytes(b"junk" * 100)
+    else:
+        path.mkdir()
+    with contextlib.closing(History.open(tmp_path, RUN.run_id, warnings.append)) as history:
+        assert history.add_chain([commit(1)]) == [commit(1)]
+    assert len(warnings) == 1
+    assert (tmp_path / "history.old").exists() == (fault != "a folder")

@@ -1,0 +1,184 @@
+"""The monitor process with generated runs: the API, the metrics, the page and the loggers."""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import time
+from pathlib import Path
+from urllib.error import HTTPError
+
+import pytest
+import yaml
+from msgspec.structs import replace
+
+from atoll.protocol.watch.updates import FailureRow, LossRow, Update
+
+from ....browser import CHROMIUM, MonitorProcess, chromium, fetch, open_page
+from .runs import RUN, peer, steps, tensorboard_scalars
+
+MONITORING = Path(__file__).resolve().parents[4] / "docker" / "monitoring"
+MARKUP = '<img src=x onerror="alert(1)">'
+NAMES = [MARKUP, "W" * 32, "﷽" * 32, "جزيرة المرجان 12", "שונית", '"}\\ 1', "Z" + "\u0301" * 31, ""]
+PEERS = [peer(number, name=name, device=name) for number, name in enumerate(NAMES)] + list(map(peer, range(8, 20)))
+
+needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool on the PATH")
+
+
+@contextlib.contextmanager
+def serving(folder, **settings):
+    with MonitorProcess(replace(RUN, name=MARKUP), folder, **settings) as monitor:
+        update = steps(1, 40, PEERS, start=time.time() - 400)
+        update.failures.append(FailureRow(41, time.time(), MARKUP + "x" * 250))
+        monitor.send(update)
+        deadline = time.monotonic() + 60
+        while json.loads(fetch(monitor.url + "api/run"))["outer_step"] < 40:
+            assert time.monotonic() < deadline
+        yield monitor
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    with serving(tmp_path_factory.mktemp("monitor")) as monitor:
+        yield monitor.url
+
+
+def test_peers_and_losses_can_be_paged(url):
+    def get(path):
+        return json.loads(fetch(url + path))
+
+    everything = get("api/run")["peers"]
+    assert len(everything) == 20
+    assert get("api/run?offset=18&limit=5")["peers"] == everything[18:]
+    assert [row["name"] for row in get("api/run?search=NODE-19")["peers"]] == ["node-19"]
+    assert [step for step, _ in get("api/losses?from=7&limit=2")["validation"]] == [7, 8]
+
+
+@pytest.mark.parametrize(
+    ("path", "status"), [("api/run?limit=-1", 400), ("api/losses?from=" + "9" * 30, 400), ("x", 404)]
+)
+def test_errors_are_json(url, path, status):
+    with pytest.raises(HTTPError) as caught:
+        fetch(url + path)
+    with caught.value as response:
+        assert (response.status, list(json.load(response))) == (status, ["error"])
+
+
+def test_the_rules_the_dashboard_and_the_docs_name_the_real_metrics_and_fields(url):
+    served = set(re.findall(r"^atoll_\w+", fetch(url + "metrics"), re.MULTILINE))
+    for name in ("alerts.yml", "dashboard.json"):
+        assert set() < set(re.findall(r"atoll_\w+", (MONITORING / name).read_text("utf-8"))) <= served
+    run = json.loads(fetch(url + "api/run"))
+    fields = {*run, *(key for name in ("peers", "leaderboard", "rounds") for row in run[name] for key in row)}
+    documented = set(re.findall(r"`(\w+)`", (MONITORING.parents[1] / "docs/monitoring.md").read_text("utf-8")))
+    assert (served | fields) - documented == set()
+
+
+def promtool(*arguments, text=None):
+    done = subprocess.run(["promtool", *map(str, arguments)], input=text, capture_output=True, encoding="utf-8")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+@needs_promtool
+def test_promtool_accepts_the_metrics_the_configuration_and_the_dashboard_queries(url, tmp_path):
+    promtool("check", "metrics", text=fetch(url + "metrics"))
+    promtool("check", "config", MONITORING / "prometheus.yml")
+    panels = json.loads((MONITORING / "dashboard.json").read_text("utf-8"))["panels"]
+    queries = [target["expr"] for panel in panels for target in panel["targets"]]
+    rules = [{"record": f"query_{number}", "expr": query} for number, query in enumerate(queries)]
+    (tmp_path / "rules.yml").write_text(yaml.safe_dump({"groups": [{"name": "dashboard", "rules": rules}]}))
+    promtool("check", "rules", tmp_path / "rules.yml")
+
+
+@pytest.mark.slow
+@needs_promtool
+def test_each_alert_fires_only_on_its_fault(tmp_path):
+    healthy = {
+        "last_outer_step_timestamp_seconds": "0+60x30", "last_update_timestamp_seconds": "0+60x30",
+        "outer_step_duration_seconds": 60, "finished": 0, "nodes": 3, "quorum": 2, "non_finite_peers": 0,
+        "validation_loss": 2.4, "best_validation_loss": 2, "train_loss": 0.5, "best_train_loss": 0.2,
+    }  # fmt: skip
+    stuck = {"last_outer_step_timestamp_seconds": 0}
+    cases = [
+        ({}, None),
+        (stuck, "AtollRunStalled"),
+        (stuck | {"outer_step_duration_seconds": 3600}, None),
+        (stuck | {"finished": 1, "nodes": 0}, None),
+        ({"validation_loss": 60}, "AtollRunDiverging"),
+        ({"train_loss": 60}, "AtollRunDiverging"),
+        ({"non_finite_peers": 2}, "AtollRunDiverging"),
+        ({"nodes": 1}, "AtollBelowQuorum"),
+        ({"last_update_timestamp_seconds": 0}, "AtollMonitorDown"),
+    ]
+    tests = []
+    for changes, alert in cases:
+        series = [
+            {"series": f'atoll_{name}{{job="atoll"}}', "values": value if isinstance(value, str) else f"{value}+0x30"}
+            for name, value in (healthy | changes).items()
+        ]
+        expected = [{"labels": f'{{alertname="{alert}"}}', "value": 1}] if alert else []
+        check = {"expr": 'count by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "20m"}
+        tests.append(
+            {"input_series": series, "promql_expr_test": [check | {"exp_samples": expected}], "interval": "1m"}
+        )
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": [str(MONITORING / "alerts.yml")], "tests": tests}))
+    promtool("test", "rules", tmp_path / "test.yml")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(CHROMIUM is None, reason="needs chromium on the PATH")
+def test_the_page_keeps_text_as_text_on_a_phone_and_works_by_keyboard(tmp_path):
+    with chromium() as browser:
+        with serving(tmp_path) as monitor:
+            page, problems = open_page(browser, monitor.url, viewport={"width": 360, "height": 740})
+            page.wait_for_selector("#chart polyline.validation")
+            names = page.locator("#peers td:first-child").all_text_contents()
+
+            def background():
+                return page.evaluate("getComputedStyle(document.body).backgroundColor")
+
+            light = background()
+            page.emulate_media(color_scheme="dark")
+            assert background() != light
+            page.screenshot(path=tmp_path / "phone.png", full_page=True)
+            assert page.evaluate("document.documentElement.scrollWidth") == 360
+
+            for key in ("Tab", "Tab", "Home", "ArrowRight"):
+                page.keyboard.press(key)
+            assert "validation loss 4.428 at outer step 2" in page.inner_text("#readout")
+            page.press("#next", "Enter")
+            page.wait_for_selector("#shown:has-text('16–20 of 20')")
+            names += page.locator("#peers td:first-child").all_text_contents()
+            assert set(NAMES[:-1]) <= set(names)
+            assert (page.inner_text("#name"), page.inner_text("#join")) == (MARKUP, RUN.join)
+            assert page.locator("img").count() == 1
+
+            monitor.send(Update(PEERS, losses=[LossRow("b", 41, True, 60.0)]))
+            page.wait_for_selector("#diverging")
+            assert problems == []
+        page.wait_for_selector("#offline")
+
+
+@pytest.mark.slow
+def test_tensorboard_and_offline_wandb_receive_the_losses(tmp_path):
+    env = {"WANDB_MODE": "offline", "HOME": str(tmp_path), "WANDB_DIR": str(tmp_path)}
+    with serving(tmp_path, env=env, tensorboard=os.fsencode(tmp_path / "board"), wandb="project") as monitor:
+        pass
+    assert (monitor.popen.returncode, monitor.notices) == (0, b"")
+    written = tensorboard_scalars(tmp_path / "board")
+    assert [step for step, _ in written["loss/train"]] == list(range(1, 41))
+    assert written["loss/validation"][15] == (16, pytest.approx(2.6))
+    assert written["round/tokens"][-1] == (40, 64_000)
+    (log,) = tmp_path.glob("wandb/offline-run-*/*.wandb")
+    assert log.read_bytes().count(b"loss/validation") >= 40
+
+
+def test_a_failing_logger_causes_only_a_warning(tmp_path):
+    (tmp_path / "file").touch()
+    with serving(tmp_path, tensorboard=os.fsencode(tmp_path / "file")) as monitor:
+        pass
+    assert monitor.popen.returncode == 0
+    assert "logging to TensorBoard has stopped" in json.loads(monitor.notices)["fields"]["message"]
