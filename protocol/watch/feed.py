@@ -33,6 +33,8 @@ BURST = 5.0
 NOT_FINITE_FOR = 60.0
 """Seconds for which a NaN or infinite value is reported."""
 MAX_MONITORS = 64
+_DEVICES = {"cpu": "CPU", "auto": ""}
+"""How an observer's ``--device`` is shown. A trainer reports the name of its device."""
 WATCHED_WITHIN = 10.0
 """Seconds after its last request for which a monitor counts as present."""
 
@@ -77,7 +79,7 @@ class Feed:
         now = self._transport.now()
         match event["event"]:
             case "start":
-                device = self._status.device or printable(event["device"], MAX_NAME)
+                device = self._status.device or printable(_DEVICES.get(event["device"], event["device"]), MAX_NAME)
                 self._set(name=printable(event["name"], MAX_NAME), device=device)
             case "trainer":
                 self._set(device=printable(str(event.get("name") or event["device"]), MAX_NAME))

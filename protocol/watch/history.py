@@ -24,8 +24,9 @@ _SCHEMA = """
 CREATE TABLE IF NOT EXISTS run (id TEXT, failures INTEGER);
 CREATE TABLE IF NOT EXISTS commits (
     height INTEGER PRIMARY KEY, id TEXT, round INTEGER, outer_step INTEGER, tokens INTEGER, weight INTEGER, time REAL,
-    seconds REAL, members INTEGER, credits BLOB
+    seconds REAL, members INTEGER
 );
+CREATE TABLE IF NOT EXISTS rosters (height INTEGER PRIMARY KEY, credits BLOB);
 CREATE TABLE IF NOT EXISTS losses (
     is_validation INTEGER, outer_step INTEGER, value REAL, PRIMARY KEY (is_validation, outer_step)
 ) WITHOUT ROWID;
@@ -110,18 +111,21 @@ class History:
             tip = self.commits(1)[0]
             if (last.weight, last.height) < (tip["weight"], tip["height"]):
                 return []
-            for (credits,) in self._db.execute("SELECT credits FROM commits WHERE height >= ?", (conflict,)).fetchall():
-                self._credit(msgspec.msgpack.decode(credits) if credits else {}, -1)
-            self._db.execute("DELETE FROM commits WHERE height >= ?", (conflict,))
+            for (credits,) in self._db.execute("SELECT credits FROM rosters WHERE height >= ?", (conflict,)).fetchall():
+                self._credit(msgspec.msgpack.decode(credits), -1)
+            for table in ("commits", "rosters"):
+                self._db.execute(f"DELETE FROM {table} WHERE height >= ?", (conflict,))
         new = [commit for commit in chain if stored.get(commit.height) != commit.id]
         for commit in new:
             self._db.execute(
-                "INSERT OR REPLACE INTO commits VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                "INSERT OR REPLACE INTO commits VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
                 (commit.height, commit.id, commit.round, commit.outer_step, commit.tokens, commit.weight, commit.time,
-                 commit.seconds, len(commit.members), msgspec.msgpack.encode(commit.members)),
+                 commit.seconds, len(commit.members)),
             )  # fmt: skip
-            self._db.execute("UPDATE commits SET credits = NULL WHERE height = ?", (commit.height - KEPT_ROSTERS,))
+            roster = commit.height, msgspec.msgpack.encode(commit.members)
+            self._db.execute("INSERT OR REPLACE INTO rosters VALUES (?, ?)", roster)
             self._credit(commit.members, 1)
+        self._db.execute("DELETE FROM rosters WHERE height <= ?", (last.height - KEPT_ROSTERS,))
         self._trim("contributors", "tokens", MAX_CONTRIBUTORS)
         return new
 

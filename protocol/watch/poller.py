@@ -94,7 +94,7 @@ class Poller:
         """Poll once more for at most ``seconds``, after :meth:`run` has been cancelled."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await asyncio.gather(*map(self._poll, self._due()))
+                await asyncio.gather(*(self._poll(peer, is_last=True) for peer in self._due()))
         return self._take()
 
     def _due(self) -> list[PeerId]:
@@ -121,7 +121,7 @@ class Poller:
 
         return sorted(filter(is_due, peers), key=turn)[: max(ASKED - len(self._asking), 0)]
 
-    async def _poll(self, peer: PeerId) -> None:
+    async def _poll(self, peer: PeerId, *, is_last: bool = False) -> None:
         polled = self._polled.setdefault(peer, _Polled())
         polled.asked = self._transport.now()
         request = GetStatus() if polled.status is None else GetStatus(polled.status.session, polled.status.count)
@@ -131,8 +131,11 @@ class Poller:
             else:
                 status = await self._ask(peer, request, Status, messages.STATUS_LIMIT)
             self._take_notes(peer, status)
+            # Only members know how long a round took, so they get one poll's time to deliver a commit first.
+            is_new = polled.status is None or not better(polled.status.head, self._tip)
+            defers = status.state == "observing" and is_new and not is_last
             polled.status, polled.answered = msgspec.structs.replace(status, notes=[]), self._transport.now()
-            if better(status.head, self._tip) and not self._fetching.locked():
+            if better(status.head, self._tip) and not defers and not self._fetching.locked():
                 async with self._fetching:
                     await self._fetch_commits(peer, status.head)
         except (TransportError, TimeoutError):

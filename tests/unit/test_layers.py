@@ -85,7 +85,7 @@ def test_protocol_knows_no_models_or_devices():
 # The files or folders of protocol/ that may import these modules. They do not run in the simulation (which keeps its
 # disk in memory), implement it, or only name a type, hold a lock or compute the same result on any number of threads.
 MACHINE_ACCESS = {
-    "time": ("libp2p/", "watch/board", "watch/loggers", "watch/web", "base/disk", "base/event_log"),
+    "time": ("libp2p/", "base/disk", "base/event_log", "wire/identity", "watch/board", "watch/loggers", "watch/web"),
     "datetime": ("base/validation_errors",),
     "random": ("libp2p/", "sim/", "wire/transport"),
     "secrets": ("libp2p/", "base/file_lock", "wire/identity"),

@@ -77,7 +77,7 @@ def test_commits_losses_and_failures_arrive_once():
     assert commits[2].time - commits[0].time == pytest.approx(8, abs=0.1)
     assert [(x.outer_step, x.value) for update in updates for x in update.losses] == [(1, 1.5), (2, 2.5), (3, 3.5)]
     assert [x.reason for update in updates for x in update.failures] == ["[address] is silent"]
-    assert [(row.name, row.device, row.is_finite) for row in updates[-1].peers] == [("reef", "cpu", False)]
+    assert [(row.name, row.device, row.is_finite) for row in updates[-1].peers] == [("reef", "CPU", False)]
 
 
 def test_commits_without_a_majority_are_not_shown():
