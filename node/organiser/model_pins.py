@@ -22,9 +22,8 @@ from atoll.node.models.files import Part
 from atoll.node.models.hf import HFSpec
 from atoll.node.models.hub import REPOSITORY, Snapshot, cache_home, check_space, list_files
 from atoll.node.models.lora import ADAPTER_CONFIG
+from atoll.node.models.module_config import ModuleConfig, is_module
 from atoll.protocol.base.errors import ConfigError, ManifestError
-
-from .saved_weights import read_initial
 
 MODEL_PINS = tuple(("model", f"{part}_hash") for part in ("config", "tokenizer", "weights", "initial"))
 """The fields that signing computes from the files."""
@@ -35,6 +34,8 @@ LFS_POINTER = b"version https://git-lfs"
 
 def inner_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
     """Return the ``[inner]`` values that suit a ``[model]`` table better than those of the demo."""
+    if is_module(model):
+        return {}
     if "lora_rank" in model:
         rate = 2e-4
     elif model.get("from_scratch") is True:
@@ -45,8 +46,12 @@ def inner_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
         rate = 3e-4
     else:
         return {}
-    # Muon's rate applies only if the organiser chooses Muon. The factor is the one between the demo's two rates.
-    return {"optimizer": "adamw", "adamw_lr": rate, "lr": round(7 * rate, 6)}
+    return {"optimizer": "adamw", "adamw_lr": rate, "lr": muon_rate(rate)}
+
+
+def muon_rate(adamw_rate: float) -> float:
+    """Return the Muon rate to use if the organiser switches to Muon. The factor is that of the demo's two rates."""
+    return round(7 * adamw_rate, 6)
 
 
 def pin_model(table: Mapping[str, Any]) -> dict[str, Any]:
@@ -77,7 +82,8 @@ def check_model(config: AnyModelConfig) -> None:
     """Raise :class:`ManifestError` if a model is not pinned, or its tokenizer or context do not fit it."""
     if missing := config.unpinned():
         raise ManifestError(f"model.{missing[0]}: missing; sign the manifest to compute it")
-    _check_limits(config)
+    if not isinstance(config, ModuleConfig):
+        _check_limits(config)
 
 
 def _check_limits(config: AnyModelConfig) -> None:
@@ -199,6 +205,8 @@ def _add_random_weights(config: HFModelConfig) -> str:
 
 def _pin_initial(table: dict[str, Any]) -> None:
     from safetensors.numpy import save
+
+    from .saved_weights import read_initial
 
     path = Path(os.path.expanduser(table["init_from"])).absolute()
     spec = spec_of(read_model_table(table))

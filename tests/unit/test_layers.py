@@ -36,6 +36,7 @@ ORDER = {
         "swarm",
         "compare",
         "commands",
+        "api",
     ],
 }
 

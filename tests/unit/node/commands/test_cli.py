@@ -94,7 +94,7 @@ def test_help_shows_what_stands_in_brackets(capsys: pytest.CaptureFixture[str], 
         ("node", "[default: one per run in ~/.local/state/atoll]"),
         ("swarm", "[default: as many as fit into --minutes]"),
         ("bootstrap", "[default: any free port]"),
-        ("compare", "[default: one a core]"),
+        ("compare", "[default: one per core]"),
         ("anchor", "[default: the head that most peers have]"),
     ):
         assert command_line.run([command, "--help"]) == 0
@@ -404,7 +404,7 @@ def test_a_node_that_serves_the_state_of_a_run_that_is_over_is_healthy_as_long_a
 @pytest.fixture
 def _standing_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """For ``atoll status`` no time goes by, however busy this machine is."""
-    monkeypatch.setattr(status, "time", SimpleNamespace(time=lambda: 1e9))
+    monkeypatch.setattr("atoll.node.monitor.health.time", SimpleNamespace(time=lambda: 1e9))
 
 
 def health(
@@ -434,13 +434,13 @@ def test_lone_commits_are_told_by_the_health_check(tmp_path: Path, capsys: pytes
     start = {"ago": 500, "event": "start"}
     code, text, found = health(tmp_path, capsys, start, progress(400, 0), commit(90), commit(30), progress(1, 0))
     assert (code, found["lone_commits"], found["apart"]) == (0, 2, None), "a run of a single node"
-    assert "the last 2 commits are of one peer alone, and no other is known" in text
+    assert "the last 2 commits were made by a single peer, and no other is known" in text
 
     # Somebody is heard all the while, and is in none of its commits.
     heard = [start, progress(99, 0), *(progress(ago, 1) for ago in range(90, 0, -10)), commit(5)]
     code, text, found = health(tmp_path, capsys, *heard)
     assert (code, found["lone_commits"], found["apart"]) == (1, 1, 90)
-    assert "the last commit is of one peer alone, for 90 s, though others are in the run" in text
+    assert "the last commit was made by a single peer, for 90 s, though others are in the run" in text
     assert health(tmp_path, capsys, *heard[:2], *heard[5:])[0] == 0, "who has just come has not been in a round yet"
 
     # Others were in its commits, and it is cut off from them.
@@ -451,7 +451,7 @@ def test_lone_commits_are_told_by_the_health_check(tmp_path: Path, capsys: pytes
     assert health(tmp_path, capsys, start | {"ago": 99999}, commit(99998, False), commit(20))[0] == 0, "long ago"
     code, text, found = health(tmp_path, capsys, start, commit(99), commit(20, False), progress(1, 1))
     assert (code, found["lone_commits"], found["apart"]) == (0, 0, None)
-    assert "alone" not in text
+    assert "single peer" not in text
 
 
 @pytest.mark.usefixtures("_standing_clock")
@@ -660,13 +660,13 @@ def test_a_name_that_no_record_can_have_is_refused_at_once(name: str, capsys: py
     assert "choose" in message
 
 
-@pytest.mark.parametrize("name", ["gpu", "cuda:", "cuda:x", "mps", "", "CUDA"])
+@pytest.mark.parametrize("name", ["gpu", "cuda:", "cuda:x", "mps", "", "GPU"])
 def test_a_device_that_no_machine_has_is_refused_at_once(name: str, capfd: pytest.CaptureFixture[str]) -> None:
     assert command_line.run(["node", "atoll:00@/ip4/127.0.0.1/tcp/1/p2p/x", "--device", name]) == 2
     assert f"device {name!r} is unknown; use auto, cpu, cuda or cuda:N" in capfd.readouterr().err
 
 
-@pytest.mark.parametrize(("name", "said"), [("run.toml", "is a manifest"), ("address", "write @")])
+@pytest.mark.parametrize(("name", "said"), [("run.toml", "looks like a manifest"), ("address", "write @")])
 def test_a_file_in_place_of_an_address(tmp_path: Path, name: str, said: str) -> None:
     (tmp_path / name).write_text("[run]\n")
     with pytest.raises(UsageError, match=said):

@@ -1,0 +1,306 @@
+"""Reads the state of a run from its DHT, without taking part in the run."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from atoll.protocol.base.errors import NetworkError, PeerMisbehaved
+from atoll.protocol.base.printable import printable
+from atoll.protocol.membership.clock_skew import ClockWatch
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.messages import GENESIS, Head, better
+from atoll.protocol.wire.transport import PeerId
+
+from .join_diagnostics import Reasons, in_words, tell_reasons
+from .solo_commits import AGAIN, LoneCommits
+
+if TYPE_CHECKING:
+    from atoll.protocol.libp2p.transport import HivemindTransport
+    from atoll.protocol.rules.manifest import Manifest
+    from atoll.protocol.wire.anchor import Anchor
+    from atoll.protocol.wire.identity import Signer
+    from atoll.protocol.wire.peer_records import Record
+
+TRAINERS = ("joining", "training", "averaging", "waiting", "finished", "leaving", "starting")
+"""The states of nodes, as opposed to bootstrap peers and observers."""
+LIVE = ("training", "averaging", "waiting")
+"""The states of nodes that count towards the quorum."""
+OVERDUE = 25.0
+"""Seconds within which a running peer renews its record."""
+ASKED = 3
+"""The number of peers, besides those in the run address, that are asked in turn for the manifest."""
+PATIENCE = 10.0
+"""Seconds to wait for one peer to send the manifest or its commit log. The status is shown without them."""
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The peers of a run according to their signed records, and the best head among them."""
+
+    address: RunAddress
+    records: tuple[Record, ...]
+    refused: int
+    """The number of records that failed verification."""
+    anchor: Anchor | None = None
+    """The organiser's newest valid anchor in the records."""
+    sealed: bytes = b""
+    """That anchor in its signed, encoded form."""
+    quorum: int | None = None
+    """The number of peers that a round needs, or None if the manifest is unavailable."""
+    capacity: int | None = None
+    """The number of peers that the run is sized for (``round.max_group`` × ``outer.period``), if known."""
+    admitted: frozenset[str] | None = None
+    """The ids of the peers in ``records`` that the manifest admits, if known."""
+    over: bool = False
+    """Whether all outer steps of the run have been taken."""
+    lone: int | None = None
+    """The number of consecutive single-peer commits that end in the best head, as far as a log reaches, if known."""
+
+    def holds(self, record: Record) -> bool:
+        """Return whether a peer claims that its chain contains the anchor."""
+        return self.anchor is not None and record.anchored and record.anchor == self.sealed
+
+    @property
+    def best(self) -> Head:
+        best = GENESIS
+        for record in self.records:
+            if better(record.head, best):
+                best = record.head
+        return best
+
+    def live(self, now: float) -> int:
+        """Return the number of peers whose records show that they could join a round."""
+        return sum(
+            record.state in LIVE and now - record.issued <= OVERDUE
+            for record in self.records
+            if self.admitted is None or record.peer in self.admitted
+        )
+
+    def below_quorum(self, now: float) -> bool | None:
+        """Return whether too few peers are present for a round, or None if the quorum is unknown."""
+        return None if self.quorum is None else not self.over and self.live(now) < self.quorum
+
+    def to_json(self, now: float) -> dict[str, Any]:
+        best = self.best
+        return {
+            "run_id": self.address.run_id.hex(),
+            "best": _head(best),
+            "quorum": self.quorum,
+            "capacity": self.capacity,
+            "live": self.live(now),
+            "below_quorum": self.below_quorum(now),
+            "lone_commits": self.lone,
+            "anchor": self.anchor and {"number": self.anchor.number, "head": _head(self.anchor.head)},
+            "peers": [
+                {
+                    "peer": record.peer,
+                    "name": record.name,
+                    "state": record.state,
+                    "head": _head(record.head),
+                    "behind": best.height - record.head.height,
+                    "anchored": self.holds(record),
+                    "step_time": record.step_time,
+                    "tokens": record.tokens,
+                    "reachable": record.reachable,
+                    "addresses": list(record.addresses),
+                    "version": record.version,
+                    "age": round(now - record.issued, 1),
+                }
+                for record in self.records
+            ],
+            "refused": self.refused,
+        }
+
+
+def _head(head: Head) -> dict[str, Any]:
+    return {
+        "id": head.id.hex(),
+        "round": head.round,
+        "outer_step": head.outer_step,
+        "height": head.height,
+        "weight": head.weight,
+    }
+
+
+class RunClient:
+    """A read-only client of a run's DHT, with a temporary identity."""
+
+    def __init__(self, address: RunAddress, transport: HivemindTransport, signer: Signer) -> None:
+        self._address = address
+        self._transport = transport
+        self._signer = signer
+        self._manifest: Manifest | None = None
+        self._missing = ""
+        """Why the manifest could not be fetched."""
+        self._not_before = float("-inf")
+        self._told = False
+        """Whether the user has been warned that the manifest is unavailable."""
+        self._lone: LoneCommits | None = None
+        self._clock = ClockWatch(
+            transport, lonely=lambda: True, corrected=lambda: None, warn=print_warning, admits=lambda _: True
+        )
+        self._asked = False
+        """Whether any peer has answered a request for its time."""
+
+    @property
+    def transport(self) -> HivemindTransport:
+        return self._transport
+
+    def wall(self) -> float:
+        """Return the Unix time for checking records, corrected by other peers' clocks if ours is wrong."""
+        return self._transport.wall()
+
+    async def manifest(self, timeout: float, records: Sequence[Record] = ()) -> Manifest:
+        """Fetch and verify the run's manifest, from a peer in the run address or in ``records``.
+
+        Raises:
+            NetworkError: No peer sent it. For a while, later calls then fail without asking again.
+        """
+        from atoll.protocol.sync.server import manifest_of
+
+        if self._manifest is not None:
+            return self._manifest
+        if self._transport.now() < self._not_before:
+            raise NetworkError(self._missing)
+        others: list[PeerId] = []
+        for record in records:
+            if record.reachable and record.peer not in self._address.peer_ids and len(others) < ASKED:
+                others.append(PeerId(record.peer))
+                self._transport.learn(others[-1], list(record.addresses))
+        try:
+            manifest = await manifest_of(self._transport, self._address, timeout, others)
+        except NetworkError as error:
+            self._missing, self._not_before = str(error), self._transport.now() + AGAIN
+            raise
+        manifest.check_signature()
+        self._manifest = manifest
+        return manifest
+
+    @classmethod
+    async def open(cls, address: RunAddress, folder: Path, timeout: float, *, quiet: bool = False) -> RunClient:
+        """Connect to a run.
+
+        Args:
+            address: The run address.
+            folder: A folder for the temporary identity.
+            timeout: Seconds to wait for a peer.
+            quiet: Whether to omit the messages about unreachable peers while waiting.
+
+        Raises:
+            NetworkError: No peer of the run answered in time.
+        """
+        from atoll.protocol.libp2p.transport import HivemindTransport
+        from atoll.protocol.wire.identity import load_or_create_identity
+        from atoll.protocol.wire.peer_records import RecordGate
+
+        signer = load_or_create_identity(folder / "identity.key")
+        gate = RecordGate(address.run_id, signer)
+        transport = await HivemindTransport.create(
+            identity_path=folder / "identity.key",
+            run_id=address.run_id,
+            seeds=list(address.peers),
+            validator=gate,
+            client_mode=True,
+        )
+        looking = None if quiet else asyncio.create_task(tell_reasons(transport, _print_reasons))
+        try:
+            await transport.wait_joined(timeout)
+        except BaseException:
+            await transport.close()
+            raise
+        finally:
+            if looking is not None:
+                looking.cancel()
+        return cls(address, transport, signer)
+
+    async def read(self, timeout: float) -> Snapshot:
+        """Read all valid peer records, waiting up to ``timeout`` seconds for the first."""
+        from atoll.protocol.wire.peer_records import BUCKETS, dht_key, open_record
+
+        deadline = time.monotonic() + timeout
+        while True:
+            clock = self._clock.applied
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._ask_time())
+                keys = [dht_key(self._address.run_id, bucket) for bucket in range(BUCKETS)]
+                reading = [group.create_task(self._transport.dht.read(key)) for key in keys]
+            if self._clock.applied != clock:
+                continue  # Some records were checked before the clock was corrected.
+            records: dict[str, Record] = {}
+            refused = 0
+            for bucket in reading:
+                for peer, data in bucket.result().items():
+                    try:
+                        records[peer] = open_record(
+                            data, self._signer, self._address.run_id, self._transport.wall(), peer
+                        )
+                    except PeerMisbehaved:
+                        refused += 1
+            if records or time.monotonic() > deadline:
+                break
+            await asyncio.sleep(0.5)
+        if not records:
+            raise NetworkError(
+                f"no peer of run {self._address.run_id.hex()[:12]} answered within {timeout:.0f} s; "
+                "check that the bootstrap peer is up and the address is current"
+            )
+        order = sorted(records.values(), key=lambda r: (r.state not in TRAINERS, -r.tokens, r.name, r.peer))
+        return await self._with_rules(Snapshot(self._address, tuple(order), refused), min(timeout, PATIENCE))
+
+    async def _ask_time(self) -> None:
+        """Compare clocks with other peers. With a clock that is half a minute off, all records look invalid."""
+        if not self._asked or self._clock.applied:  # The user may have set the clock since.
+            self._asked = await self._clock.measure()
+
+    async def _with_rules(self, snapshot: Snapshot, timeout: float) -> Snapshot:
+        """Add what needs the manifest or a commit log: the anchor, the quorum and the single-peer commits."""
+        try:
+            manifest = await self.manifest(timeout, snapshot.records)
+        except NetworkError as error:
+            if not self._told:
+                print_warning(f"the run's quorum is not known, and no anchor can be checked: {error}")
+            self._told = True
+            return snapshot
+        self._lone = self._lone or LoneCommits(self._transport, manifest, self._signer)
+        best = snapshot.best
+        anchor, sealed = self._newest(snapshot.records, PeerId(manifest.owner))
+        return replace(
+            snapshot, anchor=anchor, sealed=sealed, quorum=manifest.round.quorum,
+            capacity=manifest.round.max_group * manifest.outer.period,
+            admitted=frozenset(record.peer for record in snapshot.records if manifest.admits(PeerId(record.peer))),
+            over=best.outer_step >= manifest.outer_steps,
+            lone=await self._lone.up_to(best, snapshot.records, timeout),
+        )  # fmt: skip
+
+    def _newest(self, records: Sequence[Record], owner: PeerId) -> tuple[Anchor | None, bytes]:
+        """Return the organiser's newest valid anchor in ``records``, decoded and encoded."""
+        from atoll.protocol.wire.anchor import newer, open_anchor
+
+        newest: tuple[Anchor | None, bytes] = None, b""
+        for sealed in sorted({record.anchor for record in records if record.anchor}):
+            try:
+                anchor = open_anchor(sealed, self._signer, self._address.run_id, owner)
+            except PeerMisbehaved:
+                continue
+            if newer(anchor, newest[0]):
+                newest = anchor, sealed
+        return newest
+
+    async def close(self) -> None:
+        await self._transport.close()
+
+
+def print_warning(message: str) -> None:
+    print(f"atoll: warning: {printable(message)}", file=sys.stderr, flush=True)
+
+
+def _print_reasons(reasons: Reasons) -> None:
+    """Print why no peer answers. Standard output is reserved for the command's result."""
+    if reasons:
+        print(f"atoll: {printable(in_words(reasons))}", file=sys.stderr, flush=True)
