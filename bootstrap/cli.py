@@ -10,6 +10,7 @@ import typer
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.ports import ALL_INTERFACES
+from atoll.protocol.watch.options import WatchOptions
 
 
 def bootstrap(
@@ -93,6 +94,16 @@ def bootstrap(
             show_default=False,
         ),
     ] = None,
+    http: Annotated[
+        str | None,
+        typer.Option(
+            "--http",
+            envvar="ATOLL_HTTP",
+            metavar="HOST:PORT",
+            help="Serve the run's web page, JSON API and Prometheus metrics here. A port alone binds to 127.0.0.1.",
+            show_default=False,
+        ),
+    ] = None,
 ) -> int:
     """Start a bootstrap peer, which serves a run's manifest and files, and print the run's address.
 
@@ -122,6 +133,7 @@ def bootstrap(
         address_file=address_file,
         as_json=json,
         share_data=tuple(data or ()) if share_data else None,
+        watch=WatchOptions(http),
     )
     return run_to_end(run_bootstrap(options), service=True)
 

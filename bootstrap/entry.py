@@ -13,7 +13,7 @@ import os
 import shlex
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -28,6 +28,8 @@ from atoll.protocol.libp2p.peer_cache import PeerBook
 from atoll.protocol.libp2p.ports import reserve
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.files import FileServer, files_beside
+from atoll.protocol.watch.options import WatchOptions
+from atoll.protocol.watch.service import Watch
 from atoll.protocol.wire.address import Multiaddr, RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer, load_or_create_identity
 from atoll.protocol.wire.messages import GENESIS
@@ -35,6 +37,7 @@ from atoll.protocol.wire.peer_records import Record, RecordGate, bucket_of, dht_
 
 from .anchors import AnchorKeeper
 from .sharing import missing_files, shared_data
+from .watch import monitor_events
 
 if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
@@ -79,6 +82,8 @@ class BootstrapOptions:
     as_json: bool = False
     share_data: tuple[Path, ...] | None = None
     """Where the data to serve is. An empty tuple means the paths in the manifest, and None serves no data."""
+    watch: WatchOptions = field(default_factory=WatchOptions)
+    """The web page."""
 
 
 def load_run(path: Path, state: Path | None = None) -> Run:
@@ -115,6 +120,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
     stop = asyncio.Event()
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(StateFolder(run.folder))
+        watch = await stack.enter_async_context(Watch(options.watch))
         signer = load_or_create_identity(run.folder / IDENTITY_FILE)
         log = EventLog(run.folder / EVENT_FILE, signer.peer_id)
         stack.callback(log.close)
@@ -151,7 +157,12 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             device="none",
         )
         log.write("state", state="serving")
-        _tell(options, address, signer)
+        _tell(options, address, signer, watch.url)
+        watching = watch.running(
+            transport, signer, run.manifest, run.folder, monitor_events(log, _say), address,
+            is_data_shared=options.share_data is not None,
+        )  # fmt: skip
+        await stack.enter_async_context(watching)
         if _only_here(transport.addresses()) and not _only_here(list(options.listen)):
             _warn(log, "nobody but this machine can reach this address; say how others do with --announce")
         elif not options.as_json and (note := _only_near(transport.addresses())):
@@ -329,7 +340,7 @@ def _anywhere(address: Multiaddr) -> bool:
         return True  # A DNS name is assumed to be public.
 
 
-def _tell(options: BootstrapOptions, address: str, signer: Ed25519Signer) -> None:
+def _tell(options: BootstrapOptions, address: str, signer: Ed25519Signer, url: str | None = None) -> None:
     if options.address_file is not None:
         try:
             options.address_file.parent.mkdir(parents=True, exist_ok=True)
@@ -340,7 +351,7 @@ def _tell(options: BootstrapOptions, address: str, signer: Ed25519Signer) -> Non
     manifest = options.run.manifest
     if options.as_json:
         fields = {"address": address, "run_id": manifest.run_id.hex(), "name": manifest.name, "peer": signer.peer_id}
-        print(json.dumps(fields | {"state": str(options.run.folder)}), flush=True)
+        print(json.dumps(fields | {"state": str(options.run.folder)} | ({"url": url} if url else {})), flush=True)
     else:
         # Standard output holds only the address, for scripts.
         with contextlib.suppress(BrokenPipeError):

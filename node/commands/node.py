@@ -10,6 +10,7 @@ from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.options import Encode, Finish, NodeOptions
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
+from atoll.protocol.watch.options import WatchOptions
 
 from .arguments import (
     AddressArgument,
@@ -27,6 +28,7 @@ from .arguments import (
     where_to_listen,
 )
 from .data import ValDataOption
+from .watch_options import HttpOption, TensorboardOption, WandbOption
 
 
 def node(
@@ -96,6 +98,9 @@ def node(
     log: LogOption = LogStyle.auto,
     val_data: ValDataOption = None,
     data_cache: DataCacheOption = 4.0,
+    http: HttpOption = None,
+    tensorboard: TensorboardOption = None,
+    wandb: WandbOption = None,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -143,6 +148,7 @@ def node(
         keep_every=keep_every,
         keep_contributions=keep_contributions,
         log=log,
+        watch=WatchOptions(http, tensorboard, wandb),
     )
     from atoll.node.runtime.daemon import run_node
 

@@ -9,6 +9,7 @@ import typer
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.options import ObserverOptions
 from atoll.protocol.base.shutdown import run_to_end
+from atoll.protocol.watch.options import WatchOptions
 
 from .arguments import (
     AddressArgument,
@@ -27,6 +28,7 @@ from .arguments import (
 )
 from .counts import parse_count
 from .data import ValDataOption
+from .watch_options import HttpOption, TensorboardOption, WandbOption
 
 
 def observe(
@@ -56,6 +58,9 @@ def observe(
     ] = None,
     val_data: ValDataOption = None,
     data_cache: DataCacheOption = 4.0,
+    http: HttpOption = None,
+    tensorboard: TensorboardOption = None,
+    wandb: WandbOption = None,
 ) -> int:
     """Follow a run without training, and evaluate its global weights on the validation data.
 
@@ -80,6 +85,7 @@ def observe(
         every=every,
         log=log,
         max_tokens=max_tokens,
+        watch=WatchOptions(http, tensorboard, wandb),
     )
     from atoll.node.runtime.daemon import run_observer
 

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.watch.options import WatchOptions
 
 from .arguments import (
     DeviceOption,
@@ -26,6 +27,7 @@ from .model_options import (
     TokenizerOption,
     TokensOption,
 )
+from .watch_options import SwarmHttpOption, TensorboardOption, WandbOption
 
 
 def swarm(
@@ -121,6 +123,9 @@ def swarm(
     ] = None,
     val_data: ValDataOption = None,
     text_field: TextFieldOption = None,
+    http: SwarmHttpOption = "127.0.0.1:0",
+    tensorboard: TensorboardOption = None,
+    wandb: WandbOption = None,
 ) -> int:
     """Run a whole swarm on this machine: a bootstrap peer, several nodes and an observer.
 
@@ -170,6 +175,7 @@ def swarm(
         batch=batch,
         lr=lr,
         inner_steps=inner_steps,
+        watch=WatchOptions(http, tensorboard, wandb),
     )
     with reporting():
         return run_swarm(options, lambda folder: ctx.obj.__setitem__("state", folder))

@@ -84,6 +84,8 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         reason = event.get("reason")
         means = f"; {BELOW_QUORUM}" if below_quorum(event) else ""
         return f"now {event.get('state')}" + (f": {reason}{means}" if reason else "")
+    if kind == "web":
+        return f"watch the run at {event.get('url')}"
     if kind == "resumed":
         return f"resuming from {outer_step(event, of)} in the state folder"
     if kind == "download":

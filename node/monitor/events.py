@@ -51,6 +51,7 @@ attempts to commit, from 1. It runs ahead, because aborted rounds and rounds tha
 ``reachable``   Logged when first known and on a change: reachable (whether others can connect), answers (the number of
                 peers that tried), seen (the IP addresses that they tried), ports (TCP).
 ``refused``     A peer was ignored: from, reason, fault (hostile, slow or gone).
+``web``         url of the web page or of the Weights & Biases run, source ("monitor", as in the monitor's warnings)
 ``warning``     message.
 ``exit``        code, reason.
 """

@@ -18,6 +18,7 @@ from atoll.node.data.loader import open_samples
 from atoll.node.models import export as checkpoint
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho
+from atoll.node.monitor.watch import NodeWatch
 from atoll.protocol.averaging.island import Island
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.host_limits import cores
@@ -64,13 +65,17 @@ async def run_node(options: NodeOptions) -> int:
     """Take part in a run until it ends or a signal arrives, and return the exit code. Raises AtollError."""
     echo = ConsoleEcho(options.log)
     try:
-        async with open_session(
+        watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None)
+        async with watch, open_session(
             address=options.address, state=options.state, prefix="", listen=options.listen,
             announce=options.announce, client_mode=options.client_mode, seed=options.seed, timeout=options.timeout,
-            data=options.data, val_data=options.val_data, echo=echo,
+            data=options.data, val_data=options.val_data, echo=watch.on_event,
         ) as session:  # fmt: skip
             name = options.name if options.name is not None else public_name(session.signer.peer_id)
-            return await _logged(session, _train(session, options, name))
+            work = watch.during(
+                _train(session, options, name), session, options.address, reachable=not options.client_mode
+            )
+            return await _logged(session, work)
     finally:
         echo.close()
 
@@ -79,12 +84,13 @@ async def run_observer(options: ObserverOptions) -> int:
     """Evaluate a run's commits until it ends or a signal arrives, and return the exit code. Raises AtollError."""
     echo = ConsoleEcho(options.log)
     try:
-        async with open_session(
+        watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None)
+        async with watch, open_session(
             address=options.address, state=options.state, prefix="observer-", listen=options.listen, announce=(),
-            client_mode=False, seed=options.seed, timeout=options.timeout, data=options.data, echo=echo,
-            val_data=options.val_data,
+            client_mode=False, seed=options.seed, timeout=options.timeout, data=options.data,
+            echo=watch.on_event, val_data=options.val_data,
         ) as session:  # fmt: skip
-            return await _logged(session, _fetch_and_observe(session, options))
+            return await _logged(session, watch.during(_fetch_and_observe(session, options), session, options.address))
     finally:
         echo.close()
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
 from atoll.node.monitor.console import LogStyle
 from atoll.protocol.libp2p.ports import ALL_INTERFACES
+from atoll.protocol.watch.options import WatchOptions
 
 
 class Finish(StrEnum):
@@ -68,6 +69,8 @@ class NodeOptions:
     """Where the validation data is on this machine."""
     data_cache: int | None = None
     """The size of the cache of shards in bytes, or None for the default."""
+    watch: WatchOptions = field(default_factory=WatchOptions)
+    """The web page, TensorBoard and Weights & Biases."""
 
 
 @dataclass(frozen=True)
@@ -91,3 +94,5 @@ class ObserverOptions:
     """Where the validation data is on this machine."""
     data_cache: int | None = None
     """The size of the cache of shards in bytes, or None for the default."""
+    watch: WatchOptions = field(default_factory=WatchOptions)
+    """The web page, TensorBoard and Weights & Biases."""

@@ -27,12 +27,14 @@ from atoll.node.data.apart import check_apart
 from atoll.node.models.config import DataConfig
 from atoll.node.monitor.console import several
 from atoll.node.monitor.terminal import LastingConsole
+from atoll.node.monitor.watch import logger_arguments
 from atoll.node.organiser.model_choice import ModelChoice
 from atoll.protocol.base.errors import AtollError, ResourceError, StateError
 from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.watch.service import describe_event
 
 from . import table
 from .budget import Costs, Plan, plan_rounds
@@ -86,6 +88,7 @@ class _Run:
 def run_swarm(options: SwarmOptions, on_folder: Callable[[Path], None] = lambda folder: None) -> int:
     """Run a swarm to its end, and return the exit code. ``on_folder`` is called with the output folder."""
     started = time.monotonic()
+    options.watch.check()
     _check_apart(options)  # Check before the data is read.
     if options.out is not None:
         _check_empty(options.out)  # before a model is downloaded
@@ -126,7 +129,7 @@ def _run(run: _Run, manifest: Manifest) -> int:
     env = child_environment(threads)
     try:
         manifest, plan = _plan(run, manifest)
-        address = start_bootstrap(run.family, run.out, env, run.interrupts)
+        address = start_bootstrap(run.family, run.out, env, run.interrupts, [f"--http={options.watch.http or 'off'}"])
     except (AtollError, Interrupted, MemoryError, OSError):
         # Nothing was trained, so clean up. After an unexpected exception the files stay for debugging.
         run.family.stop(list(run.family.children), run.interrupts)
@@ -310,7 +313,7 @@ def _start_nodes(run: _Run, env: dict[str, str], address: str, threads: int) -> 
     for index in range(options.nodes):
         start_node(run.family, run.out, index, address, env, ["--threads", str(threads), *common, *seed(index)])
     arguments = ["atoll", "observe", address, "--state", str(run.out / "observer"), "--threads", "1", *LISTEN]
-    arguments += ["--log", "plain", *common, *seed(options.nodes)]
+    arguments += ["--log", "plain", *common, *seed(options.nodes), *logger_arguments(options.watch)]
     if run.max_tokens is not None:
         arguments += ["--max-tokens", str(run.max_tokens)]
     run.family.start("observer", run.out / "observer", arguments, env)
@@ -400,6 +403,8 @@ def _collect(run: _Run) -> None:
         code = child.code
         for event in child.events():
             run.ledger.add(name, event)
+            if text := describe_event(event):
+                run.say(text)
         if code is not None:
             run.ledger.ended(name, code)
 

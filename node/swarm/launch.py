@@ -34,11 +34,13 @@ class Interrupted(Exception):
     """Ctrl-C or SIGTERM interrupted the start."""
 
 
-def start_bootstrap(family: Family, out: Path, env: Mapping[str, str], interrupts: Interrupts) -> str:
+def start_bootstrap(
+    family: Family, out: Path, env: Mapping[str, str], interrupts: Interrupts, more: Sequence[str] = ()
+) -> str:
     """Start the bootstrap peer and return the run address. Raises the peer's error, or :class:`Interrupted`."""
     folder, file = out / "bootstrap", out / "address"
     arguments = ["atoll", "bootstrap", "--manifest", str(out / "manifest.toml"), "--state", str(folder)]
-    child = family.start("bootstrap", folder, [*arguments, *LISTEN, "--address-file", str(file)], env)
+    child = family.start("bootstrap", folder, [*arguments, *LISTEN, "--address-file", str(file), *more], env)
     deadline = time.monotonic() + START_PATIENCE
     while not file.exists():
         if interrupts.wait(0.05):

@@ -8,6 +8,7 @@ from pathlib import Path
 from atoll.node.data.hub import SCHEME
 from atoll.node.data.pinning import absolute
 from atoll.node.organiser.model_choice import ModelChoice
+from atoll.protocol.watch.options import WatchOptions
 
 
 @dataclass(frozen=True)
@@ -33,6 +34,8 @@ class SwarmOptions:
     """None: the usual number, or fewer if the model is too slow for that on this machine."""
     val_data: tuple[str, ...] = ()
     text_field: str | None = None
+    watch: WatchOptions = field(default_factory=WatchOptions)
+    """The web page, TensorBoard and Weights & Biases."""
 
     def local_data(self) -> list[tuple[str, str]]:
         """Return the options, with their values, that tell a node where the data is on this machine."""
