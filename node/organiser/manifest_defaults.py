@@ -30,7 +30,6 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.lowrank import largest_rank
 from atoll.protocol.rules.manifest import (
     MAX_FRAGMENTS,
-    NEWEST_PROTOCOL,
     PROTOCOL,
     Manifest,
     StateSection,
@@ -39,6 +38,7 @@ from atoll.protocol.rules.manifest import (
     suggested_chunk,
     with_version,
 )
+from atoll.protocol.rules.versions import FILES_PROTOCOL, lowest_version
 from atoll.protocol.wire.messages import NO_DIGEST
 
 from .model_pins import inner_defaults, pin_model
@@ -153,9 +153,9 @@ def complete(raw: Mapping[str, Any], *, digest: bool = True) -> dict[str, Any]:
     if data.files is None:  # The index of sharded data counts tokens, so it needs the model's tokenizer.
         data = pin_sharded(data, load_tokenizer(spec_of(model).tokenizer_folder()))
     tables = Tables(model, data, tables.inner)
-    if full["protocol"] == PROTOCOL:
-        full["protocol"] = protocol_needed(tables)
     complete_rules(raw, full, tables)
+    if full["protocol"] in (PROTOCOL, FILES_PROTOCOL):
+        full["protocol"] = max(full["protocol"], protocol_needed(tables), lowest_version(full))
     if isinstance(full["state"], dict):
         _complete_state(full["state"], spec_of(tables.model), full["round"], full["codec"], digest)
     return full
@@ -206,7 +206,7 @@ def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables)
 
 def protocol_needed(tables: Tables) -> int:
     """Return the lowest protocol version that has every feature that the tables use."""
-    return NEWEST_PROTOCOL if tables.model.pins() or tables.data.is_sharded else PROTOCOL
+    return FILES_PROTOCOL if tables.model.pins() or tables.data.is_sharded else PROTOCOL
 
 
 def without(raw: Mapping[str, Any], fields: Collection[tuple[str, str]]) -> dict[str, Any]:

@@ -10,7 +10,8 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import ModelConfig
 from atoll.node.models.table import validated
 from atoll.protocol.base.errors import DataError, ManifestError
-from atoll.protocol.rules.manifest import AUTO, NEWEST_PROTOCOL, PROTOCOL, Manifest, automatic
+from atoll.protocol.rules.manifest import AUTO, PROTOCOL, Manifest, automatic
+from atoll.protocol.rules.versions import FILES_PROTOCOL, lowest_version
 from atoll.protocol.wire.messages import NO_DIGEST
 
 from .manifest_defaults import Tables, complete, complete_rules, prepare
@@ -62,8 +63,8 @@ def _is_small(tables: Tables) -> bool:
 def _without_model(given: Mapping[str, Any], full: dict[str, Any], tables: Tables) -> dict[str, Any]:
     """Return the fields of a draft whose model files are not here. Each table is validated on its own."""
     complete_rules(given, full, tables)
-    if full["protocol"] == PROTOCOL:
-        full["protocol"] = NEWEST_PROTOCOL
+    if full["protocol"] in (PROTOCOL, FILES_PROTOCOL):
+        full["protocol"] = max(FILES_PROTOCOL, lowest_version(full))
     if unknown := full.keys() - Manifest.model_fields.keys():
         raise ManifestError(f"{min(unknown)}: unknown key")
     if "name" not in full:

@@ -82,6 +82,7 @@ from .manifest_sections import (
     check_peer_id,
     rounds_in_flight,
 )
+from .versions import NEWEST_PROTOCOL, PROTOCOL, check_version, lowest_version
 
 __all__ = [
     "AUTO",
@@ -127,11 +128,6 @@ __all__ = [
     "with_version",
 ]
 
-PROTOCOL = 1
-"""The protocol version of a manifest that uses no newer feature, so that every release of atoll can join its run."""
-NEWEST_PROTOCOL = 2
-"""The highest protocol version that this package speaks. A manifest declares it when it uses a feature that version 1
-lacks, which makes an older node exit with a version error."""
 LATER = (("round", "fragments"), ("round", "packing"), ("state", "layers"))
 """Fields that are omitted from the file and the canonical form if the model is a single fragment.
 
@@ -235,8 +231,7 @@ class Manifest(Section):
                 'round.merge = "eager" previews the outer step of "nesterov" or "sgd", which outer.optimizer = '
                 '"delayed-nesterov" does not take; use round.merge = "carry"'
             )
-        if self.state.buffers and self.protocol < 2:
-            raise ValueError(f"state.buffers needs protocol = 2, found protocol = {self.protocol}")
+        check_version(self.model_dump(), self.protocol)
         check_rank(self)
         check_fragments(self)
         check_tensors(self)
@@ -331,9 +326,7 @@ class Manifest(Section):
             inner: The ``[inner]`` table.
             **sections: Values for the typed tables, such as ``round`` and ``outer``.
         """
-        raw: dict[str, Any] = {"protocol": PROTOCOL, "name": name}
-        if sections.get("state", {}).get("buffers"):
-            raw["protocol"] = NEWEST_PROTOCOL
+        raw: dict[str, Any] = {"protocol": lowest_version(sections), "name": name}
         raw |= {"model": model or {}, "data": data or {}, "inner": inner or {}}
         for section, values in cls.SUGGESTED.items():
             raw[section] = {**values, **sections.pop(section, {})}
@@ -365,7 +358,7 @@ class Manifest(Section):
     def replace(self, **changes: Any) -> Manifest:
         """Return an unsigned copy with some fields changed: ``manifest.replace(name="x", budget={"rounds": 12})``.
 
-        Tables are merged, and other fields are replaced.
+        Tables are merged, and other fields are replaced. The protocol version rises if a change needs a newer one.
         """
         raw = self.model_dump(exclude={"owner", "signature"})
         for key, value in changes.items():
@@ -373,6 +366,8 @@ class Manifest(Section):
             if key == "codec" and isinstance(value, Mapping) and "version" not in value:
                 del raw[key]["version"]
                 raw[key] = with_version(raw[key])
+        if "protocol" not in changes:
+            raw["protocol"] = max(self.protocol, lowest_version(raw))
         return self.from_dict(raw)
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:

@@ -1,0 +1,48 @@
+"""Protocol versions, and the manifest settings that need each of them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+PROTOCOL = 1
+"""The protocol version of a manifest that uses no newer feature, so that every release of atoll can join its run."""
+FILES_PROTOCOL = 2
+"""The version that introduced pinned model files, sharded data and a user's own module."""
+NEWEST_PROTOCOL = 3
+"""The highest protocol version that this package speaks. An older node exits with a version error when it meets it."""
+
+
+class Feature(NamedTuple):
+    """A manifest setting that version 1 lacks."""
+
+    version: int
+    section: str
+    key: str
+    value: str | None = None
+    """The value that needs the version, or None if every value except zero or an empty one does."""
+
+    def is_used(self, tables: Mapping[str, Any]) -> bool:
+        """Return whether the tables of a manifest use this feature. They need not be valid or complete."""
+        table = tables.get(self.section)
+        found = table.get(self.key) if isinstance(table, Mapping) else None
+        return bool(found) if self.value is None else found == self.value
+
+    def __str__(self) -> str:
+        name = f"{self.section}.{self.key}"
+        return name if self.value is None else f'{name} = "{self.value}"'
+
+
+FEATURES: tuple[Feature, ...] = (Feature(FILES_PROTOCOL, "state", "buffers"),)
+
+
+def lowest_version(tables: Mapping[str, Any]) -> int:
+    """Return the lowest protocol version that has every feature in the typed tables of a manifest."""
+    return max((feature.version for feature in FEATURES if feature.is_used(tables)), default=PROTOCOL)
+
+
+def check_version(tables: Mapping[str, Any], version: int) -> None:
+    """Raise :class:`ValueError` if the tables use a feature that protocol ``version`` lacks."""
+    for feature in FEATURES:
+        if feature.version > version and feature.is_used(tables):
+            raise ValueError(f"{feature} needs protocol = {feature.version}, found protocol = {version}")
