@@ -1,0 +1,207 @@
+"""Completes and checks the stages of a draft: the cuts, each stage's initial weights, and the ``[stages]`` table."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from numpy.typing import NDArray
+
+from atoll.node.models import files
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import AnyModelConfig, HFModelConfig, InnerConfig, read_model_table
+from atoll.node.models.cuts import parse_cuts
+from atoll.node.models.hub import cache_home, check_space
+from atoll.node.models.staged import StagedSpec, check_family, parts_of
+from atoll.protocol.base.errors import ManifestError
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.stages import MAX_FRAME_VALUES, MAX_STAGES, initial_digest_of
+from atoll.protocol.wire.messages import NO_DIGEST
+
+from .model_pins import check_model, pin_model, pin_model_config
+
+STAGE_FIELDS = (
+    ("model", "cuts"),
+    ("model", "stage_hashes"),
+    ("stages", "in_flight"),
+    ("stages", "parameters"),
+    ("stages", "theta0"),
+)
+"""The fields that follow from the number of stages and the model."""
+IN_FLIGHT_PER_STAGE = 3
+"""The default number of micro-batches in a lane, per stage. It hides a delay per hop of one micro-batch's compute."""
+_OWN_KEYS = ("cuts", "stage_hashes", "bottleneck", "init_from")
+
+Digest = Callable[[AnyModelConfig, ChunkLayout], str]
+
+
+def stage_count(full: dict[str, Any]) -> int:
+    """Return the number of stages that a draft asks for, and normalise its ``[stages]`` table."""
+    table, model = full.get("stages", {}), full.get("model", {})
+    if not isinstance(table, Mapping):
+        raise ManifestError(f"stages: expected a table, found {table!r:.80}")
+    if "stage" in model:
+        raise ManifestError("model.stage: each node chooses its stage, so a manifest cannot name one; remove the line")
+    cut = len(parse_cuts(model.get("cuts"))) + 1
+    count = table.get("count", cut)
+    if type(count) is not int or not 1 <= count <= MAX_STAGES:
+        raise ManifestError(f"stages.count: expected a whole number from 1 to {MAX_STAGES}, found {count!r:.80}")
+    if cut not in (1, count):
+        raise ManifestError(f'model.cuts makes {cut} stages, but stages.count = {count}; write cuts = "auto"')
+    if count > 1:
+        full["stages"] = {**table, "count": count}
+    elif "bottleneck" in model:
+        raise ManifestError("model.bottleneck applies between stages; set count in [stages], or remove it")
+    elif table.keys() <= {"count"}:
+        full.pop("stages", None)
+    return count
+
+
+def cut_model(table: Mapping[str, Any], count: int) -> dict[str, Any]:
+    """Return a pinned ``[model]`` table with its cuts. Initial weights that come from files are stored by stage.
+
+    Raises:
+        ManifestError: The model cannot be cut into that many stages.
+    """
+    if "cuts" in table and not read_model_table(table).unpinned():
+        return dict(table)
+    whole = {key: value for key, value in table.items() if key not in _OWN_KEYS}
+    if whole.get("source") == "hf":  # Refuse the architecture before its weights are downloaded.
+        pin_model_config(whole)
+        config = read_model_table(whole)
+        assert isinstance(config, HFModelConfig)
+        check_family(config)
+    whole = pin_model(whole)
+    parts = parts_of(spec_of(read_model_table(whole)))
+    cut = {"cuts": ",".join(map(str, parts.balanced_cuts(count))), **table, **whole}
+    if "tied" in cut:
+        cut["tied"] = False
+    spec = spec_of(read_model_table(cut))
+    assert isinstance(spec, StagedSpec)
+    if "stage_hashes" in spec.config.unpinned():
+        if "init_from" in cut:
+            cut["init_from"] = str(Path(os.path.expanduser(cut["init_from"])).absolute())
+        cut["stage_hashes"] = ",".join(_store_stages(spec, cut.get("init_from")))
+    check_model(read_model_table(cut))
+    return cut
+
+
+def untying_notice(asked: Mapping[str, Any], signed: Manifest) -> list[str]:
+    """Return the notice that the stages have separated tied embeddings, if they have. ``asked`` is ``[model]``."""
+    spec = spec_of(read_model_table(signed.model))
+    if not isinstance(spec, StagedSpec) or not (asked.get("tied") is True or spec.parts.is_tied):
+        return []
+    return [
+        "the embedding and the output head are in different stages, so they are no longer tied; the head becomes a "
+        f"matrix of its own with {spec.parts.head[-1].size:,} parameters"
+    ]
+
+
+def _store_stages(spec: StagedSpec, init_from: str | None) -> list[str]:
+    """Write each stage's initial weights into the file store, and return the hashes of their listings."""
+    from safetensors.numpy import save_file
+
+    from .saved_weights import read_initial
+
+    check_space(cache_home(), 4 * spec.parameters, "the initial weights of the stages")
+    read = read_initial(Path(init_from)).get if init_from is not None else _pretrained_reader(spec)
+    embedding, head = spec.parts.embedding[0].name, spec.parts.head[-1].name
+    hashes = []
+    for stage in map(spec.stage, range(spec.count)):
+        found = {tensor.name: read(tensor.name) for tensor in stage.tensors}
+        if head in found and found[head] is None:
+            found[head] = read(embedding)
+        params = stage.flatten({name: values for name, values in found.items() if values is not None})
+        with files.cache_errors():
+            cache_home().mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=cache_home()) as folder:
+                save_file(stage.unflatten(params), path := Path(folder, files.INITIAL_FILE))
+                hashes.append(files.add_part({files.INITIAL_FILE: path}))
+    return hashes
+
+
+def _pretrained_reader(spec: StagedSpec) -> Callable[[str], NDArray[Any] | None]:
+    """Return a function that reads one tensor of the pinned weights, so that the whole model is never in memory."""
+    from safetensors import SafetensorError, safe_open
+
+    paths = sorted(files.folder_of(spec.base.config.pins()["weights"]).glob("*.safetensors"))
+
+    def read(name: str) -> NDArray[Any] | None:
+        for path in paths:
+            try:
+                with safe_open(path, "pt") as file:
+                    if name in file.keys():  # noqa: SIM118 (the file is no mapping)
+                        return file.get_tensor(name).float().numpy()
+            except SafetensorError as error:
+                raise ManifestError(f"the model's {path.name} cannot be read: {error}; restore the file") from None
+        return None
+
+    return read
+
+
+def complete_stages(full: dict[str, Any], spec: StagedSpec, digest: Digest | None) -> None:
+    """Add the derived fields of ``[stages]``, and ``state.theta0``, to a draft whose other tables are complete.
+
+    Args:
+        full: The draft.
+        spec: Its model.
+        digest: Computes the digest of a stage's initial state. With None, missing digests are all zeros.
+    """
+    table = full["stages"]
+    table.setdefault("in_flight", IN_FLIGHT_PER_STAGE * spec.count)
+    table.setdefault("parameters", [spec.stage(index).parameters for index in range(spec.count)])
+    if "theta0" in table and full["state"]["theta0"] != NO_DIGEST.hex():
+        return
+    table["theta0"] = [NO_DIGEST.hex()] * spec.count
+    if digest is not None:
+        table["theta0"] = _digests(Manifest.from_dict(full | {"owner": "", "signature": ""}), digest)
+        full["state"]["theta0"] = initial_digest_of(table["theta0"])
+
+
+def _digests(manifest: Manifest, digest: Digest) -> list[str]:
+    return [digest(read_model_table(stage.model), stage.layout) for stage in manifest.stage_manifests]
+
+
+def stage_problems(manifest: Manifest, model: AnyModelConfig, inner: InnerConfig, digest: Digest | None) -> list[str]:
+    """Return what is wrong with the stages of a manifest. With ``digest``, the initial states are checked too."""
+    spec, stages = spec_of(model), manifest.stages
+    again = 'write "auto" for cuts in [model] and for parameters and theta0 in [stages] and [state], and sign again'
+    if not isinstance(spec, StagedSpec):
+        return [] if stages.count == 1 else [f"model.cuts: missing; {again}"]
+    if [spec.stage(index).parameters for index in range(spec.count)] != list(stages.parameters):
+        return [f"stages.parameters: these are not the sizes of the stages that model.cuts makes; {again}"]
+    problems = []
+    if stages.micro_batch > inner.batch:
+        problems.append(f"stages.micro_batch = {stages.micro_batch} exceeds inner.batch = {inner.batch}")
+    if (values := stages.micro_batch * model.context * spec.width) > MAX_FRAME_VALUES:
+        problems.append(
+            f"a micro-batch has {values:,} activations, and {MAX_FRAME_VALUES:,} are allowed; lower "
+            "stages.micro_batch or model.context"
+        )
+    if digest is not None:
+        digests = _digests(manifest, digest)
+        if (digests, initial_digest_of(digests)) != (list(stages.theta0), manifest.state.theta0):
+            problems.append(f"stages.theta0: these are not the digests of the stages' initial states; {again}")
+    return problems
+
+
+def describe_stages(manifest: Manifest) -> list[str]:
+    """Return the lines that summarise the stages of a manifest, if it has any."""
+    spec, stages = spec_of(read_model_table(manifest.model)), manifest.stages
+    if not isinstance(spec, StagedSpec):
+        return []
+    lines = [
+        f"stage {index}: {f'layers {blocks[0]} to {blocks[-1]}' if len(blocks) > 1 else f'layer {blocks[0]}'}, "
+        f"{size:,} parameters"
+        for index, (blocks, size) in enumerate(zip(spec.blocks, stages.parameters, strict=True))
+    ]
+    lanes = manifest.round.quorum
+    return [
+        *lines,
+        f"lanes: {spec.width} {stages.activations} values per token cross each cut; training needs {lanes} "
+        f"lane{'s' * (lanes > 1)} of {spec.count} nodes, {lanes * spec.count} nodes in all",
+    ]

@@ -1,0 +1,158 @@
+"""Who holds which stage according to the peer records, what the run lacks, and where a node is needed most."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from blake3 import blake3
+
+from atoll.protocol.base.errors import PeerMisbehaved
+from atoll.protocol.rules.manifest import Manifest, StageManifest
+from atoll.protocol.wire.peer_records import BUCKETS, Record, Verifier, dht_key, open_record
+from atoll.protocol.wire.transport import PeerId, Transport
+
+FRESH = 25.0
+"""Seconds within which a running peer renews its record."""
+LOADING = ("starting", "joining")
+"""The states of a node that has chosen its stage but cannot compute yet."""
+COMPUTING = ("training", "averaging", "waiting", "finished")
+"""The states of a node that can be in a lane."""
+
+
+def is_apart(manifest: Manifest, one: int, other: int) -> bool:
+    """Return whether two stages at these outer steps must not train together, because one has lost its state.
+
+    Lanes keep the stages within a round of each other, so a stage that is still at its initial weights is not late.
+    """
+    return min(one, other) == 0 and max(one, other) > 1 + manifest.round.in_flight
+
+
+@dataclass(frozen=True)
+class Census:
+    """The verified records of each stage at the Unix time ``at``."""
+
+    manifest: Manifest
+    records: Sequence[Sequence[Record]]
+    at: float
+
+    def live(self, stage: int) -> list[Record]:
+        """Return the records of the running peers that hold a stage or follow it."""
+        return [r for r in self.records[stage] if self.at - r.issued <= FRESH and r.state != "leaving"]
+
+    def nodes(self, stage: int) -> list[Record]:
+        """Return the records of a stage's running nodes, including those that are still loading it."""
+        return [record for record in self.live(stage) if record.state in (*LOADING, *COMPUTING)]
+
+    def outer_step(self, stage: int) -> int:
+        """Return the highest outer step that any record of a stage claims."""
+        return max((record.head.outer_step for record in self.records[stage]), default=0)
+
+    @property
+    def stages(self) -> range:
+        return range(len(self.records))
+
+    @property
+    def lanes(self) -> int:
+        """The number of lanes in which every member has taken a step."""
+        return min(sum(record.step_time > 0 for record in self.nodes(stage)) for stage in self.stages)
+
+    def problems(self) -> list[str]:
+        """Return a sentence for each reason why the run cannot train."""
+        steps = [self.outer_step(stage) for stage in self.stages]
+        if min(steps) >= self.manifest.outer_steps:
+            return []
+        counts, quorum = [len(self.nodes(stage)) for stage in self.stages], self.manifest.round.quorum
+        found = []
+        if empty := [stage for stage in self.stages if not counts[stage]]:
+            few = f"a lane needs {len(counts)} nodes, one for each stage, and the run has {sum(counts)}"
+            cause = few if sum(counts) < len(counts) else "a spare node moves there, or the next one that joins"
+            found.append(f"{_named(empty)} no node, so nothing is trained: {cause}")
+        elif thin := [stage for stage in self.stages if counts[stage] < quorum]:
+            found.append(
+                f"{_named(thin)} fewer than {quorum} nodes: a round needs {quorum} lanes, which is "
+                f"{quorum * len(counts)} nodes, and the run has {sum(counts)}"
+            )
+        held = [max((record.head.outer_step for record in self.live(stage)), default=0) for stage in self.stages]
+        if lost := [stage for stage in self.stages if is_apart(self.manifest, held[stage], max(steps))]:
+            found.append(
+                f"{_named(lost)} no running peer with the trained weights; start an archive, or a node whose state "
+                "folder has them"
+            )
+        for stage in self.stages[1:]:
+            sides = self.nodes(stage - 1), self.nodes(stage)
+            if all(sides) and not any(record.reachable for side in sides for record in side):
+                found.append(
+                    f"the nodes of stages {stage - 1} and {stage} cannot connect to each other, because none of them "
+                    "accepts connections; forward the port of one of them, and start it without --client"
+                )
+        return found
+
+    def neediest(self, peer: str) -> int:
+        """Return the stage with the fewest nodes beside ``peer``. A hash of the peer id breaks ties."""
+        counts = [sum(record.peer != peer for record in self.nodes(stage)) for stage in self.stages]
+        return min(self.stages, key=lambda stage: (counts[stage], _rank(f"{peer} {stage}")))
+
+    def may_leave(self, peer: str, stage: int) -> bool:
+        """Return whether a stage can spare ``peer``: it has two more nodes than another, and its state stays safe."""
+        counts = [len(self.nodes(other)) for other in self.stages]
+        holders = [record.peer for record in self.live(stage) if record.head.outer_step > 0]
+        is_needed = peer in holders and len(holders) <= 2
+        return counts[stage] - min(counts) >= 2 and not is_needed
+
+    def moves(self) -> dict[str, int]:
+        """Return the stage to which each surplus node should move. Peers with the same records agree on this."""
+        counts = [len(self.nodes(stage)) for stage in self.stages]
+        spares = [
+            sorted(
+                (r for r in self.nodes(stage) if not r.step_time and self.may_leave(r.peer, stage)),
+                key=lambda record: (record.state in LOADING, _rank(record.peer)),
+            )
+            for stage in self.stages
+        ]
+        moves = {}
+        while sources := [stage for stage in self.stages if spares[stage] and counts[stage] - min(counts) >= 2]:
+            source, target = max(sources, key=counts.__getitem__), counts.index(min(counts))
+            moves[spares[source].pop().peer] = target
+            counts[source] -= 1
+            counts[target] += 1
+            if counts[source] <= 2:
+                spares[source] = [record for record in spares[source] if not record.head.outer_step]
+        return moves
+
+
+async def take_census(transport: Transport, verifier: Verifier, manifest: Manifest) -> Census:
+    """Read the records of all stages, and learn their peers' addresses. Invalid records are ignored."""
+    found = await asyncio.gather(*(_read(transport, verifier, stage) for stage in manifest.stage_manifests))
+    # A node that has moved may have left a record in its previous stage.
+    newest: dict[str, float] = {}
+    for record in (record for records in found for record in records if record.state in (*LOADING, *COMPUTING)):
+        newest[record.peer] = max(record.issued, newest.get(record.peer, 0.0))
+    current = [
+        [r for r in records if r.state not in (*LOADING, *COMPUTING) or r.issued == newest[r.peer]] for records in found
+    ]
+    return Census(manifest, current, transport.wall())
+
+
+async def _read(transport: Transport, verifier: Verifier, stage: StageManifest) -> list[Record]:
+    records = []
+    for bucket in await asyncio.gather(*(transport.dht.read(dht_key(stage.run_id, n)) for n in range(BUCKETS))):
+        for peer, data in bucket.items():
+            with contextlib.suppress(PeerMisbehaved):
+                record = open_record(data, verifier, stage.run_id, transport.wall(), peer)
+                if stage.admits(peer):
+                    records.append(record)
+                    transport.learn(PeerId(peer), list(record.addresses))
+    return sorted(records, key=lambda record: record.peer)
+
+
+def _rank(text: str) -> bytes:
+    return blake3(text.encode()).digest(8)
+
+
+def _named(stages: Iterable[int]) -> str:
+    """Return the start of a sentence, such as "stage 1 has" or "stages 1 and 2 have"."""
+    *first, last = map(str, stages)
+    return f"stages {', '.join(first)} and {last} have" if first else f"stage {last} has"

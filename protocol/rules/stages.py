@@ -1,0 +1,120 @@
+"""The ``[stages]`` table, and how each pipeline stage becomes a run of its own (docs/wire/stages.md)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Annotated, Any, Literal, Self
+
+from blake3 import blake3
+from pydantic import BeforeValidator, Field, model_validator
+
+from atoll.protocol.diloco.round_schedule import Schedule, Told
+
+from .manifest_sections import Columns, RoundSection, Section, StateSection
+
+MAX_STAGES = 32
+MAX_FRAME_VALUES = 1 << 28
+"""The most activation values in one micro-batch."""
+
+Activations = Literal["int8", "bfloat16", "float32"]
+Digests = Annotated[
+    tuple[Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")], ...],
+    BeforeValidator(lambda value: tuple(value) if isinstance(value, list) else value),
+]
+
+
+class StagesSection(Section):
+    """The ``[stages]`` table: how the model is divided between the peers of a lane. Other runs omit it."""
+
+    count: int = Field(default=1, ge=1, le=MAX_STAGES, description="number of pipeline stages; 1 is a whole model")
+    activations: Activations = Field(
+        default="int8", description='how activations and their gradients travel: "int8", "bfloat16" or "float32"'
+    )
+    micro_batch: int = Field(default=1, ge=1, le=1 << 16, description="sequences that travel through a lane together")
+    in_flight: int = Field(
+        default=1, ge=1, le=256,
+        description="micro-batches in a lane at once; more of them hide more latency and take more memory",
+    )  # fmt: skip
+    parameters: Columns = Field(
+        default=(), max_length=MAX_STAGES, description="elements of the flattened model in each stage"
+    )
+    theta0: Digests = Field(default=(), max_length=MAX_STAGES, description="digest of each stage's initial state")
+
+    @model_validator(mode="after")
+    def _consistent(self) -> Self:
+        if self.count == 1:
+            if any(getattr(self, name) != field.default for name, field in type(self).model_fields.items()):
+                raise ValueError("count = 1 is a run without stages; set count to 2 or more, or remove the table")
+            return self
+        for name in ("parameters", "theta0"):
+            if len(getattr(self, name)) != self.count:
+                raise ValueError(
+                    f'{name} lists {len(getattr(self, name))} stages, but count = {self.count}; write {name} = "auto", '
+                    "and sign again"
+                )
+        return self
+
+
+def stage_run_id(run_id: bytes, stage: int) -> bytes:
+    """Return the run id of a stage, which its records, commits and anchors carry."""
+    return blake3(b"atoll stage 1\0" + run_id + bytes([stage])).digest()
+
+
+def initial_digest_of(digests: Iterable[str]) -> str:
+    """Return ``state.theta0`` of a run with stages, from the hex digests of the stages' initial states."""
+    return blake3(b"atoll stages 1\0" + b"".join(map(bytes.fromhex, digests))).hexdigest()
+
+
+def model_digest(run_id: bytes, outer_step: int, digests: Iterable[bytes]) -> bytes:
+    """Return the name of the whole model at an outer step, from the state digests of its stages."""
+    return blake3(b"atoll model 1\0" + run_id + outer_step.to_bytes(8, "big") + b"".join(digests)).digest()
+
+
+def check_stages(stages: StagesSection, state: StateSection, rules: RoundSection) -> None:
+    """Raise :class:`ValueError` if ``[stages]`` contradicts the other tables."""
+    if sum(stages.parameters) != state.parameters:
+        raise ValueError(
+            f"stages.parameters add up to {sum(stages.parameters)}, but state.parameters = {state.parameters}; write "
+            '"auto" for both, and sign again'
+        )
+    if state.layers and not set(accumulate(stages.parameters)) <= set(accumulate(map(sum, state.layers))):
+        raise ValueError("stages.parameters: a stage ends inside a layer of state.layers")
+    if state.buffers:
+        raise ValueError("a model with state.buffers cannot be cut into stages")
+    if rules.by == "time":
+        raise ValueError(
+            'round.by = "time" cannot be combined with stages, because a stage that fell behind could never catch up; '
+            'use by = "steps" or "tokens"'
+        )
+
+
+def stage_tables(whole: Mapping[str, Any], stage: int) -> dict[str, Any]:
+    """Return the tables of a stage's own manifest, from ``model_dump()`` of the run's manifest."""
+    stages, state = whole["stages"], dict(whole["state"])
+    start = sum(stages["parameters"][:stage])
+    stop = start + stages["parameters"][stage]
+    ends = list(accumulate(map(sum, state["layers"])))
+    skipped = sum(len(layer) for layer, end in zip(state["layers"], ends, strict=True) if end <= start)
+    state["layers"] = tuple(layer for layer, end in zip(state["layers"], ends, strict=True) if start < end <= stop)
+    tensors = sum(map(len, state["layers"]))
+    state["columns"] = state["columns"][skipped : skipped + tensors]
+    state["embeddings"] = tuple(number - skipped for number in state["embeddings"] if 0 <= number - skipped < tensors)
+    state |= {"parameters": stop - start, "theta0": stages["theta0"][stage]}
+    own = {name: table for name, table in whole.items() if name not in ("stages", "signature")}
+    return own | {"state": state, "model": {**whole["model"], "stage": stage}}
+
+
+@dataclass(frozen=True)
+class StageSchedule(Schedule):
+    """The rule for starting the rounds of a stage. A spare is paused, and its presence makes no round due.
+
+    The quorum therefore counts lanes, and it is met in all stages at about the same time.
+    """
+
+    def wait(self, trainers: Sequence[Told], *, outer_step: int, elapsed: float) -> float:
+        if sum(told.tokens > 0 or told.ready for told in trainers) < self.quorum:
+            return math.inf
+        return super().wait(trainers, outer_step=outer_step, elapsed=elapsed)
