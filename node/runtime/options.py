@@ -71,6 +71,8 @@ class NodeOptions:
     """The size of the cache of shards in bytes, or None for the default."""
     watch: WatchOptions = field(default_factory=WatchOptions)
     """The web page, TensorBoard and Weights & Biases."""
+    stage: int | None = None
+    """In a run with stages, the stage to hold. With None the node chooses, and moves where it is needed."""
 
 
 @dataclass(frozen=True)

@@ -143,7 +143,7 @@ class Forming:
                 dial.cancel()
             while not opened.empty():
                 if (unused := opened.get_nowait()) is not None:
-                    unused.abort()
+                    await unused.close()
 
     async def _open(self, peer: PeerId, opened: asyncio.Queue[Stream | None]) -> None:
         stream = None
@@ -172,7 +172,7 @@ class Forming:
         finally:
             self._asking = None
             if not is_accepted:
-                stream.abort()
+                await stream.close()
         return is_accepted
 
     async def _answer(self, stream: Stream) -> None:
@@ -221,7 +221,7 @@ class Forming:
                 self._refused(link.peer, f"in a lane: {error}")
                 self._hostile.add(link.peer)
             if self._lane.is_complete and self._is_running:
-                self._events("lane_broken", stage=self._lane.stage + side, peer=link.peer, reason=str(error))
+                self._events("lane_broken", peer=link.peer, reason=str(error))
         finally:
             self._lane.detach(side, link)
             self._wake.set()

@@ -70,7 +70,7 @@ class Link:
             return error
         finally:
             self.end(StreamClosed("this peer has left"))
-            self._stream.abort()
+            await self._stream.close()
 
     async def _read(self, on_frame: Callable[[Frame], Awaitable[None]]) -> None:
         try:

@@ -69,7 +69,7 @@ class StageTransport(Transport):
             self._is_closed = True
             self._network.guards.pop(self._index, None)
             for stream in list(self._streams):
-                stream.abort()
+                await stream.close()
 
     def nonce(self) -> bytes:
         return self._base.nonce()

@@ -32,7 +32,10 @@ class StagePeer(Peer):
         events = arguments.pop("events")
 
         def on_event(event: str, /, **fields: Any) -> None:
-            events(event, **fields)
+            if event == "state" and fields["state"] != self.state:
+                fields = {"state": self.state, "reason": "for a lane"}
+            if event != "lane_broken" or not self.finished:  # Members leave one by one at the end of the run.
+                events(event, **fields)
             # The engine logs an event whenever a round starts or ends.
             asyncio.get_running_loop().call_soon(self._note_rounds)
 
@@ -86,6 +89,8 @@ class StagePeer(Peer):
             self._volunteer.look_again()
             if members:
                 self._events("lane", stage=lane.stage, members=members)
+            if self._core.state == "training":
+                self._events("state", state="training")
         if self._is_stepping != (is_stepping := self.member.progress().step_time > 0):
             self._is_stepping = is_stepping
             self.directory.publish_anew()

@@ -63,6 +63,11 @@ def stage_run_id(run_id: bytes, stage: int) -> bytes:
     return blake3(b"atoll stage 1\0" + run_id + bytes([stage])).digest()
 
 
+def stage_folder(stage: int) -> str:
+    """Return the name of the folder that holds a stage's store and checkpoints, inside a state folder."""
+    return f"stage-{stage}"
+
+
 def initial_digest_of(digests: Iterable[str]) -> str:
     """Return ``state.theta0`` of a run with stages, from the hex digests of the stages' initial states."""
     return blake3(b"atoll stages 1\0" + b"".join(map(bytes.fromhex, digests))).hexdigest()

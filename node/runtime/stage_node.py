@@ -1,0 +1,121 @@
+"""A node in a run with stages: it chooses a stage, trains it in a lane, and moves when another stage needs it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+
+import atoll
+from atoll.node.islands.stage_process import StageProcess, TrainerLost
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import ResourceError, UsageError
+from atoll.protocol.base.shutdown import aside, ending, on_signals
+from atoll.protocol.pipeline.member import LaneMember
+from atoll.protocol.pipeline.network import StageNetwork
+from atoll.protocol.pipeline.peer import StagePeer
+from atoll.protocol.pipeline.volunteer import Volunteer
+from atoll.protocol.rules.stages import stage_folder
+from atoll.protocol.wire.address import RunAddress
+
+from .daemon import run_peer, saving_every
+from .data_feed import open_feed
+from .options import NodeOptions
+from .preflight import has_to_compile, prepare
+from .session import Session, started
+from .stage_session import open_stage
+
+STAGE_FILE = "stage"
+"""The file in the state folder that names the stage to which a restarted node returns."""
+RESTARTS = 5
+"""How many trainers may end in a row, without a contribution in between, before the node gives up."""
+
+
+class StageNode:
+    """Takes part in a run with stages.
+
+    Args:
+        session: The session of the whole run.
+        options: The node's options.
+        name: Its display name.
+    """
+
+    def __init__(self, session: Session, options: NodeOptions, name: str) -> None:
+        count = session.manifest.stages.count
+        if options.stage is not None and options.stage >= count:
+            raise UsageError(f"--stage {options.stage}: this run has the stages 0 to {count - 1}; choose one of them")
+        self._session, self._options, self._name = session, options, name
+        self._network = StageNetwork(session.transport)
+        self._bootstrap = RunAddress.parse(options.address).peer_ids
+        self._volunteer = Volunteer(
+            session.transport, session.signer, session.manifest, session.event, name=name, version=atoll.__version__,
+            is_reachable=not options.client_mode, pinned=options.stage,
+        )  # fmt: skip
+        self._losses = 0
+        """The number of trainers that have ended since this node last contributed."""
+        self._has_started = False
+
+    async def run(self) -> None:
+        """Train until all stages have finished or a signal arrives. Raises AtollError."""
+        session, task = self._session, asyncio.current_task()
+        assert task is not None
+        compiling = {"reason": "compiling kernels, which happens once per machine"} if await aside(has_to_compile) else {}
+        session.event("state", state="starting", **compiling)
+        stage: int | None = await self._volunteer.choose(self._previous_stage())
+        while stage is not None and ending().signal is None:
+            with contextlib.suppress(OSError):  # At worst, the node chooses anew after a restart.
+                replace_file(session.folder / STAGE_FILE, f"{stage}\n".encode())
+            try:
+                with on_signals(task.cancel):  # This lasts until the peer runs, which handles signals itself.
+                    await self._hold(stage)
+            except TrainerLost as error:
+                self._losses += 1
+                if self._losses > RESTARTS:
+                    raise ResourceError(f"{error}. That has happened {self._losses} times in a row") from None
+                session.event("warning", message=f"{error}; stage {stage} starts again from its last commit")
+            else:
+                stage = self._volunteer.next_stage
+
+    def _previous_stage(self) -> int | None:
+        with contextlib.suppress(OSError, ValueError):
+            stage = int((self._session.folder / STAGE_FILE).read_bytes()[:8])
+            return stage if 0 <= stage < self._session.manifest.stages.count else None
+        return None
+
+    async def _hold(self, stage: int) -> None:
+        """Load a stage and run its peer until it stops."""
+        whole, options = self._session, self._options
+        manifest, peers = whole.manifest.stage_manifests[stage], list[StagePeer]()
+        whole.event("stage", stage=stage, stages=whole.manifest.stages.count, parameters=manifest.state.parameters)
+        async with contextlib.AsyncExitStack() as stack:
+            async with self._volunteer.loading(stage):
+                prepared = asyncio.ensure_future(aside(prepare))
+                stack.callback(prepared.cancel)
+                enter = stack.enter_async_context
+                session = await enter(open_stage(whole, self._network, stage, self._bootstrap, options.timeout))
+                feed = await enter(open_feed(session, self._bootstrap, options.data_cache)) if stage == 0 else None
+                process = StageProcess(
+                    manifest, session.data, session.folder, device=options.device, threads=options.threads, feed=feed
+                )
+                await enter(process)
+                await prepared
+            session.event(
+                "trainer", pid=process.pid, device=process.device, name=process.device_name, threads=process.threads,
+                precision=process.precision, micro_batch=process.shape.micro_batch, encode="host",
+            )  # fmt: skip
+            if not self._has_started:
+                self._has_started = True
+                started(whole, self._name, process.device)
+            keep_every = saving_every(manifest.state.parameters) if options.keep_every is None else options.keep_every
+            try:
+                await run_peer(
+                    session, LaneMember(session.transport, manifest, process), process.watch(),
+                    *([feed.run()] if feed is not None else []), name=self._name,
+                    export=session.folder / stage_folder(stage) / "checkpoints", finish=options.finish,
+                    reachable=not options.client_mode, ask=not options.client_mode and not options.announce,
+                    keep_every=keep_every, keep_contributions=options.keep_contributions,
+                    make_peer=partial(StagePeer, volunteer=self._volunteer), on_peer=peers.append,
+                )  # fmt: skip
+            finally:
+                if any(peer.contributed for peer in peers):
+                    self._losses = 0

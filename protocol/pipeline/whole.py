@@ -1,0 +1,62 @@
+"""Joins the states of all stages at one outer step. No commit names another stage's, so only that step connects them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.stages import model_digest
+
+KEPT = 3
+"""The outer steps of one stage that wait for the other stages. Lanes keep the stages closer together than that."""
+
+
+@dataclass(frozen=True)
+class StageState:
+    """The global weights of a stage at a position of its chain."""
+
+    position: Position
+    digest: bytes
+    params: NDArray[np.float32]
+
+
+@dataclass(frozen=True)
+class WholeModel:
+    """The weights of all stages at one outer step."""
+
+    position: Position
+    """The first stage's position, whose tokens are the run's."""
+    digest: bytes
+    """The hash of the run id, the outer step and the state digests of all stages."""
+    params: NDArray[np.float32]
+
+    @classmethod
+    def of(cls, manifest: Manifest, states: Sequence[StageState]) -> WholeModel:
+        position = states[0].position
+        digest = model_digest(manifest.run_id, position.head.outer_step, (state.digest for state in states))
+        return cls(position, digest, np.concatenate([state.params for state in states]))
+
+
+class Assembly:
+    """Collects the states of stages that advance independently."""
+
+    def __init__(self, manifest: Manifest) -> None:
+        self._manifest = manifest
+        self._waiting: list[dict[int, StageState]] = [{} for _ in range(manifest.stages.count)]
+
+    def add(self, stage: int, state: StageState) -> list[StageState] | None:
+        """Keep a state that no longer changes. Return the states of all stages if it completes an outer step."""
+        step = state.position.head.outer_step
+        # Later steps can only be left over from a chain that the stage has abandoned.
+        earlier = sorted(other for other in self._waiting[stage] if other < step)[1 - KEPT :]
+        self._waiting[stage] = {other: self._waiting[stage][other] for other in earlier} | {step: state}
+        if not all(step in states for states in self._waiting):
+            return None
+        whole = [states[step] for states in self._waiting]
+        self._waiting = [{other: kept for other, kept in states.items() if other > step} for states in self._waiting]
+        return whole

@@ -1,0 +1,52 @@
+"""A lane whose stages take turns in one process, for tests and benchmarks of what a lane learns."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import numpy as np
+import torch
+
+from atoll.node.islands.activations import ActivationCodec
+from atoll.node.models.catalog import spec_of
+from atoll.node.training.optim import progress_of_run
+from atoll.node.training.stage_learner import StageLearner
+from atoll.protocol.pipeline.compute import StepShape
+
+
+class LocalLane:
+    """Trains ``weights``, the whole model's flat vector, in a run of ``steps`` steps."""
+
+    def __init__(self, config, inner, samples, activations, *, steps, micro_batch=1):
+        spec = spec_of(config)
+        specs = [spec.stage(index) for index in range(spec.count)]
+        shape = StepShape(inner.batch, micro_batch, config.context, spec.width, spec.vocabulary)
+        self.weights = spec.initial()
+        hosts = np.split(self.weights, np.cumsum([one.parameters for one in specs])[:-1])
+        progress = partial(progress_of_run, inner_steps=steps, rounds=1)
+        self.stages = [
+            StageLearner(
+                one, inner, shape, ActivationCodec(activations), host, device=torch.device("cpu"), progress=progress,
+                samples=samples,
+            )
+            for one, host in zip(specs, hosts, strict=True)
+        ]  # fmt: skip
+
+    def step(self, units, number):
+        """Take the step with this number, and return its loss."""
+        *earlier, last = self.stages
+        targets = earlier[0].read(units)
+        counted = sum(int((np.frombuffer(part, "<i4") >= 0).sum()) for part in targets)
+        for index, part in enumerate(targets):
+            payload = b""
+            for stage in earlier:
+                payload = stage.forward(index, payload)
+            self.payload_bytes = len(payload)
+            payload = last.score(index, payload, part, counted)
+            for stage in reversed(earlier):
+                payload = stage.backward(index, payload)
+        summaries = [stage.summarise() for stage in self.stages]
+        self.norm = earlier[0].total_norm(b"".join(norms for norms, _ in summaries))
+        for stage in self.stages:
+            stage.update(self.norm, 0, number)
+        return summaries[-1][1]

@@ -1,0 +1,133 @@
+"""Real nodes that each hold one stage of a model."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+
+import numpy as np
+import pytest
+
+from atoll.node.data.loader import open_samples
+from atoll.node.models.catalog import spec_of
+from atoll.node.organiser.manifest_draft import Tables, new_manifest
+from atoll.node.training.learner import Learner
+from atoll.protocol.averaging.island import Island, Progress, Snapshot
+from atoll.protocol.averaging.replica import Replica
+from atoll.protocol.base.disk import MemoryDisk
+from atoll.protocol.codecs import get_codec
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.sim.network import SimNetwork
+from atoll.protocol.storage.store import Store
+from atoll.protocol.wire.identity import FastSigner
+
+from .harness import MODEL, OWNER, START, Swarm, place, text_folder, until
+
+pytestmark = pytest.mark.slow
+
+STEPS, BATCH, ROUNDS = 5, 4, 3
+
+
+def exact_manifest(data, **stages):
+    """A run in which every lease lasts for exactly one round, so that timing cannot change what is trained."""
+    lease = STEPS * BATCH
+    return new_manifest(
+        data=data, model=MODEL | {"layers": 3}, inner={"batch": BATCH, "grad_clip": 0.05}, codec="float32",
+        rounds=ROUNDS, round={"inner_steps": STEPS, "first_lease": lease, "max_lease": lease, "silence": 10.0},
+        stages=stages,
+    ).sign(OWNER)  # fmt: skip
+
+
+class WholeIsland(Island):
+    """Trains the whole model on a lease as soon as it may, with the micro-batches of a lane."""
+
+    def __init__(self, manifest):
+        tables = Tables.of(manifest.model_dump())
+        spec = spec_of(tables.model)
+        self.local = np.zeros(spec.parameters, np.float32)
+        samples = open_samples(tables.data, spec)
+        self.learner = Learner(tables.model, tables.inner, STEPS, ROUNDS, samples, self.local, device="cpu", micro_batch=1)
+        self.units, self.steps = [], 0
+
+    def progress(self):
+        return Progress(self.steps, self.steps * self.learner.tokens_per_step, self.steps * BATCH, len(self.units))
+
+    def lease(self, spans):
+        self.units += [unit for span in spans for unit in range(span.start, span.start + span.count)]
+
+    async def freeze(self):
+        done = self.progress()
+        return Snapshot(done.steps, done.tokens, done.units, done.leased)
+
+    async def resume(self, *, spent, outer_step, **others):
+        self.steps = round(self.steps * (1 - spent))
+        while self.units:
+            self.learner.step(np.array(self.units[:BATCH]), outer_step, self.steps)
+            self.units, self.steps = self.units[BATCH:], self.steps + 1
+
+    revoke = keep = restore = snapshot = move = close = None
+
+
+def vectors(replica):
+    return replica.state.params.copy(), replica.state.momentum.copy()
+
+
+def whole_states(manifest):
+    """Return the global weights and the outer momentum of two whole-model peers after each outer step."""
+    network, states = SimNetwork(), {}
+
+    async def take_part(transport):
+        async def on_head(position):
+            states[position.head.outer_step] = vectors(peer.replica)
+
+        store = Store(MemoryDisk(), manifest.run_id, manifest.layout, warn=print)
+        island = WholeIsland(manifest)
+        peer = Peer(
+            transport=transport, signer=FastSigner(transport.peer_id), manifest=manifest, store=store, island=island,
+            theta0=spec_of(Tables.of(manifest.model_dump()).model).initial, events=lambda *_, **fields: None,
+            on_head=on_head,
+        )  # fmt: skip
+        await peer.run()
+
+    async def main():
+        await asyncio.gather(*(network.host(name).run(take_part) for name in "ab"))
+
+    network.run(main(), limit=600)
+    return states
+
+
+def stage_states(manifest, node):
+    """Replay a node's commit log, and check each state against the digest that the node has logged for it."""
+    stage = manifest.stage_manifests[node.last("stage")["stage"]]
+    logged = {event["commit"]: event["digest"] for event in node.all("digest")}
+    store = Store.open(node.state / f"stage-{stage.index}" / "store", stage.run_id, stage.layout, warn=print)
+    try:
+        state = GlobalState.fresh(stage.layout, spec_of(Tables.of(stage.model_dump()).model).initial())
+        replica, states = Replica(stage, stage.layout, get_codec("float32"), state), {}
+        for entry in store.chain(store.best().id, 1):
+            replica.apply(store.commit(entry.id).body, entry.id, store.chunks(entry.id))
+            assert replica.state.digest().hex() == logged[entry.id.hex()]
+            states[entry.head.outer_step] = vectors(replica)
+    finally:
+        store.close()
+    return states
+
+
+def test_two_lanes_equal_two_whole_model_peers_bit_for_bit(tmp_path):
+    data = text_folder(tmp_path / "text")
+    manifest = exact_manifest(data, count=3, activations="float32")
+    with place(tmp_path) as here:
+        swarm = Swarm(here, manifest)
+        nodes = [swarm.start(f"node-{number}", "--stage", str(number % 3)) for number in range(6)]
+        assert [node.ended(2 * START) for node in nodes] == [0] * 6, swarm.story()
+        staged = [stage_states(manifest, node) for node in nodes]
+    whole = whole_states(exact_manifest(data))
+    unclipped = whole_states(exact_manifest(data).replace(inner={"grad_clip": 0}))
+    for step in range(1, ROUNDS + 1):
+        assert whole[step][0].tobytes() != unclipped[step][0].tobytes()
+        for lane in (staged[:3], staged[3:]):
+            for vector in (0, 1):
+                assert b"".join(states[step][vector].tobytes() for states in lane) == whole[step][vector].tobytes()
