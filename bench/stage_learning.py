@@ -53,9 +53,13 @@ def main() -> None:
     print(f"{machine()}; {options.preset} in {options.stages} stages, {options.steps} steps", flush=True)
     with ProcessPoolExecutor(min(cores(), len(options.variants)), get_context("spawn")) as pool:
         reference = None
-        for variant, (loss, size) in zip(options.variants, pool.map(partial(train, options), options.variants), strict=True):
+        for variant, (loss, size) in zip(
+            options.variants, pool.map(partial(train, options), options.variants), strict=True
+        ):
             reference = reference or loss
-            print(f"{variant:>9}: {size:6.0f} bytes per token, loss {loss:.4f} ({loss / reference - 1:+.2%})", flush=True)
+            print(
+                f"{variant:>9}: {size:6.0f} bytes per token, loss {loss:.4f} ({loss / reference - 1:+.2%})", flush=True
+            )
 
 
 if __name__ == "__main__":

@@ -71,7 +71,9 @@ class _Worker:
         samples = None
         if spec.config.stage == 0:
             samples = open_samples(DataConfig.from_table(setup.data), spec, Path(setup.cache), is_fed=setup.is_fed)
-        progress = partial(progress_of_run, inner_steps=setup.inner_steps, rounds=setup.rounds, fragments=setup.fragments)
+        progress = partial(
+            progress_of_run, inner_steps=setup.inner_steps, rounds=setup.rounds, fragments=setup.fragments
+        )
         self.learner = StageLearner(
             spec, InnerConfig.from_table(setup.inner), setup.shape, ActivationCodec(setup.activations), memory.array,
             device=device, progress=progress, samples=samples,

@@ -99,7 +99,9 @@ class StageFollower:
 
 
 @contextlib.asynccontextmanager
-async def open_stages(session: Session, bootstrap: Sequence[PeerId], timeout: float) -> AsyncIterator[list[StageSession]]:
+async def open_stages(
+    session: Session, bootstrap: Sequence[PeerId], timeout: float
+) -> AsyncIterator[list[StageSession]]:
     """Open the session of every stage, if the run has any. See :func:`.stage_session.open_stage`."""
     network = StageNetwork(session.transport)
     async with contextlib.AsyncExitStack() as stack:

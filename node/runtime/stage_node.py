@@ -59,7 +59,9 @@ class StageNode:
         """Train until all stages have finished or a signal arrives. Raises AtollError."""
         session, task = self._session, asyncio.current_task()
         assert task is not None
-        compiling = {"reason": "compiling kernels, which happens once per machine"} if await aside(has_to_compile) else {}
+        compiling = (
+            {"reason": "compiling kernels, which happens once per machine"} if await aside(has_to_compile) else {}
+        )
         session.event("state", state="starting", **compiling)
         stage: int | None = await self._volunteer.choose(self._previous_stage())
         while stage is not None and ending().signal is None:

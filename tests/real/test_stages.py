@@ -49,7 +49,9 @@ class WholeIsland(Island):
         spec = spec_of(tables.model)
         self.local = np.zeros(spec.parameters, np.float32)
         samples = open_samples(tables.data, spec)
-        self.learner = Learner(tables.model, tables.inner, STEPS, ROUNDS, samples, self.local, device="cpu", micro_batch=1)
+        self.learner = Learner(
+            tables.model, tables.inner, STEPS, ROUNDS, samples, self.local, device="cpu", micro_batch=1
+        )
         self.units, self.steps = [], 0
 
     def progress(self):

@@ -68,7 +68,9 @@ class FakeStage(Compute):
         self.attempt, self.version, self.passes = 0, 0, []
 
     def _payload(self, index):
-        payload = bytearray(payload_size(self.run.manifest.stages.activations, self.shape.tokens(index) * self.shape.width))
+        payload = bytearray(
+            payload_size(self.run.manifest.stages.activations, self.shape.tokens(index) * self.shape.width)
+        )
         if self.run.is_audited:
             payload[:8] = np.float32([self.attempt, index]).tobytes()
         return bytes(payload)
@@ -276,7 +278,9 @@ class StagedRun:
         """Return the nodes whose contributions to a stage weigh more than the tokens that they applied there."""
         applied = Counter((stage, name) for _, stage, name in self.updates)
         tokens = self.shape.batch * self.shape.context
-        return [name for name, peer in self.peers.items() if peer.contributed > tokens * applied[peer.manifest.index, name]]
+        return [
+            name for name, peer in self.peers.items() if peer.contributed > tokens * applied[peer.manifest.index, name]
+        ]
 
 
 RESUMES_WITHIN = 20 * SILENCE

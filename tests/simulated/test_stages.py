@@ -51,7 +51,8 @@ def test_volunteers_that_start_together_spread_over_the_stages_and_finish_in_ste
 
 
 @pytest.mark.parametrize(
-    "rules", [{"overlap": 2}, {"fragments": 2}, {"fragments": 2, "overlap": 3}, {"by": "tokens", "every": 64, "grace": 0}]
+    "rules",
+    [{"overlap": 2}, {"fragments": 2}, {"fragments": 2, "overlap": 3}, {"by": "tokens", "every": 64, "grace": 0}],
 )
 def test_other_kinds_of_rounds_finish(rules):
     run = StagedRun(staged_manifest(2, rounds=3, **rules))
@@ -116,7 +117,9 @@ def test_an_empty_stage_is_named_and_resumes_from_a_follower_when_a_node_joins()
         run.add("newcomer")
         await reach(run, max(stalled) + 1, RESUMES_WITHIN)
         assert run.stage_of["newcomer"] == 1
-        assert min(e.fields["outer_step"] for e in run.named("commit", "newcomer") if e.fields["took_part"]) > stalled[1]
+        assert (
+            min(e.fields["outer_step"] for e in run.named("commit", "newcomer") if e.fields["took_part"]) > stalled[1]
+        )
 
     play(run, scenario)
 
