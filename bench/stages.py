@@ -74,8 +74,8 @@ def churn(options: argparse.Namespace) -> bool:
             failed += 1
             print(f"seed {seed}: {run.violations[0]}", flush=True)
     print(
-        f"{failed} of {len(waits)} seeds broke an invariant. After the last fault, all stages took a further outer step "
-        f"within {statistics.median(waits):.1f} failure timeouts (median), and {max(waits):.1f} at worst."
+        f"{failed} of {len(waits)} seeds broke an invariant. After the last fault, all stages took a further outer "
+        f"step within {statistics.median(waits):.1f} failure timeouts (median), and {max(waits):.1f} at worst."
     )
     return not failed
 

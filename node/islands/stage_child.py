@@ -100,10 +100,11 @@ def _answer(method: Callable[..., Any], arguments: Sequence[Any]) -> Reply:
     except (MemoryError, RuntimeError) as error:
         if isinstance(error, RuntimeError) and not out_of_memory(error):
             raise
+        detail = (str(error) or "none is left").splitlines()[0]
         return Reply(
             error="ResourceError",
-            message=f"this stage does not fit into the device's memory ({(str(error) or 'none left').splitlines()[0]}); "
-            "use a larger device, or ask the organiser for more stages or a lower stages.in_flight",
+            message=f"this stage does not fit into the device's memory ({detail}); use a larger device, or ask the "
+            "organiser for more stages or a lower stages.in_flight",
         )
 
 

@@ -57,7 +57,7 @@ def block_ranges(cuts: Sequence[int], blocks: int) -> list[range]:
     ranges = [range(start, stop) for start, stop in pairwise([0, *cuts, blocks])]
     if not all(ranges):
         raise ManifestError(
-            f'model.cuts: expected increasing layer numbers from 1 to {blocks - 1}, found "{",".join(map(str, cuts))}"; '
+            f"model.cuts: expected increasing layer numbers from 1 to {blocks - 1}, found {','.join(map(str, cuts))}; "
             'write cuts = "auto" for balanced stages'
         )
     return ranges

@@ -44,6 +44,7 @@ from .options import SwarmOptions
 from .processes import PATIENCE, Child, Family, Interrupts, child_environment
 from .report import build_report, summary, write_json
 from .results import draw, export_checkpoint, write_sample
+from .stages import join_checkpoint, lane_costs, lanes_of
 from .template import fitted, template
 
 DEFAULT_MINUTES = 4.0
@@ -244,13 +245,13 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
         f"measuring the speed of inner steps: {MEASURE_SECONDS:.0f} seconds, after up to a minute of loading and "
         "compiling on a first start …"
     )
-    costs = _measure(run, draft)
+    costs = lane_costs(_measure(run, draft), manifest.stages.count)
     manifest = fitted(manifest, options, costs, run.cores)
     if options.tokens is not None:
         fixed = manifest.budget.rounds
     plan = plan_rounds(
         costs,
-        nodes=options.nodes,
+        nodes=lanes_of(options.nodes, manifest.stages.count),
         cores=run.cores,
         inner_steps=manifest.round.inner_steps,
         fragments=manifest.round.fragments,
@@ -394,6 +395,7 @@ def _join(run: _Run, manifest: Manifest, path: Callable[[Path], Path | str]) -> 
 def _length(manifest: Manifest) -> str:
     rules = manifest.round
     parts = f", each updating one of {rules.fragments} fragments" if rules.fragments > 1 else ""
+    parts += f", in {manifest.stages.count} stages" if manifest.stage_manifests else ""
     return f"{several(manifest.outer_steps, 'outer step')} of {several(rules.inner_steps, 'inner step')}{parts}"
 
 
@@ -431,7 +433,7 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
             files["plot"] = "loss.png"
     with _spared(run, "the final checkpoint or its sample", lost):
         if not interrupted and ledger.commits:
-            checkpoint = export_checkpoint(run.out, manifest)
+            checkpoint = join_checkpoint(run.out) if manifest.stage_manifests else export_checkpoint(run.out, manifest)
             if checkpoint is not None:
                 files["checkpoint"] = str(checkpoint.relative_to(run.out))
                 sample = write_sample(
@@ -455,6 +457,8 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
         files=files,
         interrupted=interrupted,
     )
+    if manifest.stage_manifests:
+        report["stages"] = {name: row.stage for name, row in ledger.rows.items() if row.stage is not None}
     report["machine"] = {"cores": run.cores, "device": options.device}
     written = _write_report(run, report)
     for text in summary(report):

@@ -75,6 +75,8 @@ class NodeRow:
     exit_code: int | None = None
     exit_reason: str = ""
     last_event: float = 0.0
+    stage: int | None = None
+    """The pipeline stage that the node holds."""
 
 
 @dataclass
@@ -118,6 +120,8 @@ class Ledger:
         self.evaluations: list[Evaluation] = []
         self.voids: list[tuple[int, str]] = []
         self._void_rosters: set[str] = set()
+        self.later_stages: dict[int, Ledger] = {}
+        """In a run with stages, the rounds of each stage but the first, whose rounds are in this ledger."""
 
     def add(self, source: str, event: Event) -> None:
         """Add one event. Unknown events and malformed fields are ignored."""
@@ -126,6 +130,11 @@ class Ledger:
         row.last_event = max(row.last_event, t)
         if isinstance(event.get("peer"), str) and event["peer"]:
             row.peer = event["peer"]
+        if (stage := _whole(event.get("stage"))) and event.get("event") in ("commit", "digest"):
+            later = self.later_stages.setdefault(stage, Ledger())
+            later.add(source, event | {"stage": None})
+            row.digest = later.rows[source].digest
+            return
         handler = getattr(self, f"_on_{event.get('event')}", None)
         if handler is not None:
             handler(row, event, t)
@@ -136,6 +145,9 @@ class Ledger:
         row.state, row.exit_code, row.exit_reason, row.missing = "starting", None, "", ""
         for counter in (row.tokens, row.sent, row.received):
             counter.restart()
+
+    def _on_stage(self, row: NodeRow, event: Event, t: float) -> None:
+        row.stage = _whole(event.get("stage"))
 
     def _on_state(self, row: NodeRow, event: Event, t: float) -> None:
         row.state = str(event.get("state", row.state))
@@ -244,8 +256,9 @@ class Ledger:
 
     @property
     def outer_step(self) -> int:
-        """The number of outer steps taken, according to the newest commit."""
-        return max((commit.outer_step for commit in self.commits.values()), default=0)
+        """The number of outer steps taken, according to the newest commit. With stages, all have taken them."""
+        own = max((commit.outer_step for commit in self.commits.values()), default=0)
+        return min([own, *(later.outer_step for later in self.later_stages.values())])
 
     @property
     def tokens(self) -> int:
@@ -262,14 +275,20 @@ class Ledger:
 
     def digests_equal(self) -> bool:
         """Return whether the logged digests agree in every round. This is False if none was logged."""
-        return bool(self.digests) and all(len({d for _, d in logged}) == 1 for logged in self.digests.values())
+        return bool(self.digests) and not self.unequal_rounds()
 
     def unequal_rounds(self) -> list[int]:
-        return sorted(n for n, logged in self.digests.items() if len({digest for _, digest in logged}) > 1)
+        own = {n for n, logged in self.digests.items() if len({digest for _, digest in logged}) > 1}
+        return sorted(own.union(*(later.unequal_rounds() for later in self.later_stages.values())))
 
     def bytes_by_round(self) -> dict[int, int]:
         """Bytes that the sources sent in each round, all together."""
-        return {number: sum(commit.bytes_sent.values()) for number, commit in sorted(self.commits.items())}
+        sent = {number: sum(commit.bytes_sent.values()) for number, commit in sorted(self.commits.items())}
+        first = {self.commits[number].outer_step: number for number in reversed(sent)}
+        for commit in (commit for later in self.later_stages.values() for commit in later.commits.values()):
+            if commit.outer_step in first:
+                sent[first[commit.outer_step]] += sum(commit.bytes_sent.values())
+        return sent
 
     def curve(self) -> list[Evaluation]:
         """The last evaluation of each round, in round order, with the bytes sent up to that round filled in."""

@@ -147,7 +147,7 @@ def _cells(row: NodeRow) -> list[RenderableType]:
     state = row.state if row.exit_code is None or row.state == "finished" else exit_text(row.exit_code)
     style = STATE_STYLES.get(row.state, "")
     return [
-        row.source,
+        row.source if row.stage is None else f"{row.source}, stage {row.stage}",
         short_peer(row.peer),
         Text(state, style),
         "" if row.outer_step is None else str(row.outer_step),
@@ -192,7 +192,7 @@ def line(ledger: Ledger, header: Header, now: float) -> str:
     curve = ledger.curve()
     alive = [r for r in ledger.rows.values() if r.source.startswith("node") and r.exit_code is None]
     losses = [row.loss for row in alive if row.loss is not None]
-    speed = sum(row.tokens_per_s or 0.0 for row in alive)
+    speed = sum(row.tokens_per_s or 0.0 for row in alive if not row.stage)  # A lane counts once.
     left = remaining(ledger, header, now)
     outside = sum(last == max(ledger.commits) for last in ledger.outside().values())
     parts = [

@@ -8,8 +8,8 @@ from typing import Any
 from atoll.protocol.membership.clock_skew import PROTOCOL as CLOCK
 from atoll.protocol.wire.transport import P, PeerId, R, Standing, Stream, Transport
 
-SHARED = frozenset({CLOCK})
-"""The protocols that are the same in all stages, and that a bootstrap peer serves too."""
+SHARED = frozenset({CLOCK, "watch/1"})
+"""The protocols that belong to the whole run, so that their names have no prefix."""
 _RANKS = list(Standing)
 
 

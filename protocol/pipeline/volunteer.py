@@ -42,7 +42,7 @@ class Volunteer:
         transport: The run's transport.
         signer: The node's identity.
         manifest: The run's manifest.
-        events: Receives ``stage`` and ``no_lane`` events.
+        events: Receives ``no_lane`` events.
         name: The display name in the node's records.
         version: The software version in its records.
         is_reachable: Whether other peers can connect to it.

@@ -1,4 +1,4 @@
-"""Joins the states of all stages at one outer step. No commit names another stage's, so only that step connects them."""
+"""Joins the states of all stages at one outer step. No commit names another stage's, so only that step links them."""
 
 from __future__ import annotations
 
@@ -34,12 +34,15 @@ class WholeModel:
     digest: bytes
     """The hash of the run id, the outer step and the state digests of all stages."""
     params: NDArray[np.float32]
+    commits: str
+    """The hex ids of the stages' commits, separated by commas."""
 
     @classmethod
     def of(cls, manifest: Manifest, states: Sequence[StageState]) -> WholeModel:
         position = states[0].position
         digest = model_digest(manifest.run_id, position.head.outer_step, (state.digest for state in states))
-        return cls(position, digest, np.concatenate([state.params for state in states]))
+        commits = ",".join(state.position.head.id.hex() for state in states)
+        return cls(position, digest, np.concatenate([state.params for state in states]), commits)
 
 
 class Assembly:

@@ -13,10 +13,12 @@ import pytest
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.organiser.manifest_draft import Tables, new_manifest
+from atoll.node.organiser.saved_weights import read_weights
 from atoll.node.training.learner import Learner
 from atoll.protocol.averaging.island import Island, Progress, Snapshot
 from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.base.disk import MemoryDisk
+from atoll.protocol.base.errors import CheckpointError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.engine.peer import Peer
@@ -24,7 +26,7 @@ from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.identity import FastSigner
 
-from .harness import MODEL, OWNER, START, Swarm, place, text_folder, until
+from .harness import MODEL, OWNER, START, Process, Swarm, place, text_folder, until
 
 pytestmark = pytest.mark.slow
 
@@ -133,3 +135,25 @@ def test_two_lanes_equal_two_whole_model_peers_bit_for_bit(tmp_path):
         for lane in (staged[:3], staged[3:]):
             for vector in (0, 1):
                 assert b"".join(states[step][vector].tobytes() for states in lane) == whole[step][vector].tobytes()
+
+
+def command(here, *arguments):
+    """Run a command to its end, and return the JSON that it prints."""
+    process = Process(here, arguments[0], [*map(str, arguments), "--json"])
+    assert process.ended(START) == 0, process.err.read_text()
+    return json.loads(process.out.read_text().splitlines()[-1])
+
+
+def test_a_swarm_with_stages_learns_and_leaves_the_whole_model(tmp_path):
+    with place(tmp_path) as here:
+        out, data = tmp_path / "out", text_folder(tmp_path / "text")
+        report = command(here, "swarm", "--stages", 2, "-n", 2, "-r", 3, "-H", 10, "--data", data, "--out", out)
+    assert sorted(report["stages"].values()) == [0, 1]
+    assert (report["outer_steps"], report["digests_equal"]) == (3, True)
+    assert report["val_loss"][-1][0] == 3
+    assert report["final_val_loss"] < report["val_loss"][0][1] - 1
+    joined, observed = read_weights(out), read_weights(out / "observer")
+    assert (joined.metadata, joined.params.tobytes()) == (observed.metadata, observed.params.tobytes())
+    assert "sample" in report["files"]
+    with pytest.raises(CheckpointError, match="holds no trained weights of stage"):
+        read_weights(out / "node-0")
