@@ -216,6 +216,7 @@ async def _open_transport(
         known=known,
         validator=gate,
     )
+    transport.add_runs(stage.run_id for stage in run.manifest.stage_manifests)
     try:
         _keep_ports(run.folder, transport.bound())
     except OSError as error:

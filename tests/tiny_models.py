@@ -37,6 +37,7 @@ def write_model(folder, family="llama", *, tied=True, vocab=VOCAB, dtype=torch.f
 
     transformers.utils.logging.disable_progress_bar()
     common = {"vocab_size": vocab, "tie_word_embeddings": tied, "bos_token_id": 0, "eos_token_id": 0}
+    common |= {"pad_token_id": None} if family in ("phi3", "smollm3") else {}
     if family == "gpt2":
         sizes = {"n_embd": 64, "n_layer": 2, "n_head": 2, "n_positions": POSITIONS}
     else:

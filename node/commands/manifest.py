@@ -103,6 +103,7 @@ def sign(
     from atoll.node.models.files import looking_in, publish
     from atoll.node.organiser.manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
     from atoll.node.organiser.manifest_edit import filled_fields, with_values, write_manifest
+    from atoll.node.organiser.stage_drafts import untying_notice
     from atoll.node.organiser.unused_settings import unused_settings, warn
     from atoll.protocol.base.errors import ManifestError, UsageError
     from atoll.protocol.rules.manifest import Manifest, read_manifest_file, read_toml
@@ -146,7 +147,7 @@ def sign(
     if filled:
         typer.echo(f"filled in {', '.join(filled)}")
     describe(signed, tables)
-    warn(unused_settings(signed), file)
+    warn([*unused_settings(signed), *untying_notice(raw.get("model", {}), signed)], file)
     if difference is not None:
         typer.echo(f"atoll: warning: data here: {difference}", err=True)
     if raw.get("signature") and (kept := unusual(unsigned, ROUNDS)):

@@ -27,6 +27,7 @@ from .model_options import (
     TokenizerOption,
     TokensOption,
 )
+from .stage_options import ActivationsOption, BottleneckOption, StagesOption
 
 if TYPE_CHECKING:
     pass
@@ -172,6 +173,9 @@ def new(
     ] = None,
     val_data: ValDataOption = None,
     text_field: TextFieldOption = None,
+    stages: StagesOption = None,
+    activations: ActivationsOption = None,
+    bottleneck: BottleneckOption = None,
 ) -> int:
     """Write a draft manifest with a comment on every field.
 
@@ -191,6 +195,7 @@ def new(
     from atoll.node.organiser.manifest_draft import Tables, draft, new_manifest
     from atoll.node.organiser.manifest_edit import write_manifest
     from atoll.node.organiser.model_choice import ModelChoice
+    from atoll.node.organiser.stage_drafts import untying_notice
     from atoll.node.organiser.unused_settings import unused_settings, warn
     from atoll.protocol.base.errors import UsageError
 
@@ -207,12 +212,14 @@ def new(
     for folder in folders:
         check_apart(folder, output, "-o")
     choice = ModelChoice(
-        preset, model, from_scratch, init_from, tokenizer, context, lora, base_dtype and base_dtype.value
-    )
+        preset, model, from_scratch, init_from, tokenizer, context, lora, base_dtype and base_dtype.value,
+        stages, activations and activations.value, bottleneck,
+    )  # fmt: skip
     with reporting() as surveys:
         manifest = new_manifest(
             repair_text(name if name is not None else output.stem or "run"),
-            model=choice.table(),
+            model=(table := choice.table()),
+            stages=choice.stages_table(),
             tokens=tokens,
             peers=peers,
             data=paths if is_named else absolute(paths),
@@ -240,7 +247,7 @@ def new(
         surveys = [survey_of(DataConfig.from_table(sharded_table(absolute(paths))), None)]
     write_manifest(output, draft(manifest))
     typer.echo(f"wrote {output}: {manifest.state.parameters:,} parameters, {several(manifest.budget.rounds, 'round')}")
-    warn(unused_settings(manifest))
+    warn([*unused_settings(manifest), *untying_notice(table, manifest)])
     if tokens is not None and by is By.steps:
         warn(["--by steps has no effect with --tokens, which starts rounds by tokens"])
     if peers is not None and interval:

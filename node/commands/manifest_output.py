@@ -19,11 +19,14 @@ if TYPE_CHECKING:
 def describe_model(manifest: Manifest, tables: Tables) -> None:
     """Print the model and its training settings."""
     from atoll.node.models.catalog import spec_of
+    from atoll.node.organiser.stage_drafts import describe_stages
 
     model, inner = spec_of(tables.model), tables.inner
     frozen = model.total_parameters - model.parameters
     size = f"{model.parameters:,} " + (f"trained and {frozen:,} frozen parameters" if frozen else "parameters")
     typer.echo(printable(f"model: {size}, {model.summary}"))
+    for line in describe_stages(manifest):
+        typer.echo(line)
     if manifest.model.get("source") == "module":
         typer.echo("training: each peer's own loop, which joins with atoll.join(address, model)")
         return

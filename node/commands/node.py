@@ -28,6 +28,7 @@ from .arguments import (
     where_to_listen,
 )
 from .data import ValDataOption
+from .stage_options import StageOption
 from .watch_options import HttpOption, TensorboardOption, WandbOption
 
 
@@ -101,6 +102,7 @@ def node(
     http: HttpOption = None,
     tensorboard: TensorboardOption = None,
     wandb: WandbOption = None,
+    stage: StageOption = None,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -148,6 +150,7 @@ def node(
         keep_every=keep_every,
         keep_contributions=keep_contributions,
         log=log,
+        stage=stage,
         watch=WatchOptions(http, tensorboard, wandb),
     )
     from atoll.node.runtime.daemon import run_node

@@ -27,6 +27,7 @@ from .model_options import (
     TokenizerOption,
     TokensOption,
 )
+from .stage_options import ActivationsOption, BottleneckOption, StagesOption
 from .watch_options import SwarmHttpOption, TensorboardOption, WandbOption
 
 
@@ -126,6 +127,9 @@ def swarm(
     http: SwarmHttpOption = "127.0.0.1:0",
     tensorboard: TensorboardOption = None,
     wandb: WandbOption = None,
+    stages: StagesOption = None,
+    activations: ActivationsOption = None,
+    bottleneck: BottleneckOption = None,
 ) -> int:
     """Run a whole swarm on this machine: a bootstrap peer, several nodes and an observer.
 
@@ -141,6 +145,8 @@ def swarm(
 
       atoll swarm --nodes 2 --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --out run
 
+      atoll swarm --stages 3
+
       atoll swarm --json --rounds 4 > report.json
     """
     if rounds is not None and minutes is not None:
@@ -150,12 +156,16 @@ def swarm(
     from atoll.node.organiser.model_choice import ModelChoice
     from atoll.node.swarm.command import run_swarm
     from atoll.node.swarm.options import SwarmOptions
+    from atoll.node.swarm.stages import LANES
 
     choice = ModelChoice(
-        preset, model, from_scratch, init_from, tokenizer, context, lora, base_dtype and base_dtype.value
-    )
+        preset, model, from_scratch, init_from, tokenizer, context, lora, base_dtype and base_dtype.value,
+        stages, activations and activations.value, bottleneck,
+    )  # fmt: skip
     if manifest is not None and (choice != ModelChoice() or (batch, lr, inner_steps) != (None, None, None)):
         raise UsageError("--manifest already sets the model and how it is trained; edit that file, or leave it out")
+    if stages is not None and stages > 1 and "DEFAULT" in str(ctx.get_parameter_source("nodes")):
+        nodes = LANES * stages
 
     options = SwarmOptions(
         nodes=nodes,

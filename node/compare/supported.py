@@ -32,6 +32,11 @@ def check_supported(tables: Mapping[str, Any], prefix: str = "") -> None:
             f"{prefix}atoll compare trains only the built-in byte-level models, but the manifest sets "
             f"{', '.join(keys)}; compare with a model preset instead"
         )
+    if tables.get("stages") or (isinstance(model, Mapping) and "cuts" in model):
+        raise ManifestError(
+            f"{prefix}atoll compare trains whole models, but the manifest has [stages]; compare without that table, "
+            "since a lane learns what a whole-model peer learns"
+        )
     if isinstance(data, Mapping) and (source := data.get("source", "auto")) not in (*DATA_SOURCES, "auto"):
         raise ManifestError(
             f'{prefix}atoll compare reads only data.source = "stdlib" or "text", but the manifest sets {source!r}; '

@@ -9,10 +9,13 @@ from .lora import LoraSpec
 from .module import ModuleSpec
 from .module_config import ModuleConfig
 from .spec import ModelSpec
+from .staged import StagedSpec
 
 
 def spec_of(config: AnyModelConfig) -> ModelSpec:
     """Return the model that ``config`` describes. No file is read until the model is used."""
+    if not isinstance(config, ModuleConfig) and config.cuts is not None:
+        return StagedSpec(config)
     if isinstance(config, ModelConfig):
         return BuiltinSpec(config)
     if isinstance(config, ModuleConfig):

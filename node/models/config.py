@@ -18,7 +18,7 @@ from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.manifest import Manifest
 
 from .data_config import DataConfig
-from .files import SHA256, Part, Pin
+from .files import SHA256, Pin
 from .hub import REPOSITORY, REVISION
 from .module_config import ModuleConfig, is_module
 from .presets import DEFAULT_PRESET, INNER, PRESETS
@@ -50,29 +50,49 @@ class _ModelFiles(Table):
     """The checkpoint or adapter that the trained tensors start from. Only signing reads this path."""
     initial_hash: str | None = Field(default=None, pattern=SHA256)
     """The SHA-256 of the list that pins those initial weights, which the run's peers serve."""
+    cuts: str | None = Field(default=None, pattern=r"^[1-9]\d{0,3}(,[1-9]\d{0,3}){0,30}$")
+    """The first layer of each pipeline stage after the first, counted from 0 and separated by commas."""
+    stage_hashes: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}(,[0-9a-f]{64})+$")
+    """The SHA-256 of the list that pins each stage's initial weights, if they come from files."""
+    stage: int | None = Field(default=None, ge=0)
+    """The stage that a checkpoint holds. A run's manifest never sets it."""
 
     @model_validator(mode="after")
     def _check_tokenizer(self) -> Self:
         _check_repository("tokenizer", self.tokenizer, self.tokenizer_revision)
         return self
 
+    @model_validator(mode="after")
+    def _check_stages(self) -> Self:
+        stages = self.cuts.count(",") + 2 if self.cuts is not None else 0
+        if self.stage is not None and self.stage >= stages:
+            raise ValueError(f"stage = {self.stage} is not one of the stages that cuts makes")
+        if self.stage_hashes is not None and self.stage_hashes.count(",") + 1 != stages:
+            raise ValueError('stage_hashes does not list the stages that cuts makes; write "auto" for both')
+        return self
+
     def to_table(self) -> dict[str, str | int | float | bool]:
         table = super().to_table()
         return dict(sorted(table.items(), key=lambda item: item[0] in _ModelFiles.model_fields))
 
-    def pins(self) -> dict[Part, Pin]:
-        """Return the parts of the model that are pinned."""
-        pins: dict[Part, Pin] = {}
+    def pins(self) -> dict[str, Pin]:
+        """Return the parts of the model that are pinned. A stage has only its own initial weights."""
+        pins: dict[str, Pin] = {}
         if self.tokenizer_hash is not None:
             repository = self.tokenizer if self.tokenizer_revision is not None else None
             pins["tokenizer"] = Pin("tokenizer", self.tokenizer_hash, repository, self.tokenizer_revision)
         if self.initial_hash is not None:
             pins["initial"] = Pin("initial", self.initial_hash)
+        stages = [Pin("initial", digest) for digest in (self.stage_hashes or "").split(",") if digest]
+        if self.stage is None:
+            pins |= {f"stage {index}": pin for index, pin in enumerate(stages)}
+        elif stages:
+            pins["initial"] = stages[self.stage]
         return pins
 
     def unpinned(self) -> list[str]:
         """Return the hash fields that signing still has to compute."""
-        wanted = {"tokenizer_hash": self.tokenizer, "initial_hash": self.init_from}
+        wanted = {"tokenizer_hash": self.tokenizer, "stage_hashes" if self.cuts else "initial_hash": self.init_from}
         return [key for key, source in wanted.items() if source is not None and getattr(self, key) is None]
 
 
@@ -106,9 +126,13 @@ class ModelConfig(_ModelFiles):
     """Whether the output head shares its weights with the embedding."""
     seed: int = Field(default=0, ge=0, le=2**63 - 1)
     """The seed of the initial weights and of the order of the samples."""
+    bottleneck: int | None = Field(default=None, ge=1, le=1 << 15)
+    """The number of values per token to which a learned projection narrows the hidden state at each cut."""
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
+        if (self.bottleneck or 0) >= self.width:
+            raise ValueError(f"bottleneck = {self.bottleneck} must be less than width = {self.width}")
         if self.width % self.heads:
             raise ValueError(f"width = {self.width} must be a multiple of heads = {self.heads}")
         if (self.width // self.heads) % 2:
@@ -173,12 +197,12 @@ class HFModelConfig(_ModelFiles):
             raise ValueError("LoRA adapts pretrained weights, so it cannot start from scratch; choose one of the two")
         return self
 
-    def pins(self) -> dict[Part, Pin]:
-        pins: dict[Part, Pin] = {}
+    def pins(self) -> dict[str, Pin]:
+        pins: dict[str, Pin] = {}
         repository = self.name if self.revision is not None else None
         if self.config_hash is not None:
             pins["config"] = Pin("config", self.config_hash, repository, self.revision)
-        if self.weights_hash is not None:
+        if self.weights_hash is not None and self.cuts is None:
             pins["weights"] = Pin(
                 "weights", self.weights_hash, None if self.from_scratch else repository, self.revision
             )
@@ -186,6 +210,7 @@ class HFModelConfig(_ModelFiles):
 
     def unpinned(self) -> list[str]:
         own = [key for key in ("config_hash", "weights_hash", "tokenizer_hash") if getattr(self, key) is None]
+        own += ["stage_hashes"] if self.cuts is not None and self.stage_hashes is None else []
         return list(dict.fromkeys(own + super().unpinned()))
 
 

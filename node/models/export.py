@@ -216,8 +216,8 @@ def obtain_model(model: AnyModelConfig, near: Path) -> None:
     if missing := model.unpinned():
         raise CheckpointError(f"the model in {near} is not pinned: it has no {missing[0]}")
     with looking_in(*near.glob("*.files"), *near.absolute().parent.glob("*.files")):
-        for part, pin in model.pins().items():
-            if part != "initial":
+        for pin in model.pins().values():
+            if pin.part != "initial":
                 obtain(pin)
 
 

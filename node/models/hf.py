@@ -82,7 +82,12 @@ class HFSpec(ModelSpec):
     @property
     def is_prepared(self) -> bool:
         has_initial = self.config.initial_hash is not None or self._initial_file.exists()
-        return has_initial and self._description_file.exists()
+        return has_initial and self.is_described
+
+    @property
+    def is_described(self) -> bool:
+        """Whether the tensors are known without importing torch."""
+        return self._description_file.exists()
 
     def build(self, flat: torch.Tensor, frozen_dtype: torch.dtype | None = None) -> Network:
         from .hf_network import HFNetwork

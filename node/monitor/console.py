@@ -101,6 +101,17 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
             f"{event.get('lost_steps', '?')} inner steps ({event.get('lost_tokens', '?')} tokens), "
             f"{event.get('lost_units', '?')} samples"
         )
+    if kind == "stage":
+        return (
+            f"this node holds stage {event.get('stage')} of the stages 0 to {int(event.get('stages') or 1) - 1}, with "
+            f"{_number(event, 'parameters', ',')} parameters"
+        )
+    if kind == "lane":
+        return f"in a lane: {' > '.join(map(short, event.get('members') or []))}"
+    if kind == "lane_broken":
+        return f"the lane has lost {short(event.get('from'))} ({event.get('reason')}); forming a new one"
+    if kind == "no_lane":
+        return f"not in a lane: {event.get('reason')}"
     if kind == "seal":
         members = event.get("members") or []
         return (

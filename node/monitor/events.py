@@ -23,6 +23,11 @@ attempts to commit, from 1. It runs ahead, because aborted rounds and rounds tha
                 whose gradient was not finite; they change nothing and count no tokens). The trainer's seconds until the
                 run's end: trained (in inner steps), held (paused for rounds, at the overlap limit, or to copy, save or
                 replace weights), waited (without samples or a trainer).
+``stage``       In a run with stages, the node loads one: stage, stages, parameters. The events about its rounds and
+                progress then have the field stage too, and so do an observer's for each stage.
+``lane``        The node's lane is complete: members (peer ids in stage order).
+``lane_broken`` A link of the lane has ended: from (the neighbour), reason.
+``no_lane``     The node has had no lane for a while: reason. It repeats when the reason changes.
 ``seal``        A roster is final: round, fragment, roster, members, coordinator, deadline, bound (the most seconds
                 until a commit), rank (with the lowrank codec), device_bytes (encoded on the device), stopped (with
                 overlap, the seconds that training paused to copy the weights).

@@ -24,6 +24,7 @@ from atoll.node.models.config import (
 )
 from atoll.node.models.module_config import is_module
 from atoll.node.models.spec import ModelSpec
+from atoll.node.models.staged import StagedSpec
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.layout import ChunkLayout
@@ -43,6 +44,7 @@ from atoll.protocol.wire.messages import NO_DIGEST
 
 from .model_pins import inner_defaults, pin_model
 from .spellings import normalised
+from .stage_drafts import complete_stages, cut_model, stage_count
 
 DERIVED = (
     ("round", "weight_cap"),
@@ -148,7 +150,8 @@ def complete(raw: Mapping[str, Any], *, digest: bool = True) -> dict[str, Any]:
         data = pin(data)
     elif data.files is None and data.source == "hub":
         survey_hub(data, None)
-    full["model"] = pin_model(full.get("model", {}))
+    stages = full.get("stages", {}).get("count", 1)
+    full["model"] = cut_model(full.get("model", {}), stages) if stages > 1 else pin_model(full.get("model", {}))
     model = read_model_table(full["model"])
     if data.files is None:  # The index of sharded data counts tokens, so it needs the model's tokenizer.
         data = pin_sharded(data, load_tokenizer(spec_of(model).tokenizer_folder()))
@@ -157,7 +160,10 @@ def complete(raw: Mapping[str, Any], *, digest: bool = True) -> dict[str, Any]:
     if full["protocol"] in (PROTOCOL, FILES_PROTOCOL):
         full["protocol"] = max(full["protocol"], protocol_needed(tables), lowest_version(full))
     if isinstance(full["state"], dict):
-        _complete_state(full["state"], spec_of(tables.model), full["round"], full["codec"], digest)
+        spec = spec_of(tables.model)
+        _complete_state(full["state"], spec, full["round"], full["codec"], digest and stages == 1, stages)
+        if isinstance(spec, StagedSpec):
+            complete_stages(full, spec, initial_digest if digest else None)
     return full
 
 
@@ -170,6 +176,7 @@ def prepare(raw: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any], Tab
     if isinstance(full.get("model"), Mapping) and isinstance(inner := full.get("inner", {}), Mapping):
         full["inner"] = {**inner_defaults(full["model"]), **inner}
     tables = Tables.of(full)
+    stage_count(full)
     return raw, full, tables
 
 
@@ -240,7 +247,9 @@ def _complete_stale(section: dict[str, Any]) -> None:
         section.setdefault("stale", "shorten")
 
 
-def _complete_state(section: dict[str, Any], model: ModelSpec, rules: Any, codec: Any, digest: bool) -> None:
+def _complete_state(
+    section: dict[str, Any], model: ModelSpec, rules: Any, codec: Any, digest: bool, stages: int = 1
+) -> None:
     parameters = model.parameters
     several = dict(rules) if isinstance(rules, Mapping) else {}
     packed = codec if isinstance(codec, dict) else {}
@@ -249,7 +258,7 @@ def _complete_state(section: dict[str, Any], model: ModelSpec, rules: Any, codec
     section.setdefault("parameters", parameters)
     section.setdefault("buffers", model.buffers)
     largest = max(m * n for m, n in shapes) if factors else 0
-    section.setdefault("chunk", suggested_chunk(parameters, several.get("fragments"), largest))
+    section.setdefault("chunk", suggested_chunk(parameters // stages, several.get("fragments"), largest))
     if several.get("fragments") == 1 and not factors and not radial:
         section.setdefault("layers", ())
     elif not section.get("layers"):

@@ -48,6 +48,7 @@ from .manifest_defaults import (
 )
 from .manifest_verify import anew, data_here, verify
 from .model_pins import MODEL_PINS, inner_defaults
+from .stage_drafts import STAGE_FIELDS
 from .unused_settings import unused_settings, warn
 
 __all__ = [
@@ -126,7 +127,7 @@ def new_manifest(
         inner: Further fields of ``[inner]``.
         digest: Whether to compute ``state.theta0``. Pass False only if the result is just written with
             :func:`draft`.
-        sections: Further fields of ``round``, ``outer``, ``state``, ``budget`` and ``access``.
+        sections: Further fields of ``round``, ``outer``, ``state``, ``budget``, ``access`` and ``stages``.
 
     Raises:
         ManifestError: A field is invalid.
@@ -194,7 +195,7 @@ def draft(manifest: Manifest) -> str:
     preset = PRESETS.get(str(manifest.model.get("preset")), {})
     sized = [("model", key) for key, value in preset.items() if manifest.model.get(key) == value]
     chosen = CHOSEN - unusual(manifest, CHOSEN).keys()
-    return to_toml(manifest, (*DERIVED, *PINNED, *MODEL_PINS, *sized, *chosen))
+    return to_toml(manifest, (*DERIVED, *PINNED, *MODEL_PINS, *STAGE_FIELDS, *sized, *chosen))
 
 
 def unusual(manifest: Manifest, fields: Collection[tuple[str, str]]) -> dict[tuple[str, str], Any]:

@@ -43,6 +43,7 @@ def preview(raw: Mapping[str, Any]) -> dict[str, Any] | None:
     else:
         fields = _without_model(given, full, tables)
     pending = [("state", "theta0")] if fields["state"]["theta0"] == NO_DIGEST.hex() else []
+    pending += [("stages", "theta0")] if pending and "stages" in fields else []
     pending += [("data", "files")] if tables.data.files is None else []
     pending += [("model", key) for key in tables.model.unpinned()]
     pending += [(name, key) for name, key in automatic(raw) if name in ("model", "data") and key not in fields[name]]
@@ -71,6 +72,9 @@ def _without_model(given: Mapping[str, Any], full: dict[str, Any], tables: Table
         raise ManifestError("name: missing; expected the name of the run")
     fields = {}
     for name, field in Manifest.model_fields.items():
+        if name == "stages":  # Most of this table depends on the model's tensors.
+            fields |= {name: dict.fromkeys(("parameters", "theta0"), AUTO) | full[name]} if name in full else {}
+            continue
         value: Any = full.get(name, field.default)
         section: Any = field.annotation
         if hasattr(section, "model_fields"):

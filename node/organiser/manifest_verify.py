@@ -21,6 +21,7 @@ from atoll.protocol.sync.file_list import locate, locate_text, parse_index, pars
 
 from .manifest_defaults import DERIVED, PINNED, ROUNDS, Tables, initial_digest, protocol_needed
 from .model_pins import check_model
+from .stage_drafts import stage_problems
 
 
 def verify(manifest: Manifest, *, trial: bool = False, digest: bool = True) -> Tables:
@@ -65,13 +66,14 @@ def verify(manifest: Manifest, *, trial: bool = False, digest: bool = True) -> T
         problems.append(
             "state.columns: these are not the columns of the model's tensors; delete the line and sign again"
         )
-    elif digest:
+    elif digest and manifest.stages.count == 1:
         expected = initial_digest(tables.model, manifest.layout)
         if state.theta0 != expected:
             problems.append(
                 f"state.theta0: the model's initial state has the digest {expected}, found {state.theta0}; if you have "
                 f"changed the model, {anew(manifest, 'state')}"
             )
+    problems += stage_problems(manifest, tables.model, tables.inner, initial_digest if digest else None)
     if state.buffers != model.buffers:
         problems.append(f"state.buffers: the model has {model.buffers}, found {state.buffers}; delete the line")
     if round_.average == "radial" and state.embeddings != model.embedding_numbers:

@@ -34,6 +34,14 @@ class ModelChoice:
     context: int | None = None
     lora: int | None = None
     base_dtype: str | None = None
+    stages: int | None = None
+    activations: str | None = None
+    bottleneck: int | None = None
+
+    def stages_table(self) -> dict[str, Any]:
+        """Return the fields of ``[stages]`` that the options set."""
+        given = {"count": self.stages, "activations": self.activations}
+        return {key: value for key, value in given.items() if value is not None}
 
     def table(self) -> dict[str, Any]:
         """Return the ``[model]`` table, without the hashes that :func:`.model_pins.pin_model` adds.
@@ -53,7 +61,7 @@ class ModelChoice:
         if self.context == 0:
             warn(["--context 0 has no effect, so the model's default context is used"])
         given = {"tokenizer": self.tokenizer, "context": self.context}
-        given |= {"lora_rank": self.lora, "base_dtype": self.base_dtype}
+        given |= {"lora_rank": self.lora, "base_dtype": self.base_dtype, "bottleneck": self.bottleneck}
         return table | {key: value for key, value in given.items() if value is not None}
 
     def _check(self) -> None:
@@ -64,6 +72,13 @@ class ModelChoice:
             raise UsageError("--from-scratch needs --model; the built-in model starts from random weights by default")
         if self.lora is not None and (self.from_scratch or (self.model is None and self.init_from is None)):
             raise UsageError("--lora adapts trained weights; give --model or --init-from, without --from-scratch")
+        for option, value in (("--activations", self.activations), ("--bottleneck", self.bottleneck)):
+            if value is not None and (self.stages or 1) == 1:
+                raise UsageError(f"{option} applies between the stages of a model; give --stages too, or leave it out")
+        if (self.stages or 1) > 1 and self.lora is not None:
+            raise UsageError("--lora cannot be combined with --stages; leave out one of them")
+        if self.bottleneck is not None and (self.model is not None or self.init_from is not None):
+            raise UsageError("--bottleneck changes the architecture, so it needs a new built-in model")
         if self.tokenizer is not None and self.init_from is not None:
             raise UsageError("a continued run keeps the tokenizer that it was trained with; leave out --tokenizer")
 
@@ -78,6 +93,9 @@ class ModelChoice:
             if self.lora is not None and "lora_rank" not in table:
                 return {"source": "hf", "name": str(_as_base(found)), "context": found.model.context}
             table.pop("initial_hash", None)
+            table.pop("stage_hashes", None)
+            if self.stages not in (None, str(table.get("cuts")).count(",") + 2):
+                table.pop("cuts", None)
             # With the same seed, the new run would begin with the samples that the old one has already trained on.
             table["seed"] = (found.model.seed + 1) % 2**53
         if self.lora not in (None, table.get("lora_rank")):

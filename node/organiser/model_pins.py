@@ -23,6 +23,7 @@ from atoll.node.models.hf import HFSpec
 from atoll.node.models.hub import REPOSITORY, Snapshot, cache_home, check_space, list_files
 from atoll.node.models.lora import ADAPTER_CONFIG
 from atoll.node.models.module_config import ModuleConfig, is_module
+from atoll.node.models.staged import StagedSpec
 from atoll.protocol.base.errors import ConfigError, ManifestError
 
 MODEL_PINS = tuple(("model", f"{part}_hash") for part in ("config", "tokenizer", "weights", "initial"))
@@ -88,6 +89,7 @@ def check_model(config: AnyModelConfig) -> None:
 
 def _check_limits(config: AnyModelConfig) -> None:
     spec = spec_of(config)
+    spec = spec.base if isinstance(spec, StagedSpec) else spec
     if isinstance(spec, HFSpec):
         vocab, limit = spec.description.vocab, spec.description.max_context
         if limit is not None and config.context > limit:
@@ -157,9 +159,8 @@ def _pin_tokenizer(table: dict[str, Any]) -> None:
     table["tokenizer_hash"] = source.add("tokenizer")
 
 
-def _pin_hf_model(table: dict[str, Any]) -> None:
-    if "config_hash" in table and "weights_hash" in table and "tokenizer_hash" in table:
-        return
+def pin_model_config(table: dict[str, Any]) -> _Source:
+    """Pin only the configuration of a Hugging Face model in ``table``, and return where its files are."""
     source = _Source(table, "name", "revision", "model")
     if "config.json" not in source.names:
         remedy = "use --init-from for an adapter" if ADAPTER_CONFIG in source.names else "check the name"
@@ -171,6 +172,13 @@ def _pin_hf_model(table: dict[str, Any]) -> None:
         )
     if "config_hash" not in table:
         table["config_hash"] = source.add("config")
+    return source
+
+
+def _pin_hf_model(table: dict[str, Any]) -> None:
+    if "config_hash" in table and "weights_hash" in table and "tokenizer_hash" in table:
+        return
+    source = pin_model_config(table)
     description = _hf_spec(table).description
     if "tokenizer" not in table:
         table["tokenizer"] = table["name"]

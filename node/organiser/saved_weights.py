@@ -22,7 +22,10 @@ from atoll.protocol.base.errors import CheckpointError, StateError, StateLocked
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.stages import stage_folder
 from atoll.protocol.storage.store import Store
+
+from .stage_weights import join_stages
 
 SOURCES = "a checkpoint, a node's state folder or a swarm's output folder"
 
@@ -33,12 +36,15 @@ def read_weights(path: Path) -> Checkpoint:
         raise CheckpointError(f"there is no checkpoint at {path}; give {SOURCES}")
     if _is_state_folder(path):
         folders = [path]
-    elif os.path.isfile(path / MANIFEST_FILE):
+    elif os.path.isfile(path / MANIFEST_FILE) or _holds_stages(path):
         folders = [folder for folder in sorted(path.iterdir()) if _is_state_folder(folder)]
     elif os.path.isfile(path / "config.json") or os.path.isfile(path / ADAPTER_CONFIG):
         raise CheckpointError(f"{path} is an exported model, which transformers loads directly; give {SOURCES}")
     else:
-        return checkpoints.load(path)
+        found = checkpoints.load(path)
+        if (stage := found.model.to_table().get("stage")) is not None:
+            raise CheckpointError(f"{path} holds only stage {stage} of its model; give the run's address or an archive")
+        return found
     # A swarm writes this copy only at its end, so it is the newest state.
     found = checkpoints.load(path / "checkpoint") if os.path.isdir(path / "checkpoint") else _newest(path, folders)
     known = found.provenance.contributors
@@ -64,7 +70,14 @@ def _is_state_folder(folder: Path) -> bool:
     return os.path.isfile(folder / MANIFEST_FILE) and os.path.isdir(folder / "store")
 
 
+def _holds_stages(folder: Path) -> bool:
+    """Return whether the subfolders of ``folder`` are state folders of a run with stages."""
+    return any(_is_state_folder(stage.parent) for stage in folder.glob(f"*/{stage_folder(0)}"))
+
+
 def _newest(path: Path, folders: list[Path]) -> Checkpoint:
+    if folders and (manifest := Manifest.load(folders[0] / MANIFEST_FILE)).stage_manifests:
+        return join_stages(path, manifest, folders, _from_store)
     newest: Checkpoint | None = None
     problem: StateError = CheckpointError(f"{path} holds no trained weights; give {SOURCES}")
     for folder in folders:
@@ -94,9 +107,13 @@ def _from_state_folder(folder: Path) -> Checkpoint:
         _warn(f"{folder} is in use, so its last checkpoint is used; the run's address gives the current weights")
         return checkpoints.load(folder / "checkpoints")
     try:
-        replica = _replayed(store, manifest, folder)
+        return _from_store(store, manifest, folder)
     finally:
         store.close()
+
+
+def _from_store(store: Store, manifest: Manifest, folder: Path, target: bytes | None = None) -> Checkpoint:
+    replica = _replayed(store, manifest, folder, target)
     position = replica.position
     contributors = checkpoints.newest_provenance(folder / "checkpoints").contributors
     metadata = checkpoints.Metadata.at(manifest, position, replica.state.digest().hex())
@@ -104,8 +121,8 @@ def _from_state_folder(folder: Path) -> Checkpoint:
     return Checkpoint(replica.params, read_model_table(manifest.model), metadata, provenance)
 
 
-def _replayed(store: Store, manifest: Manifest, folder: Path) -> Replica:
-    loaded = store.load()
+def _replayed(store: Store, manifest: Manifest, folder: Path, target: bytes | None) -> Replica:
+    loaded = store.load(target)
     if loaded is None or loaded.head.outer_step == 0:
         raise CheckpointError(f"{folder} holds no outer step yet; wait for the first round, or give the run's address")
     model = read_model_table(manifest.model)

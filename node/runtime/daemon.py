@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -37,6 +37,7 @@ from .names import public_name
 from .options import Finish, NodeOptions, ObserverOptions
 from .preflight import has_to_compile, prepare
 from .session import Session, open_session, started, telling_failure
+from .stage_session import StageSession
 
 PROGRESS_EVERY = 1.0
 """Seconds between two ``progress`` events."""
@@ -104,6 +105,13 @@ async def _logged(session: Session, work: Coroutine[Any, Any, None]) -> int:
 
 
 async def _train(session: Session, options: NodeOptions, name: str) -> None:
+    if session.manifest.stage_manifests:
+        from .stage_node import StageNode
+
+        await StageNode(session, options, name).run()
+        return
+    if options.stage is not None:
+        session.event("warning", message="--stage has no effect, because this run has no stages")
     async with open_feed(session, RunAddress.parse(options.address).peer_ids, options.data_cache) as feed:
         await _train_on(feed, session, options, name)
 
@@ -168,6 +176,7 @@ async def run_peer(
     keep_contributions: int = 0, on_peer: Callable[[Peer], None] | None = None,
     on_head: Callable[[Position, NDArray[np.float32]], Coroutine[Any, Any, None]] | None = None,
     afterwards: Callable[[Waiting], Coroutine[Any, Any, None]] | None = None, over: Callable[[], None] | None = None,
+    make_peer: Callable[..., Peer] = Peer,
 ) -> None:  # fmt: skip
     """Run the peer, with its events, progress and exports, until the run ends or a signal arrives.
 
@@ -177,6 +186,7 @@ async def run_peer(
         afterwards: Final work after the peer has stopped. A signal may cut it short.
         over: Called when the run finishes, even if the peer keeps serving.
         on_peer: Called with the peer before it starts.
+        make_peer: Builds the peer from the arguments of :class:`Peer`.
     """
     manifest = session.manifest
     exporter = _Exporter(session, export) if export is not None else None
@@ -208,7 +218,7 @@ async def run_peer(
         witnesses = Contributions(
             session.folder / FOLDER, keep_contributions, warn=lambda text: session.event("warning", message=text)
         )
-    peer = Peer(
+    peer = make_peer(
         transport=session.transport, signer=session.signer, manifest=manifest, store=session.store,
         theta0=spec_of(session.model).initial, events=events, island=island, name=name,
         version=atoll.__version__, reachable=reachable, on_head=head,
@@ -408,13 +418,19 @@ class _Exporter:
 
 
 async def _fetch_and_observe(session: Session, options: ObserverOptions) -> None:
-    async with open_feed(session, RunAddress.parse(options.address).peer_ids, options.data_cache) as feed:
-        if feed is not None:
-            await feed.prepare_validation()
-    await _observe(session, options)
+    from .stage_follower import open_stages
+
+    bootstrap = RunAddress.parse(options.address).peer_ids
+    async with open_stages(session, bootstrap, options.timeout) as stages:
+        async with open_feed(session, bootstrap, options.data_cache) as feed:
+            if feed is not None:
+                await feed.prepare_validation()
+        await _observe(session, options, stages)
 
 
-async def _observe(session: Session, options: ObserverOptions) -> None:
+async def _observe(session: Session, options: ObserverOptions, stages: Sequence[StageSession] = ()) -> None:
+    from .stage_follower import StageFollower
+
     await aside(prepare)
     evaluator = await aside(partial(_evaluator, session, options))
     started(session, "observer", options.device)
@@ -422,9 +438,12 @@ async def _observe(session: Session, options: ObserverOptions) -> None:
     rounds, every = session.manifest.outer_steps, options.every * session.manifest.round.fragments
     due: asyncio.Queue[tuple[Position, NDArray[np.float32]] | None] = asyncio.Queue()
 
+    def is_due(step: int) -> bool:
+        return step % every == 0 or step >= rounds
+
     async def head(position: Position, params: NDArray[np.float32]) -> None:
         step = position.head.outer_step
-        if step % every == 0 or step >= rounds:
+        if is_due(step):
             copy = await asyncio.to_thread(params.copy)
             # Evaluation can lag behind a fast swarm, so drop the oldest entries to bound the queue.
             while due.qsize() > 2:
@@ -450,7 +469,11 @@ async def _observe(session: Session, options: ObserverOptions) -> None:
 
     scoring = asyncio.create_task(score())
     try:
-        await run_peer(session, None, _ends(scoring), name="observer", ask=True, on_head=head, afterwards=rest)
+        if stages:
+            follower = StageFollower(session, stages, is_due, lambda whole: head(whole.position, whole.params))
+            await follower.observe(_ends(scoring), afterwards=rest)
+        else:
+            await run_peer(session, None, _ends(scoring), name="observer", ask=True, on_head=head, afterwards=rest)
     finally:
         scoring.cancel()
         await asyncio.gather(scoring, return_exceptions=True)

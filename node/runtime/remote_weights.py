@@ -14,10 +14,12 @@ from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.rules.commits import Position
+from atoll.protocol.wire.address import RunAddress
 
 from .contributors import contributors_of, names_of
 from .preflight import prepare
 from .session import Session, open_session
+from .stage_download import download_stages
 
 LISTEN = ("/ip4/127.0.0.1/tcp/0",)
 """The peer only dials out, but libp2p has to listen somewhere."""
@@ -42,6 +44,8 @@ async def download_weights(
         timeout=timeout, data=None, echo=on_event, needs_data=False,
     ) as session:  # fmt: skip
         await aside(prepare)
+        if session.manifest.stage_manifests:
+            return await download_stages(session, RunAddress.parse(address).peer_ids, timeout)
         return await _Follower(session, timeout).run()
 
 

@@ -27,6 +27,7 @@ from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.state_folder import StateFolder, default_state
 from atoll.protocol.libp2p.peer_cache import PeerBook
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.stages import stage_folder
 from atoll.protocol.sync.files import FileServer
 from atoll.protocol.sync.server import manifest_of
 from atoll.protocol.wire.address import RunAddress
@@ -57,6 +58,7 @@ class Session:
     signer: Ed25519Signer
     transport: HivemindTransport
     store: Store
+    """In a run with stages, this is the store of the first one."""
     log: EventLog
     files: FileServer | None = None
     """Serves the files that the manifest pins to other peers."""
@@ -116,6 +118,7 @@ async def open_session(
                     "ask its organiser to add this peer id, and start again with the new address and "
                     f"--state {shlex.quote(str(folder))}, which holds this identity"
                 )
+            transport.add_runs(stage.run_id for stage in manifest.stage_manifests)
             model = read_model_table(manifest.model)
             source = DataConfig.from_table(manifest.data)
             if needs_data:
@@ -133,9 +136,17 @@ async def open_session(
                 replace_file(folder / MANIFEST_FILE, to_toml(manifest).encode())
             files = FileServer(transport, manifest.admits)
             await files.start()
-            await fetch_model(model, transport, run.peer_ids, folder, log, timeout)
-            for digest in served_digests(model.pins().values()):
-                files.add(digest, stored(digest))
+            if manifest.stage_manifests:  # Each stage fetches its own part of the model; see stage_session.
+                first = manifest.stage_manifests[0]
+                store = Store.open(
+                    folder / stage_folder(0) / "store", first.run_id, first.layout,
+                    warn=lambda text: log.write("warning", message=text),
+                )  # fmt: skip
+                stack.callback(store.close)
+            else:
+                await fetch_model(model, transport, run.peer_ids, folder, log, timeout)
+                for digest in served_digests(model.pins().values()):
+                    files.add(digest, stored(digest))
         yield Session(
             folder, run.run_id, manifest, model, source, InnerConfig.from_table(manifest.inner), signer, transport,
             store, log, files,

@@ -250,6 +250,11 @@ class Peer:
         return self._core.finished
 
     @property
+    def is_reachable(self) -> bool:
+        """Whether this peer announces that others can connect to it."""
+        return self._core.reachable
+
+    @property
     def fragment(self) -> int:
         """The fragment of the next round."""
         return self._core.fragment

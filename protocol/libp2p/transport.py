@@ -42,7 +42,7 @@ from atoll.protocol.libp2p.dht.node import HivemindDht
 from atoll.protocol.libp2p.dht.storage import Gate, Validate
 from atoll.protocol.wire.address import Multiaddr
 from atoll.protocol.wire.identity import load_or_create_identity
-from atoll.protocol.wire.peer_records import BUCKETS, dht_key
+from atoll.protocol.wire.peer_records import BUCKETS, RecordGate, dht_key
 from atoll.protocol.wire.stream_quota import StreamQuota
 from atoll.protocol.wire.transport import P, PeerId, R, Standing, Stream, Transport
 
@@ -136,6 +136,7 @@ class HivemindTransport(Transport):
         if keys is None:
             keys = [dht_key(run_id, bucket) for bucket in range(BUCKETS)]
         self._corrected = 0.0
+        self._validator = validator
         self.dht = self._dht = HivemindDht(
             run_id, self.peer_id, keys=keys, validator=validator, client=client_mode,
             seeds=[item.peer for item in bootstrap_peers],
@@ -328,6 +329,13 @@ class HivemindTransport(Transport):
         await asyncio.shield(self._closing)
 
     # Methods beyond the Transport interface
+
+    def add_runs(self, run_ids: Iterable[bytes]) -> None:
+        """Store and read the peer records of these runs too. They are the run's pipeline stages."""
+        for run_id in run_ids:
+            if isinstance(self._validator, RecordGate):
+                self._validator.add_run(run_id)
+            self._dht.add_keys(dht_key(run_id, bucket) for bucket in range(BUCKETS))
 
     def bound(self) -> list[str]:
         """Return the listen multiaddresses with their actual ports, regardless of what is announced."""

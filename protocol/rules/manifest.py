@@ -20,8 +20,11 @@ from typing import Any, ClassVar, Self
 from blake3 import blake3
 from pydantic import (
     Field,
+    PrivateAttr,
+    SerializerFunctionWrapHandler,
     ValidationError,
     field_validator,
+    model_serializer,
     model_validator,
 )
 
@@ -82,6 +85,7 @@ from .manifest_sections import (
     check_peer_id,
     rounds_in_flight,
 )
+from .stages import StageSchedule, StagesSection, check_stages, stage_run_id, stage_tables
 from .versions import NEWEST_PROTOCOL, PROTOCOL, check_version, lowest_version
 
 __all__ = [
@@ -115,6 +119,7 @@ __all__ = [
     "RoundSection",
     "Scalar",
     "Scalars",
+    "StageManifest",
     "StateSection",
     "Strings",
     "Table",
@@ -172,6 +177,7 @@ class Manifest(Section):
     state: StateSection = Field(description="the shape and initial value of the global state")
     budget: BudgetSection = Field(description="the length of the run")
     access: AccessSection = Field(description="who may take part")
+    stages: StagesSection = Field(default=StagesSection(), description="the pipeline stages of the model")
 
     SUGGESTED: ClassVar[Mapping[str, Mapping[str, Any]]] = {
         "round": {
@@ -235,12 +241,37 @@ class Manifest(Section):
         check_rank(self)
         check_fragments(self)
         check_tensors(self)
+        if self.stages.count > 1:
+            check_stages(self.stages, self.state, self.round)
+            for index in range(self.stages.count):
+                self._stage(index)
         if self.signature and not self.owner:
             raise ValueError("there is a signature, but no owner; sign it again")
         size = len(canonical_json(self._signed_part()))
         if size > MAX_MANIFEST:
             raise ValueError(f"expected at most {MAX_MANIFEST} bytes, found {size}")
         return self
+
+    @model_serializer(mode="wrap")
+    def _without_unused_stages(self, handler: SerializerFunctionWrapHandler) -> Any:
+        """Leave ``[stages]`` out of every dump of a run that has none, so that its hashes do not change."""
+        values = handler(self)
+        if self.stages.count == 1:
+            values.pop("stages", None)
+        return values
+
+    @cached_property
+    def stage_manifests(self) -> tuple[StageManifest, ...]:
+        """The manifest of each pipeline stage. It is empty in a run without stages."""
+        return tuple(map(self._stage, range(self.stages.count))) if self.stages.count > 1 else ()
+
+    def _stage(self, index: int) -> StageManifest:
+        try:
+            stage = StageManifest.from_dict(stage_tables(self.model_dump(), index))
+        except ManifestError as error:
+            raise ValueError(f"stage {index}: {error}") from None
+        stage._parent, stage._index = self, index
+        return stage
 
     @cached_property
     def layout(self) -> ChunkLayout:
@@ -487,6 +518,34 @@ class Manifest(Section):
                 be completed by signing.
         """
         return render_toml(self, self.written(), comments, auto)
+
+
+class StageManifest(Manifest):
+    """The rules of one pipeline stage, which is a run of its own. It is derived, and never signed, sent or stored."""
+
+    _parent: Manifest = PrivateAttr()
+    _index: int = PrivateAttr()
+
+    @property
+    def parent(self) -> Manifest:
+        """The manifest of the whole run."""
+        return self._parent
+
+    @property
+    def index(self) -> int:
+        """The number of the stage, from 0."""
+        return self._index
+
+    @cached_property
+    def run_id(self) -> bytes:
+        return stage_run_id(self._parent.run_id, self._index)
+
+    @cached_property
+    def schedule(self) -> Schedule:
+        return StageSchedule(**vars(self._parent.schedule))
+
+    def admits(self, peer: str) -> bool:
+        return self._parent.admits(peer)
 
 
 def _not_signed(path: str | os.PathLike[str]) -> str:

@@ -125,12 +125,14 @@ def render_toml(
     """
     now = {}
     for table, name in auto:
-        if name in values[table]:
+        if name in values.get(table, ()):
             value, values[table][name] = values[table][name], AUTO
             now[table, name] = f" (now {value})" if not isinstance(value, tuple) and len(f"{value}") <= BRIEF else ""
     lines = [DRAFT_HEADING if auto else HEADING, ""]
     tables = []
     for key, field in type(manifest).model_fields.items():
+        if key not in values:
+            continue
         if isinstance(values[key], dict):
             tables += ["", f"# {field.description}", f"[{key}]"]
             section = getattr(type(getattr(manifest, key)), "model_fields", {})

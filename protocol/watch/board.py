@@ -69,6 +69,7 @@ class Board:
         self._on_scalars = on_scalars
         self._clock = clock
         self._peers: list[PeerRow] = []
+        self._problems: list[str] = []
         self._reports: dict[tuple[int, bool], _Reports] = {}
         self._pace: deque[_Step] = deque(maxlen=PACE_STEPS + 1)
         for commit in reversed(history.commits(2 * PACE_STEPS)):
@@ -79,6 +80,7 @@ class Board:
     def apply(self, update: Update) -> None:
         """Add an update to the view and the history."""
         self._peers, self._updated, self._view = update.peers, self._clock(), None
+        self._problems = update.problems
         for chain in update.chains:
             for commit in self.history.add_chain(chain):
                 if self._advance(_Step(commit.time, commit.outer_step, commit.tokens)):
@@ -150,7 +152,8 @@ class Board:
         run, last = self.run, self._pace[-1] if self._pace else _Step(0.0, 0, 0)
         live = [peer for peer in self._peers if peer.state in LIVE]
         is_finished = last.outer_step >= run.outer_steps
-        state = "finished" if is_finished else "waiting" if len(live) < run.quorum else "training"
+        is_stalled = len(live) < run.quorum or bool(self._problems)
+        state = "finished" if is_finished else "waiting" if is_stalled else "training"
         step_seconds, speed = self._rates()
         remaining = None
         if step_seconds is not None and speed is not None and state == "training":
@@ -188,6 +191,8 @@ class Board:
 
     def _next_round(self, live: list[PeerRow]) -> str:
         """Return a sentence that says what the next round is waiting for."""
+        if self._problems:
+            return f"Waiting for nodes: {'; '.join(self._problems)}."
         if len(live) < self.run.quorum:
             starting = sum(peer.state in ("starting", "joining") for peer in self._peers)
             more = f", and {starting} more {'is' if starting == 1 else 'are'} starting" if starting else ""
@@ -228,7 +233,7 @@ def _peer(peer: PeerRow, contributor: Contributor | None) -> dict[str, Any]:
         "reason": peer.reason or None, "device": peer.device or None,
         "connection": "direct" if peer.reachable else "outbound only", "outer_step": peer.outer_step,
         "tokens": contributor.tokens if contributor else 0, "tokens_per_second": _rounded(peer.tokens_per_second),
-        "loss": _rounded(peer.loss), "version": peer.version,
+        "loss": _rounded(peer.loss), "version": peer.version, "stage": peer.stage,
     }  # fmt: skip
 
 

@@ -77,6 +77,8 @@ class Feed:
     def on_event(self, event: Mapping[str, Any]) -> None:
         """Take note of one event of the peer's event log."""
         now = self._transport.now()
+        if event.get("stage") and event["event"] in ("commit", "digest", "void"):
+            return  # Monitors follow the chain of the first stage.
         match event["event"]:
             case "start":
                 device = self._status.device or printable(_DEVICES.get(event["device"], event["device"]), MAX_NAME)

@@ -97,10 +97,14 @@ class Poller:
                 await asyncio.gather(*(self._poll(peer, is_last=True) for peer in self._due()))
         return self._take()
 
+    def _contacts(self) -> list[PeerId]:
+        """Return some peers to poll even before their records have been read."""
+        return self._transport.contacts()[:ASKED]
+
     def _due(self) -> list[PeerId]:
         """Update the set of polled peers, and return those to ask now."""
         own, known = self._transport.peer_id, self._directory.known
-        found = [*known, *self._members, *self._transport.contacts()[:ASKED]]
+        found = [*known, *self._members, *self._contacts()]
         peers = dict.fromkeys(peer for peer in found if peer != own and self._manifest.admits(peer))
         if self._feed is not None:
             peers[own] = None

@@ -49,6 +49,8 @@ class PeerRow(msgspec.Struct, frozen=True):
     loss: float | None = None
     tokens_per_second: float | None = None
     is_finite: bool | None = None
+    stage: int | None = None
+    """The pipeline stage that it holds, in a run with stages."""
 
 
 class CommitRow(msgspec.Struct, frozen=True):
@@ -89,6 +91,8 @@ class Update(msgspec.Struct):
     """Sequences of consecutive commits, oldest first."""
     losses: list[LossRow] = []
     failures: list[FailureRow] = []
+    problems: list[str] = []
+    """Why a run with stages cannot train."""
 
 
 class Notice(msgspec.Struct, frozen=True):

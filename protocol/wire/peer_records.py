@@ -233,10 +233,17 @@ class RecordGate:
         self.buckets = buckets
         self.protected: dict[bytes, int] = {dht_id(dht_key(run_id, bucket)): bucket for bucket in range(buckets)}
         """Maps the id of each of the run's DHT keys to its bucket."""
+        self._runs = dict.fromkeys(self.protected, run_id)
         self.admits = admits
         self._verifier = verifier
         self._verified: OrderedDict[bytes, Term] = OrderedDict()
         self._capacity = cache
+
+    def add_run(self, run_id: bytes) -> None:
+        """Also accept the records of a pipeline stage, under the keys of its run id."""
+        keys = {dht_id(dht_key(run_id, bucket)): bucket for bucket in range(self.buckets)}
+        self.protected |= keys
+        self._runs |= dict.fromkeys(keys, run_id)
 
     def term(self, key: bytes, peer: PeerId, value: bytes) -> Term | None:
         """Return a record's validity period, or None if the record must be rejected. This never raises.
@@ -250,11 +257,11 @@ class RecordGate:
         """
         if self.protected.get(key) != bucket_of(peer, self.buckets) or len(value) > MAX_RECORD or not self.admits(peer):
             return None
-        name = blake3(peer.encode()).update(value).digest()
+        name = blake3(key + peer.encode()).update(value).digest()
         term = self._verified.get(name)
         if term is None:
             try:
-                record = _check(value, self._verifier, self.run_id, peer)
+                record = _check(value, self._verifier, self._runs[key], peer)
             except PeerMisbehaved:
                 return None
             term = self._verified[name] = Term(record.issued, record.expires)

@@ -23,6 +23,7 @@ ORDER = {
         "sync",
         "averaging",
         "engine",
+        "pipeline",
         "watch",
     ],
     "node": [

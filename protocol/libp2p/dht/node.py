@@ -123,6 +123,11 @@ class HivemindDht(Dht):
         self._turn_now: asyncio.Task[None] | None = None
         self._class = self._protocol_class(run_id)
 
+    def add_keys(self, keys: Iterable[str]) -> None:
+        """Let further keys exist."""
+        self._ids |= {key: DHTID.generate(source=key) for key in keys}
+        self._records.add_keys(key.to_bytes() for key in self._ids.values())
+
     async def attach(self, p2p: P2P) -> None:
         """Join the DHT through the daemon ``p2p``. Records that are already stored here are kept."""
         # A reply that arrives just as its caller gives up would crash hivemind's reader task, and the DHT with it.

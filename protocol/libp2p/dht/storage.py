@@ -54,8 +54,16 @@ class DhtRecords:
         self._gate: Gate | None = validator if isinstance(validator, Gate) else None
         self._function: Validate | None = None if isinstance(validator, Gate) else validator
         self._wall = wall
-        self._held = {key: Shelf(MAX_SUBKEYS, own, draw) for key in keys}
-        self._found = {key: Shelf(MAX_SUBKEYS, own, draw) for key in keys}
+        self._draw = draw
+        self._held: dict[bytes, Shelf] = {}
+        self._found: dict[bytes, Shelf] = {}
+        self.add_keys(keys)
+
+    def add_keys(self, keys: Iterable[bytes]) -> None:
+        """Make room for records under these keys, given by their 20-byte ids."""
+        for key in keys:
+            for shelves in (self._held, self._found):
+                shelves.setdefault(key, Shelf(MAX_SUBKEYS, self._own, self._draw))
 
     def admits(self, peer: PeerId) -> bool:
         """Return whether the run admits ``peer``. Without a :class:`Gate`, every peer is admitted."""

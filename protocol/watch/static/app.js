@@ -98,7 +98,8 @@ function drawPeers(run) {
   setRows("peers", run.peers.map((peer) =>
     html("tr", {},
       html("td", {}, nameOf(peer)),
-      html("td", { "data-state": peer.state, title: peer.reason ?? "" }, peer.state),
+      html("td", { "data-state": peer.state, title: peer.reason ?? "" },
+        peer.stage == null ? peer.state : `${peer.state}, stage ${peer.stage}`),
       html("td", { class: "number" }, count(peer.role === "node" ? peer.tokens : null)),
       html("td", { class: "number" }, count(peer.role === "node" ? peer.tokens_per_second : null)),
       html("td", {}, clipped(peer.device ?? "–")),
