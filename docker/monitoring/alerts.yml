@@ -18,6 +18,7 @@ groups:
           atoll_validation_loss > 1.5 * atoll_best_validation_loss > atoll_best_validation_loss + 1
           or atoll_train_loss > 1.5 * atoll_best_train_loss > atoll_best_train_loss + 1
           or 2 * atoll_non_finite_peers > clamp_min(atoll_nodes, 1)
+          or 2 * atoll_diverged_peers > clamp_min(atoll_nodes, 1)
         for: 2m
         labels:
           severity: critical

@@ -48,7 +48,7 @@ def status(
             "--max-age",
             min=0,
             metavar="SECONDS",
-            help="With --state: exit with 0 only if the node's last commit is at most this old.",
+            help="With --state: exit with 0 only if a commit has averaged the node's work this recently.",
             show_default=False,
         ),
     ] = None,
@@ -59,9 +59,9 @@ def status(
     no peer answers.
 
     With --state and --max-age, it is a health check for containers and reads only that node's event log. The exit
-    code is 0 if the node has seen a commit within that many seconds, and otherwise 1. It is also 1 if the node has
-    made only single-peer commits for longer than that while other peers are present. After the run has ended, it is
-    0 as long as the node is alive.
+    code is 0 if a commit has averaged the node's work within that many seconds, and otherwise 1. It is also 1 if its
+    training has diverged, or if it has made only single-peer commits for longer than that while other peers are
+    present. After the run has ended, it is 0 as long as the node is alive.
 
     Examples:
 

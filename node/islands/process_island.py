@@ -39,7 +39,7 @@ from .device_encoder import TrainerEncoder, encoded_bytes
 from .lease_gate import Feed
 from .leases import Leases, Orders, Spending, Tally
 from .shared_memory import Counters, SharedMemory
-from .supervisor import Hooks, Log, Supervisor
+from .supervisor import IN_VAIN, Hooks, Log, Supervisor
 
 
 class TrainerProcess(Island):
@@ -244,7 +244,7 @@ class TrainerProcess(Island):
             units=counters.units,
             leased=self._leases.remaining() // self._batch * self._batch,
             step_time=step_time,
-            loss=counters.loss if counters.loss == counters.loss else None,
+            loss=counters.loss if counters.loss == counters.loss and counters.in_vain < IN_VAIN else None,
             fields={
                 "tokens_per_s": rate,
                 "rate": counters.rate,

@@ -39,6 +39,10 @@ class BuiltinSpec(ModelSpec):
         return EMBEDDINGS
 
     @property
+    def vocabulary(self) -> int:
+        return self.config.vocab
+
+    @property
     def summary(self) -> str:
         config = self.config
         layers, heads = (

@@ -74,6 +74,10 @@ class HFSpec(ModelSpec):
         return self.description.total_parameters
 
     @property
+    def vocabulary(self) -> int:
+        return self.description.vocab
+
+    @property
     def summary(self) -> str:
         config = self.config
         revision = f" at {config.revision[:12]}" if config.revision else ""

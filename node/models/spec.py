@@ -70,6 +70,11 @@ class ModelSpec(ABC):
         """
 
     @property
+    def vocabulary(self) -> int | None:
+        """The number of tokens that the model chooses between, or None if it is not known to be a language model."""
+        return None
+
+    @property
     def is_prepared(self) -> bool:
         """Whether the tensors and initial weights are known without importing torch."""
         return True

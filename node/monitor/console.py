@@ -16,6 +16,7 @@ import msgspec
 from atoll.protocol.base.event_log import is_missing
 from atoll.protocol.base.printable import printable
 
+from .divergence import describe_divergence
 from .join_diagnostics import in_words
 
 if TYPE_CHECKING:
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 
 PROGRESS_EVERY = 10.0
 """Seconds between progress lines when the output is not a terminal."""
+WARNINGS = ("warning", "refused", "void", "ended", "unreachable")
+"""The events that are shown in yellow."""
 BELOW_QUORUM = "nothing is committed until more arrive; nodes that have samples keep training for the next round"
 ALONE = "such commits are discarded if other peers have committed together in the meantime"
 """Explains a single-peer commit to the user, as :data:`BELOW_QUORUM` explains a missing quorum."""
@@ -127,6 +130,12 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return f"the organiser anchors commit {short(event.get('commit'))}, {outer_step(event, of)}{where}"
     if kind == "reachable":
         return describe_reachable(event)
+    if kind == "unreachable":
+        return describe_unreachable(event)
+    if kind == "diverged":
+        return describe_divergence(event)
+    if kind == "recovered":
+        return f"{outer_step(event, of)}: training has recovered from its divergence"
     if kind == "warning":
         return f"warning: {event.get('message')}"
     if kind == "exit":
@@ -145,6 +154,18 @@ def describe_reachable(event: dict[str, Any]) -> str:
         "still takes part through reachable peers, which do its share of the averaging. To make it reachable, "
         "allow incoming TCP connections to that port: forward it in the router and open it in the firewall. "
         "--listen /ip4/0.0.0.0/tcp/31337 keeps the port the same at every start"
+    )
+
+
+def describe_unreachable(event: dict[str, Any]) -> str:
+    """Describe an ``unreachable`` event: the other node, what happened at each of its addresses, and the remedies."""
+    reports = [report for report in event.get("addresses") or [] if isinstance(report, dict)]
+    found = "; ".join(f"{report.get('address')}: {report.get('detail')}" for report in reports)
+    remedies = [remedy for remedy in dict.fromkeys(str(report.get("remedy") or "") for report in reports) if remedy]
+    return (
+        f"cannot reach the node {event.get('name') or '-'} ({short(event.get('from'))}), which is in the run: "
+        f"{found or 'it announces no address'}. To fix this, "
+        + "; ".join([*remedies, "one of the two nodes must accept connections, or the bootstrap peer needs --relay"])
     )
 
 
@@ -317,7 +338,9 @@ class ConsoleEcho:
     @staticmethod
     def _style(event: dict[str, Any]) -> str | None:
         kind = event["event"]
-        if kind in ("warning", "refused", "void", "ended") or event.get("lone") or event.get("held") is False:
+        if kind == "diverged":
+            return "red"
+        if kind in WARNINGS or event.get("lone") or event.get("held") is False:
             return "yellow"
         if kind == "reachable" and not event.get("reachable"):
             return "yellow"

@@ -50,6 +50,10 @@ attempts to commit, from 1. It runs ahead, because aborted rounds and rounds tha
                 announces), partners (peer ids).
 ``reachable``   Logged when first known and on a change: reachable (whether others can connect), answers (the number of
                 peers that tried), seen (the IP addresses that they tried), ports (TCP).
+``unreachable`` A node that this one needs for a round cannot be reached: from, name, addresses (each with address,
+                cause, detail and remedy).
+``diverged``    Training has diverged: kind (loss or not_finite), outer_step, reason, remedy.
+``recovered``   Training is back to normal after a ``diverged`` event: outer_step.
 ``refused``     A peer was ignored: from, reason, fault (hostile, slow or gone).
 ``web``         url of the web page or of the Weights & Biases run, source ("monitor", as in the monitor's warnings)
 ``warning``     message.
@@ -76,6 +80,7 @@ __all__ = [
     "last_event",
     "last_events",
     "last_head_time",
+    "last_step_time",
     "lone_commits",
     "read_events",
 ]
@@ -207,6 +212,25 @@ def last_head_time(path: Path) -> float | None:
             continue  # Every start logs the stored state, which is no sign of progress.
         if event.get("event") in ("commit", "digest") and isinstance(event.get("t"), int | float):
             return float(event["t"])
+    return None
+
+
+def last_step_time(path: Path, *, with_own_work: bool) -> float | None:
+    """Return the Unix time at which the peer last applied an outer step, or None if it never did.
+
+    Args:
+        path: The event log.
+        with_own_work: Whether to count only the outer steps to which the peer contributed tokens.
+    """
+    for line in _lines_backwards(path, (b'"commit"',)):
+        with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            event = _DECODER.decode(line)
+            if event.get("event") != "commit" or not isinstance(event.get("t"), int | float):
+                continue
+            shares = event.get("contributors")
+            is_own = not isinstance(shares, dict) or shares.get(str(event.get("peer")))
+            if event.get("averaged", True) and (is_own or not with_own_work):
+                return float(event["t"])
     return None
 
 

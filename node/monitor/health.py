@@ -11,7 +11,11 @@ from atoll.protocol.base.errors import StateError, why_unreadable
 from atoll.protocol.base.printable import printable
 
 from .console import below_quorum
-from .events import EVENT_FILE, Alone, last_event, last_head_time, lone_commits
+from .divergence import describe_divergence
+from .events import EVENT_FILE, Alone, last_event, last_head_time, last_step_time, lone_commits
+
+FOLLOWERS = ("observing", "serving")
+"""The states of peers that follow the run without training."""
 
 
 def in_a_row(commits: int) -> str:
@@ -36,10 +40,19 @@ def _time_of(event: dict[str, Any]) -> float:
     return float(event.get("t") or 0)
 
 
+def divergence_of(path: Path) -> dict[str, Any]:
+    """Return the ``diverged`` event of a peer's current process if it has not recovered, or an empty dictionary."""
+    event = last_event(path, ["diverged", "recovered", "start"])
+    return event if event.get("event") == "diverged" else {}
+
+
 def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
-    """0 when the node's event log shows a head newer than ``max_age`` seconds, else 1; also 1 when for longer than that
-    it has committed alone though others are in the run. Once the run is over no head will come: then it counts that the
-    node was alive as lately."""
+    """Print whether a local peer is healthy, and return 0 if it is and 1 otherwise.
+
+    A node is healthy if an outer step has averaged its work within ``max_age`` seconds, its training has not diverged,
+    and it has not committed alone for longer than that while others are in the run. For a peer that does not train, any
+    outer step counts. After the end of the run, a peer is healthy if it was alive within ``max_age`` seconds.
+    """
     path, now = event_log_of(state), time.time()
     newest = last_event(path, ["state", "progress"])
     over = newest.get("state") == "finished"
@@ -48,7 +61,12 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     age = None if latest is None else max(0.0, now - latest)
     alone = Alone(0) if latest is None else lone_commits(path, now)
     apart = None if alone.since is None else max(0.0, now - alone.since)
-    healthy = age is not None and age <= max_age and (apart is None or apart <= max_age)
+    follows = newest.get("state") in FOLLOWERS
+    stepped = None if latest is None else last_step_time(path, with_own_work=not follows)
+    step_age = None if stepped is None else max(0.0, now - stepped)
+    healthy = step_age is not None and step_age <= max_age and (apart is None or apart <= max_age)
+    divergence = {} if over else divergence_of(path)
+    healthy = healthy and not divergence
     told = {} if over else last_event(path, ["state"])
     if over:
         alive = max(0.0, now - _time_of(newest))
@@ -56,6 +74,7 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     lacking = below_quorum(told)
     if as_json:
         fields = {"healthy": healthy, "head_age": age, "max_age": max_age, "below_quorum": lacking, "finished": over}
+        fields |= {"step_age": step_age, "diverged": bool(divergence)}
         print(json.dumps({**fields, "lone_commits": alone.commits, "apart": apart}))
         return 0 if healthy else 1
     if over:
@@ -64,6 +83,11 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
         text = f"{path} shows no commit yet" if path.exists() else f"there is no {path}"
     else:
         text = f"the last commit is {age:.0f} s old (limit {max_age:.0f} s)"
+    if age is not None and age <= max_age and (step_age is None or step_age > max_age):
+        which = "taken an outer step" if follows else "averaged this node's work"
+        text += f", but no commit has {which} " + ("yet" if step_age is None else f"for {step_age:.0f} s")
+    if divergence:
+        text += f"; {printable(describe_divergence(divergence))}"
     if alone.commits:
         text += f"; {in_a_row(alone.commits)} made by a single peer, "
         text += "and no other is known" if apart is None else f"for {apart:.0f} s, though others are in the run"

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from atoll.protocol.base.errors import NetworkError, PeerMisbehaved
+from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.wire.address import RunAddress
@@ -37,6 +38,8 @@ ASKED = 3
 """The number of peers, besides those in the run address, that are asked in turn for the manifest."""
 PATIENCE = 10.0
 """Seconds to wait for one peer to send the manifest or its commit log. The status is shown without them."""
+POLLED, POLL_TIMEOUT = 16, 2.0
+"""The most peers that are asked how their training is going, and the seconds that they get to answer."""
 
 
 @dataclass(frozen=True)
@@ -61,6 +64,15 @@ class Snapshot:
     """Whether all outer steps of the run have been taken."""
     lone: int | None = None
     """The number of consecutive single-peer commits that end in the best head, as far as a log reaches, if known."""
+    divergences: Mapping[str, str] = field(default_factory=dict)
+    """For each peer that answered, why its training counts as diverged, or an empty string."""
+    reasons: Mapping[str, str] = field(default_factory=dict)
+    """For each peer that answered, why it waits, or an empty string."""
+
+    @property
+    def diverged(self) -> bool | None:
+        """Whether more than half of the peers that answered have diverged, or None if none answered."""
+        return 2 * sum(map(bool, self.divergences.values())) > len(self.divergences) if self.divergences else None
 
     def holds(self, record: Record) -> bool:
         """Return whether a peer claims that its chain contains the anchor."""
@@ -96,12 +108,15 @@ class Snapshot:
             "live": self.live(now),
             "below_quorum": self.below_quorum(now),
             "lone_commits": self.lone,
+            "diverged": self.diverged,
             "anchor": self.anchor and {"number": self.anchor.number, "head": _head(self.anchor.head)},
             "peers": [
                 {
                     "peer": record.peer,
                     "name": record.name,
                     "state": record.state,
+                    "reason": self.reasons.get(record.peer) or None,
+                    "divergence": self.divergences.get(record.peer) or None,
                     "head": _head(record.head),
                     "behind": best.height - record.head.height,
                     "anchored": self.holds(record),
@@ -251,7 +266,32 @@ class RunClient:
                 "check that the bootstrap peer is up and the address is current"
             )
         order = sorted(records.values(), key=lambda r: (r.state not in TRAINERS, -r.tokens, r.name, r.peer))
-        return await self._with_rules(Snapshot(self._address, tuple(order), refused), min(timeout, PATIENCE))
+        snapshot = await self._with_rules(Snapshot(self._address, tuple(order), refused), min(timeout, PATIENCE))
+        return await self._with_reports(snapshot)
+
+    async def _with_reports(self, snapshot: Snapshot) -> Snapshot:
+        """Add what only the peers themselves know: why they wait, and whether their training has diverged."""
+        from atoll.protocol.watch.messages import STATUS_LIMIT, GetStatus, Status, public_reason
+        from atoll.protocol.watch.poller import ask
+
+        found: dict[str, Status] = {}
+
+        async def poll(record: Record) -> None:
+            self._transport.learn(PeerId(record.peer), list(record.addresses))
+            with contextlib.suppress(TransportError, TimeoutError):
+                async with asyncio.timeout(POLL_TIMEOUT):
+                    found[record.peer] = await ask(
+                        self._transport, PeerId(record.peer), GetStatus(), Status, STATUS_LIMIT
+                    )
+
+        present = [record for record in snapshot.records if self.wall() - record.issued <= OVERDUE]
+        asked = [record for record in present if record.state in (*LIVE, "finished", "observing") and record.addresses]
+        await asyncio.gather(*map(poll, sorted(asked, key=lambda record: not record.reachable)[:POLLED]))
+        return replace(
+            snapshot,
+            divergences={peer: public_reason(status.divergence) for peer, status in found.items()},
+            reasons={peer: public_reason(status.reason) for peer, status in found.items()},
+        )
 
     async def _ask_time(self) -> None:
         """Compare clocks with other peers. With a clock that is half a minute off, all records look invalid."""

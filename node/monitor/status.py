@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from atoll.protocol.base.errors import NetworkError, StateError
-from atoll.protocol.base.event_log import missing
+from atoll.protocol.base.event_log import is_missing, missing
 from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.address import RunAddress
 
 from .console import ALONE, BELOW_QUORUM, several, short
+from .divergence import RUN_REMEDY
 from .events import last_events
-from .health import event_log_of, in_a_row
+from .health import divergence_of, event_log_of, in_a_row
 from .run_client import (
     OVERDUE,
     TRAINERS,
@@ -33,6 +34,9 @@ if TYPE_CHECKING:
 
 BEGINS = "the run begins when enough have joined; a node takes up to a minute to start"
 """Explains a missing quorum in a run that has no commit yet."""
+
+APART = "if this lasts, their logs name the addresses that they cannot reach, and the remedy"
+"""Explains nodes that lack a quorum although the run has one."""
 
 CROWDED = (
     "it takes too many outer steps, and may diverge; it needs fewer nodes, or a new run with a larger round.max_group"
@@ -160,6 +164,19 @@ def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:
 def shortcomings(snapshot: Snapshot, now: float) -> list[str]:
     """Return one line of explanation for each problem of the run."""
     lines = []
+    names = {record.peer: record.name or short(record.peer) for record in snapshot.records}
+    diverged = {peer: reason for peer, reason in snapshot.divergences.items() if reason}
+    if snapshot.diverged:
+        peer, reason = next(iter(diverged.items()))
+        lines.append(
+            f"training has diverged on {len(diverged)} of the {several(len(snapshot.divergences), 'peer')} that "
+            f"answered ({names[peer]}: {reason}); {RUN_REMEDY}"
+        )
+    else:
+        lines += [f"training has diverged on {names[peer]}: {reason}" for peer, reason in diverged.items()]
+    apart = [names[peer] for peer, reason in snapshot.reasons.items() if is_missing(reason)]
+    if apart and snapshot.below_quorum(now) is False and not snapshot.over:
+        lines.append(f"enough nodes are in the run, but {', '.join(apart)} cannot hear enough of them: {APART}")
     if snapshot.quorum is not None and snapshot.below_quorum(now):
         means = BELOW_QUORUM if snapshot.best.height else BEGINS
         lines.append(f"{missing(snapshot.live(now), snapshot.quorum)}: {means}")
@@ -177,11 +194,12 @@ def show_local(state: Path, *, as_json: bool, watch: bool = False, every: float 
     path = event_log_of(state)
     if not path.exists():
         raise StateError(f"there is no event log at {path}; expected the state folder of a node")
-    kinds = ("looking", "unreached", "start", "state", "progress", "commit", "digest", "exit")
+    kinds = ("looking", "unreached", "start", "state", "progress", "commit", "digest", "exit", "unreachable")
     with _display(watch and not as_json) as show:
         while True:
             latest = last_events(path, kinds)
             fields = {kind: latest.get(kind) for kind in kinds}
+            fields["diverged"] = divergence_of(path) or None
             if as_json:
                 print(json.dumps(fields), flush=True)
             else:
@@ -197,9 +215,12 @@ def _local_lines(fields: dict[str, dict[str, Any] | None], now: float) -> Sequen
     lines = []
     of = (fields.get("start") or {}).get("rounds")
     looked, started = (float((fields.get(kind) or {}).get("t") or 0) for kind in ("looking", "start"))
+    committed = float((fields.get("commit") or {}).get("t") or 0)
+    hidden_before = {"looking": started, "unreached": max(looked, started), "exit": max(looked, started)}
+    hidden_before["unreachable"] = max(started, committed)
     for kind, event in fields.items():
         # Hide the search for the run once the node has started, and the exit of a previous process.
-        since = {"looking": started, "unreached": max(looked, started), "exit": max(looked, started)}.get(kind, 0.0)
+        since = hidden_before.get(kind, 0.0)
         if event is None or float(event.get("t") or now) < since:
             continue
         text = describe_progress(event, of) if kind == "progress" else describe(event, of)

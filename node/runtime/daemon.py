@@ -18,6 +18,7 @@ from atoll.node.data.loader import open_samples
 from atoll.node.models import export as checkpoint
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho
+from atoll.node.monitor.divergence import DivergenceDetector
 from atoll.node.monitor.watch import NodeWatch
 from atoll.protocol.averaging.island import Island
 from atoll.protocol.base.errors import AtollError
@@ -35,6 +36,7 @@ from .contributors import contributors_of, names_of
 from .data_feed import DataFeed, open_feed
 from .names import public_name
 from .options import Finish, NodeOptions, ObserverOptions
+from .peer_checks import IdentityCheck, report_unreachable
 from .preflight import has_to_compile, prepare
 from .session import Session, open_session, started, telling_failure
 
@@ -177,10 +179,13 @@ async def run_peer(
         afterwards: Final work after the peer has stopped. A signal may cut it short.
         over: Called when the run finishes, even if the peer keeps serving.
         on_peer: Called with the peer before it starts.
+
+    Raises:
+        NonFinite: The island's gradients are no longer finite, or the run has ended while its training was diverged.
     """
     manifest = session.manifest
     exporter = _Exporter(session, export) if export is not None else None
-    counted, use = 0, UseOfTime()
+    counted, use, divergence = 0, UseOfTime(), _divergence_detector(session)
 
     def events(event: str, /, **fields: Any) -> None:
         nonlocal counted
@@ -203,6 +208,8 @@ async def run_peer(
         if on_head is not None:
             await on_head(position, peer.replica.params)
 
+    identity = IdentityCheck(session)
+    await identity.prepare()
     witnesses = None
     if keep_contributions:
         witnesses = Contributions(
@@ -229,6 +236,9 @@ async def run_peer(
 
     if ask and session.transport.listening():
         beside = (*beside, _watch_reachability(session, peer))
+    if island is not None:
+        beside = (*beside, report_unreachable(session, peer), _watch_divergence(peer, divergence))
+    beside = (*beside, identity.run(peer))
     tasks = [asyncio.create_task(work) for work in (_progress(session, peer, use), *beside)]
     for task in tasks:
         task.add_done_callback(ended)
@@ -257,6 +267,27 @@ async def run_peer(
         _tell_progress(session, peer, use)  # Log the final counters.
     if failure is not None:
         raise failure
+    if island is not None and peer.finished and ending().signal is None:
+        _note_divergence(peer, divergence)
+        divergence.check()
+
+
+def _divergence_detector(session: Session) -> DivergenceDetector:
+    return DivergenceDetector(spec_of(session.model).vocabulary, session.event)
+
+
+async def _watch_divergence(peer: Peer, detector: DivergenceDetector) -> None:
+    while not peer.finished:
+        await asyncio.sleep(PROGRESS_EVERY)
+        _note_divergence(peer, detector)
+
+
+def _note_divergence(peer: Peer, detector: DivergenceDetector) -> None:
+    progress = peer.progress
+    detector.on_progress(
+        peer.transport.now(), outer_step=peer.head.outer_step, loss=progress.loss,
+        work=peer.contributed + progress.tokens, skipped=int(progress.fields.get("skipped", 0)), is_last=peer.finished,
+    )  # fmt: skip
 
 
 async def _leaves(peer: Peer, told: asyncio.Event) -> bool:
@@ -431,6 +462,8 @@ async def _observe(session: Session, options: ObserverOptions) -> None:
                 due.get_nowait()
             due.put_nowait((position, copy))
 
+    divergence = _divergence_detector(session)
+
     async def score() -> None:
         scored = -1
         while (item := await due.get()) is not None:
@@ -442,6 +475,7 @@ async def _observe(session: Session, options: ObserverOptions) -> None:
             session.event(
                 "evaluation", round=position.head.round, outer_step=scored, tokens=position.tokens, val_loss=loss
             )
+            divergence.on_evaluation(scored, loss)
 
     async def rest(wait: Waiting) -> None:
         due.put_nowait(None)
@@ -454,6 +488,8 @@ async def _observe(session: Session, options: ObserverOptions) -> None:
     finally:
         scoring.cancel()
         await asyncio.gather(scoring, return_exceptions=True)
+    if ending().signal is None:
+        divergence.check()
 
 
 async def _ends(task: asyncio.Task[None]) -> None:

@@ -26,11 +26,13 @@ from atoll.node.data import pinning
 from atoll.node.data.apart import check_apart
 from atoll.node.models.config import DataConfig
 from atoll.node.monitor.console import several
+from atoll.node.monitor.divergence import describe_divergence
 from atoll.node.monitor.terminal import LastingConsole
 from atoll.node.monitor.watch import logger_arguments
 from atoll.node.organiser.model_choice import ModelChoice
-from atoll.protocol.base.errors import AtollError, ResourceError, StateError
+from atoll.protocol.base.errors import AtollError, NonFinite, ResourceError, StateError
 from atoll.protocol.base.host_limits import cores
+from atoll.protocol.base.printable import printable
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
@@ -351,6 +353,8 @@ def _watch(run: _Run, header: table.Header, manifest: Manifest, plan: Plan) -> b
                 run.say(table.line(run.ledger, header, now))
             if interrupted:
                 return True
+            if nodes and all(_has_no_gradient(run.ledger, child.name) for child in nodes):
+                return False  # Nothing can change any more, so do not wait for the nodes to give up.
             if not warned and now - last_commit > patience and ended is None:
                 warned = True
                 run.say(f"no commit for {now - last_commit:.0f} s; the nodes' output is in {run.out}/node-*/output.log")
@@ -366,6 +370,11 @@ def _watch(run: _Run, header: table.Header, manifest: Manifest, plan: Plan) -> b
                         f"the run is complete, but some nodes did not exit within {LEAVE_PATIENCE:.0f} s; stopping them"
                     )
                     run.family.stop([c.name for c in nodes], run.interrupts, number=signal.SIGTERM)
+
+
+def _has_no_gradient(ledger: Ledger, name: str) -> bool:
+    row = ledger.rows.get(name)
+    return row is not None and row.divergence is not None and row.divergence.get("kind") == "not_finite"
 
 
 def _short_path(path: Path) -> str:
@@ -405,13 +414,15 @@ def _collect(run: _Run) -> None:
             run.ledger.add(name, event)
             if text := describe_event(event):
                 run.say(text)
+            elif event["event"] == "diverged":
+                run.say(printable(f"{name}: training has diverged: {event.get('reason')}"), "red")
         if code is not None:
             run.ledger.ended(name, code)
 
 
 def _tell_deaths(run: _Run, live: Live | None) -> None:
     for name, child in run.family.children.items():
-        if child.code and name not in run.announced:
+        if child.code and name not in run.announced and run.ledger.divergence() is None:
             run.announced.add(name)
             words = child.last_words() if child.code > 0 else ""
             run.say(f"{name} ended: {table.exit_text(child.code)}{': ' + words if words else ''}; the run goes on")
@@ -430,7 +441,7 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
         if not hurry and draw(curve, run.bars, title, run.out / "loss.png", alone=not ledger.outside()):
             files["plot"] = "loss.png"
     with _spared(run, "the final checkpoint or its sample", lost):
-        if not interrupted and ledger.commits:
+        if not interrupted and ledger.commits and ledger.divergence() is None:
             checkpoint = export_checkpoint(run.out, manifest)
             if checkpoint is not None:
                 files["checkpoint"] = str(checkpoint.relative_to(run.out))
@@ -494,6 +505,9 @@ def _verdict(run: _Run, report: dict[str, Any], interrupted: bool) -> int:
     """Return the exit code. It is 0 if the run is complete and all digests agree, even if some nodes died."""
     if interrupted:
         return INTERRUPTED
+    if (divergence := run.ledger.divergence()) is not None:
+        print(f"atoll: error: {printable(describe_divergence(divergence))}", file=sys.stderr)
+        return NonFinite.exit_code
     if not report["outer_steps"]:
         failed = [run.family.children[name] for name, code in report["exit_codes"].items() if code]
         if failed:

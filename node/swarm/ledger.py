@@ -72,6 +72,8 @@ class NodeRow:
     missing: str = ""
     """The node's reason while it reports a missing quorum, or else ""."""
     warning: str = ""
+    divergence: Event | None = None
+    """The ``diverged`` event of the current process, unless it has recovered."""
     exit_code: int | None = None
     exit_reason: str = ""
     last_event: float = 0.0
@@ -134,8 +136,23 @@ class Ledger:
         row.starts += 1
         row.name = str(event.get("name") or row.name)
         row.state, row.exit_code, row.exit_reason, row.missing = "starting", None, "", ""
+        row.divergence = None
         for counter in (row.tokens, row.sent, row.received):
             counter.restart()
+
+    def _on_diverged(self, row: NodeRow, event: Event, t: float) -> None:
+        row.divergence = event
+
+    def _on_recovered(self, row: NodeRow, event: Event, t: float) -> None:
+        row.divergence = None
+
+    def divergence(self) -> Event | None:
+        """Return a ``diverged`` event if the observer's holds, or those of more than half of the nodes."""
+        nodes = [row.divergence for name, row in self.rows.items() if name.startswith("node")]
+        diverged = [event for event in nodes if event is not None]
+        if 2 * len(diverged) > len(nodes):
+            return diverged[0]
+        return self.rows["observer"].divergence if "observer" in self.rows else None
 
     def _on_state(self, row: NodeRow, event: Event, t: float) -> None:
         row.state = str(event.get("state", row.state))

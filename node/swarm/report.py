@@ -64,6 +64,7 @@ def build_report(
         "outer_steps": ledger.outer_step,
         "planned_outer_steps": planned,
         "interrupted": interrupted,
+        "diverged": ledger.divergence() is not None,
         "tokens": ledger.tokens,
         "seconds": round(seconds, 2),
         "val_loss": [[point.outer_step, point.val_loss] for point in curve],

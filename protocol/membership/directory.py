@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
@@ -81,6 +82,8 @@ class Directory:
         self._told = told
         self._forgotten = forgotten
         self.known: dict[PeerId, Known] = {}
+        self.issued: deque[float] = deque(maxlen=128)
+        """The times of issue of our own recent records."""
         self._candidates: list[PeerId] | None = None
         self._publish_now = Wakeup()
         self._read_now = Wakeup()
@@ -201,6 +204,7 @@ class Directory:
             log.warning("this peer's record was not published: %s", error)
             return False
         self._told_others = True
+        self.issued.append(record.issued)
         return await self._transport.dht.publish(key, sealed, EXPIRES_IN)
 
     async def part(self) -> None:

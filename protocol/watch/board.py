@@ -162,6 +162,7 @@ class Board:
         }
         losses = self._losses("train_loss", False) | self._losses("validation_loss", True)
         non_finite = sum(peer.is_finite is False for peer in self._peers)
+        diverged = sum(bool(peer.divergence) for peer in self._peers)
         is_rising = any(_is_rising(losses[name], losses[f"best_{name}"]) for name in ("train_loss", "validation_loss"))
         peers = [_peer(peer, contributors.get(peer.peer)) for peer in self._peers]
         peers.sort(key=lambda row: (row["role"] != "node", -row["tokens"], row["name"], row["peer"]))
@@ -171,7 +172,8 @@ class Board:
             "tokens_per_second": _rounded(speed if state == "training" else 0.0),
             "seconds_per_outer_step": _rounded(step_seconds), "eta_seconds": _rounded(remaining),
             "last_step_time": round(last.time, 1) if self._pace else None, **losses,
-            "non_finite_peers": non_finite, "diverging": is_rising or 2 * non_finite > max(len(live), 1),
+            "non_finite_peers": non_finite, "diverged_peers": diverged,
+            "diverging": is_rising or 2 * max(non_finite, diverged) > max(len(live), 1),
             "next_round": None if is_finished else self._next_round(live), "nodes": len(live), "quorum": run.quorum,
             "aborted_rounds": self.history.failure_count(), "join": run.join,
             "peer_count": len(peers), "peers": peers, "contributor_count": len(contributors),

@@ -106,6 +106,8 @@ class Feed:
                     self._not_finite_at = now
                 else:
                     self._note(Loss(event["outer_step"], True, loss))
+            case "diverged" | "recovered":
+                self._set(divergence=public_reason(event.get("reason") or ""))
             case "void":
                 self._note(Failure(event["round"], 0.0, public_reason(event["reason"])))
 

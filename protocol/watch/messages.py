@@ -88,6 +88,8 @@ class Status(_Message, frozen=True, tag="status"):
     is_finite: bool
     """False if a recent gradient or validation loss was NaN or infinite."""
     notes: Annotated[list[Loss | Failure], msgspec.Meta(max_length=MAX_NOTES)]
+    divergence: Reason = ""
+    """Why the peer's training counts as diverged, or empty."""
 
 
 class TimedCommit(_Message, frozen=True):

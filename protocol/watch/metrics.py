@@ -22,6 +22,7 @@ GAUGES = {
     "validation_loss": ("validation_loss", "Latest validation loss in nats per token."),
     "best_validation_loss": ("best_validation_loss", "Lowest validation loss so far."),
     "non_finite_peers": ("non_finite_peers", "Peers that saw a NaN or infinite gradient or loss in the last minute."),
+    "diverged_peers": ("diverged_peers", "Peers whose loss is worse than guessing or no longer finite."),
     "nodes": ("nodes", "Nodes that can take part in a round."),
     "quorum": ("quorum", "Nodes that a round needs."),
     "last_update_timestamp_seconds": ("updated", "Unix time at which the monitor last polled the run."),

@@ -129,7 +129,7 @@ class Poller:
             if self._feed is not None and peer == self._transport.peer_id:
                 status = self._feed.status(request)
             else:
-                status = await self._ask(peer, request, Status, messages.STATUS_LIMIT)
+                status = await ask(self._transport, peer, request, Status, messages.STATUS_LIMIT)
             self._take_notes(peer, status)
             # Only members know how long a round took, so they get one poll's time to deliver a commit first.
             is_new = polled.status is None or not better(polled.status.head, self._tip)
@@ -143,15 +143,6 @@ class Poller:
                 self._backoff.add(peer)
         else:
             self._backoff.discard(peer)
-
-    async def _ask(self, peer: PeerId, request: Request, kind: type[T], limit: int) -> T:
-        stream = await self._transport.open(peer, messages.PROTOCOL, timeout=messages.TIMEOUT)
-        try:
-            async with asyncio.timeout(messages.TIMEOUT):
-                await stream.send(encode(request))
-                return decode(await stream.receive(limit), kind, peer)
-        finally:
-            await stream.close()
 
     def _take_notes(self, peer: PeerId, status: Status) -> None:
         for note in status.notes:
@@ -180,7 +171,7 @@ class Poller:
             page = await self._feed.commits(above)
         else:
             limit = messages.PAGE_BYTES + message_limit(self._manifest.layout.count)
-            page = await self._ask(peer, GetCommits(above), Commits, limit)
+            page = await ask(self._transport, peer, GetCommits(above), Commits, limit)
         return await asyncio.to_thread(self._verify, page, self._transport.wall())
 
     def _verify(self, page: Commits, now: float) -> tuple[list[CommitRow], Head]:
@@ -218,12 +209,28 @@ class Poller:
             return PeerRow(
                 peer, printable(status.name), status.state, status.reachable, status.head.outer_step,
                 status.head.weight, tokens, version, printable(status.device), public_reason(status.reason),
-                status.steps, status.loss, status.tokens_per_second, status.is_finite,
+                status.steps, status.loss, status.tokens_per_second, status.is_finite, public_reason(status.divergence),
             )  # fmt: skip
         if record is None:
             return None
         head = record.head
         return PeerRow(peer, record.name, record.state, record.reachable, head.outer_step, head.weight, tokens, version)
+
+
+async def ask(transport: Transport, peer: PeerId, request: Request, kind: type[T], limit: int) -> T:
+    """Send one request, and return the response, which must be a ``kind`` of at most ``limit`` bytes.
+
+    Raises:
+        TransportError: The peer is unreachable, does not serve ``watch/1`` or sent an invalid response.
+        TimeoutError: The peer did not answer in time.
+    """
+    stream = await transport.open(peer, messages.PROTOCOL, timeout=messages.TIMEOUT)
+    try:
+        async with asyncio.timeout(messages.TIMEOUT):
+            await stream.send(encode(request))
+            return decode(await stream.receive(limit), kind, peer)
+    finally:
+        await stream.close()
 
 
 def _no_record(expires: float) -> NoReturn:

@@ -49,6 +49,7 @@ class PeerRow(msgspec.Struct, frozen=True):
     loss: float | None = None
     tokens_per_second: float | None = None
     is_finite: bool | None = None
+    divergence: str | None = None
 
 
 class CommitRow(msgspec.Struct, frozen=True):

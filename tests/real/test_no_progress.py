@@ -1,0 +1,65 @@
+"""Real nodes that make no progress say why."""
+
+import json
+import shutil
+import socket
+import sys
+
+import pytest
+
+from atoll.node.monitor.console import describe
+from atoll.node.monitor.health import check_health
+from atoll.node.organiser.manifest_draft import new_manifest
+
+from .harness import LEAVE, MODEL, OWNER, SILENCE, START, STEPS, Process, Swarm, place, small_manifest, text_folder
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
+
+
+def diverging(folder, rounds, **inner):
+    return new_manifest(
+        "diverging", data=text_folder(folder / "text"), model=MODEL, inner={"batch": 2, "lr": 10.0, **inner},
+        round={"inner_steps": 10 * STEPS, "silence": SILENCE, "quorum": 1}, budget={"rounds": rounds},
+    ).sign(OWNER)  # fmt: skip
+
+
+def test_a_run_that_ends_with_a_loss_above_guessing_is_no_success(tmp_path):
+    with place(tmp_path) as here:
+        node = Swarm(here, diverging(tmp_path, 3, adamw_lr=1.0)).start("a")
+        assert node.ended(START + LEAVE) == 3
+        assert node.last("diverged")["kind"] == "loss"
+        assert "lower learning rates" in node.last("exit")["reason"]
+
+
+def test_gradients_that_are_not_finite_fail_the_health_check_and_show_in_the_status(tmp_path, monkeypatch):
+    with place(tmp_path) as here:
+        swarm = Swarm(here, diverging(tmp_path, 1000, weight_decay=1.0))
+        node = swarm.start("جزيرة")
+        node.wait_for("diverged", kind="not_finite")
+        assert check_health(node.state, 300, as_json=True) == 1
+        assert node.next("progress")["loss"] is None
+        for name, value in {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}.items():
+            monkeypatch.setenv(name, value)
+        text, data = (Process(here, f"s{len(more)}", ["status", swarm.address, *more]) for more in ([], ["--json"]))
+        assert (text.ended(START), data.ended(START)) == (0, 0)
+        assert "training has diverged on 1 of the 1 peer" in text.out.read_text()
+        assert json.loads(data.out.read_text())["diverged"] is True
+
+
+def test_nodes_that_cannot_reach_each_other_name_the_address_and_a_copied_identity_is_refused(tmp_path):
+    with place(tmp_path) as here, socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        wrong = f"/ip4/127.0.0.1/tcp/{closed.getsockname()[1]}"
+        swarm = Swarm(here, small_manifest(text_folder(tmp_path / "text"), round={"quorum": 2}))
+        first, second = swarm.start("a", "--announce", wrong), swarm.start("b", "--announce", wrong)
+        event = first.wait_for("unreachable")
+        assert (event["from"], event["name"]) == (second.peer, "b")
+        assert [(report["address"], report["cause"]) for report in event["addresses"]] == [(wrong, "refused")]
+        assert "announces the port" in describe(event)
+
+        (tmp_path / "copy").mkdir()
+        shutil.copy(first.state / "identity.key", tmp_path / "copy")
+        copy = swarm.start("copy")
+        assert copy.ended(START + LEAVE) == 6
+        assert "has this node's identity" in copy.last("exit")["reason"]
+        assert first.code is None

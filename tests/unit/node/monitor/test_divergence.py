@@ -1,0 +1,110 @@
+"""The detection of diverged training, and what the health check makes of it."""
+
+import json
+import math
+import time
+
+import pytest
+
+from atoll.node.monitor.divergence import GIVE_UP, NODE_REMEDY, RUN_REMEDY, DivergenceDetector
+from atoll.node.monitor.health import check_health
+from atoll.node.monitor.status import show_local
+from atoll.protocol.base.errors import NonFinite
+
+
+def make(vocabulary=256):
+    events = []
+    return DivergenceDetector(vocabulary, lambda name, **fields: events.append({"event": name, **fields})), events
+
+
+def feed(detector, losses, outer_step=1):
+    for second, loss in enumerate(losses):
+        detector.on_progress(second, outer_step=outer_step, loss=loss, work=second + 1, skipped=0)
+
+
+@pytest.mark.parametrize(
+    ("losses", "expected"),
+    [
+        ([5.9, 5.7, 5.6, 3.0], []),
+        ([3.0, 60.0, 60.0, 3.0, 60.0, 60.0], []),
+        ([3.0, 60.0, 60.0, 60.0, 70.0], ["diverged"]),
+        ([60.0, 60.0, 60.0, 6.0, 7.0, 7.0, 7.0], ["diverged"]),
+        ([60.0, 60.0, 60.0, 3.0], ["diverged", "recovered"]),
+    ],
+)
+def test_a_lasting_loss_above_guessing_is_a_divergence(losses, expected):
+    detector, events = make()
+    feed(detector, losses)
+    assert [event["event"] for event in events] == expected
+    if expected == ["diverged"]:
+        with pytest.raises(NonFinite, match=r"guessing at random scores 5\.5; .*lower learning rates"):
+            detector.check()
+    else:
+        detector.check()
+
+
+def test_the_loss_is_not_judged_before_the_first_outer_step_or_without_a_scale():
+    for (detector, events), outer_step in ((make(), 0), (make(None), 5)):
+        feed(detector, [60.0] * 5, outer_step)
+        assert events == []
+
+
+def test_one_high_loss_suffices_at_the_end_of_the_run():
+    detector, events = make()
+    detector.on_progress(0, outer_step=2, loss=60.0, work=1, skipped=0, is_last=True)
+    assert [event["kind"] for event in events] == ["loss"]
+
+
+def test_skipped_steps_between_useful_ones_are_no_divergence():
+    detector, events = make()
+    for second in range(200):
+        detector.on_progress(second, outer_step=1, loss=3.0, work=second // 2, skipped=10 * second)
+    assert events == []
+
+
+@pytest.mark.parametrize(("pace", "remedy"), [(0, RUN_REMEDY), (1, NODE_REMEDY)])
+def test_a_node_without_finite_gradients_reports_it_and_then_gives_up(pace, remedy):
+    detector, events = make(None)
+    for second in range(int(GIVE_UP)):
+        detector.on_progress(second, outer_step=1 + pace * second, loss=None, work=7, skipped=50 * second)
+    assert (events[-1]["kind"], events[-1]["remedy"]) == ("not_finite", remedy)
+    assert len(events) == 1 + pace
+    with pytest.raises(NonFinite, match="NaN or infinite"):
+        detector.on_progress(GIVE_UP + 1, outer_step=1, loss=None, work=7, skipped=10_000)
+
+
+def test_an_observer_judges_the_validation_loss():
+    detector, events = make()
+    for outer_step, loss in enumerate([5.6, 3.0, 60.0, 3.0, math.nan]):
+        detector.on_evaluation(outer_step, loss)
+    assert [event.get("kind") for event in events] == ["loss", None, "not_finite"]
+
+
+def commit(averaged=True, share=0.5):
+    return {"event": "commit", "averaged": averaged, "contributors": {"me": share}}
+
+
+DIVERGED = {"event": "diverged", "kind": "loss", "reason": "the training loss is 60", "remedy": "lower the rate"}
+
+
+@pytest.mark.parametrize(
+    ("recent", "words"),
+    [
+        ([commit()], None),
+        ([commit(averaged=False, share=0)], "no commit has averaged this node's work for 100"),
+        ([commit(share=0), {"event": "digest"}], "no commit has averaged this node's work"),
+        ([commit(share=0), {"event": "state", "state": "observing"}], None),
+        ([commit(False, 0), {"event": "state", "state": "observing"}], "no commit has taken an outer step"),
+        ([DIVERGED, commit()], "training has diverged: the training loss is 60; lower the rate"),
+        ([DIVERGED, {"event": "recovered"}, commit()], None),
+        ([DIVERGED, {"event": "start"}, commit()], None),
+    ],
+)
+def test_health_means_that_useful_work_reaches_commits(tmp_path, capsys, recent, words):
+    now = time.time()
+    events = [{"t": now - 1000, **commit()}, *({"t": now, **event} for event in recent)]
+    (tmp_path / "events.jsonl").write_text("".join(json.dumps({**event, "peer": "me"}) + "\n" for event in events))
+    assert check_health(tmp_path, 300, as_json=False) == (words is not None)
+    assert (words or "healthy: ") in capsys.readouterr().out
+    show_local(tmp_path, as_json=False)
+    assert ("has diverged" in capsys.readouterr().out) == ("diverged" in (words or ""))
