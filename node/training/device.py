@@ -1,12 +1,299 @@
-"""The precision that a device computes in where float32 is not required."""
+"""Finds the machine's devices, chooses one, and knows the precision and free memory of each kind.
+
+A ROCm build of torch presents AMD cards as ``cuda`` devices, so both vendors take the same path.
+"""
 
 from __future__ import annotations
 
+import functools
+import os
+import re
+import warnings
+from dataclasses import dataclass
+
 import torch
+
+from atoll.protocol.base.errors import ResourceError
+
+from .builds import matching_build, nvidia_cards
+from .microbatch import out_of_memory
+
+NAMES = "auto, cpu, mps, cuda or cuda:N"
+LEAST_FREE = 1 << 30
+"""The free bytes below which a card is not suitable for any model."""
+_CUDA_ERRORS = (RuntimeError, AssertionError, torch.cuda.DeferredCudaCallError)
+"""What torch raises if it cannot initialise a GPU. The last one is not a ``RuntimeError``."""
+_AMD_WITH_BFLOAT16 = r"gfx(908|90a|9[45]|1[1-9]\d\d)"
+
+
+@dataclass(frozen=True)
+class Gpu:
+    """One GPU that torch sees."""
+
+    device: str
+    """The value for ``--device``, such as ``cuda:1`` or ``mps``."""
+    name: str
+    total: int
+    """The bytes of memory."""
+    free: int
+    precision: str
+    """The precision that it trains in."""
+    problem: str = ""
+    """Why torch cannot use it, or an empty string if it can."""
+    fix: str = ""
+
+
+@dataclass(frozen=True)
+class Devices:
+    """The machine's GPUs and the software that drives them."""
+
+    torch: str
+    build: str
+    """What torch was built for, such as ``CUDA 13.0``, ``ROCm 7.1``, ``MPS`` or ``CPU``."""
+    driver: str
+    """The version of the NVIDIA driver, or an empty string if there is none."""
+    gpus: tuple[Gpu, ...]
+    problem: str = ""
+    """Why no GPU is usable although the machine seems to have one. It is empty on a machine without a GPU."""
+    fix: str = ""
 
 
 def precision(device: torch.device) -> torch.dtype:
-    """Return bfloat16 on GPUs with native support (Ampere and later), and float32 on other devices."""
-    if device.type == "cuda" and torch.cuda.get_device_capability(device)[0] >= 8:
-        return torch.bfloat16
-    return torch.float32
+    """Return bfloat16 on GPUs with native support, and otherwise float32. Neither needs loss scaling."""
+    if device.type == "mps":
+        is_native = torch.backends.mps.is_macos_or_newer(14, 0)
+    elif device.type == "cuda" and torch.version.hip:  # The capability of an AMD card says nothing about bfloat16.
+        is_native = re.match(_AMD_WITH_BFLOAT16, torch.cuda.get_device_properties(device).gcnArchName) is not None
+    else:
+        is_native = device.type == "cuda" and torch.cuda.get_device_capability(device)[0] >= 8
+    return torch.bfloat16 if is_native else torch.float32
+
+
+def training_precision(device: torch.device) -> torch.dtype:
+    """Return the precision of the forward pass: as :func:`precision`, but float16 on cards that are fast only in that.
+
+    These are NVIDIA's Volta and Turing cards (V100, T4, RTX 20xx), and AMD's cards without bfloat16.
+    """
+    dtype = precision(device)
+    if dtype is torch.float32 and device.type == "cuda":
+        return torch.float16 if torch.version.hip or torch.cuda.get_device_capability(device)[0] == 7 else dtype
+    return dtype
+
+
+def dtype_name(dtype: torch.dtype) -> str:
+    """Return a name such as ``bfloat16``."""
+    return str(dtype).removeprefix("torch.")
+
+
+def device_name(device: torch.device) -> str:
+    """Return the product name of a device."""
+    if device.type == "cuda":
+        return torch.cuda.get_device_name(device)
+    return "Apple GPU" if device.type == "mps" else device.type.upper()
+
+
+def free_memory(device: torch.device) -> int | None:
+    """Return the bytes that this process can still allocate on a GPU, or None for another device."""
+    if device.type == "mps":
+        return max(torch.mps.recommended_max_memory() - torch.mps.current_allocated_memory(), 0)
+    if device.type != "cuda":
+        return None
+    cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+    return torch.cuda.mem_get_info(device)[0] + cached
+
+
+def release_cache(device: torch.device) -> None:
+    """Return the memory that torch has cached on a GPU to the driver."""
+    if device.type in ("cuda", "mps"):
+        getattr(torch, device.type).empty_cache()
+
+
+def describe_devices() -> Devices:
+    """Return the GPUs, and any problem of the driver or of the torch build with its fix. This does not raise."""
+    cards = nvidia_cards()
+    driver, capability = (cards[0].driver, cards[0].capability) if cards else ("", None)
+    count, problem = _initialise()
+    free = {card.uuid: card.free for card in cards}
+    gpus = [_cuda_gpu(index, free, driver) for index in range(count)]
+    if torch.backends.mps.is_available():
+        mps = torch.device("mps")
+        total = torch.mps.recommended_max_memory()
+        gpus.append(Gpu("mps", device_name(mps), total, free_memory(mps) or 0, dtype_name(training_precision(mps))))
+    fix = ""
+    if problem:
+        fix = _fix(problem, driver, capability)
+    elif gpus and all(gpu.problem for gpu in gpus):
+        problem, fix = gpus[0].problem, gpus[0].fix
+    elif cards and not gpus and not torch.version.cuda and os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1"):
+        problem = f"torch {torch.__version__} was built without CUDA, so it cannot use the {cards[0].name}"
+        fix = matching_build(torch.__version__, driver, capability)
+    return Devices(str(torch.__version__), _build(), driver, tuple(gpus), problem, fix)
+
+
+def _build() -> str:
+    if torch.version.hip:
+        return f"ROCm {torch.version.hip}"
+    if torch.version.cuda:
+        return f"CUDA {torch.version.cuda}"
+    return "MPS" if torch.backends.mps.is_built() else "CPU"
+
+
+@functools.cache
+def _initialise() -> tuple[int, str]:
+    """Return the number of CUDA devices, or 0 and torch's reason. torch gives the reason only on the first call."""
+    with warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        try:
+            if torch.cuda.is_available():
+                torch.cuda.init()
+                return torch.cuda.device_count(), ""
+        except _CUDA_ERRORS as error:
+            return 0, _reason(error)
+    return 0, _reason(said[-1].message) if said else ""
+
+
+def _reason(error: object) -> str:
+    """Return the first line of a message from torch, without its general advice and its place in the source."""
+    return re.split(r"\n| Please update your GPU driver| \(Triggered internally", str(error))[0].rstrip(". ")
+
+
+def _cuda_gpu(index: int, free_by_uuid: dict[str, int | None], driver: str) -> Gpu:
+    device = torch.device("cuda", index)
+    name, total, free, dtype, problem, capability = "GPU", 0, 0, torch.float32, "", None
+    try:
+        properties = torch.cuda.get_device_properties(device)
+        name, total, capability = properties.name, properties.total_memory, (properties.major, properties.minor)
+        dtype, problem = training_precision(device), _lacks_kernels(name, capability)
+        if not problem:
+            # Asking torch creates a context on the card, which takes hundreds of megabytes until the process ends.
+            known = free_by_uuid.get(str(properties.uuid))
+            free = known if known is not None else torch.cuda.mem_get_info(device)[0]
+    except _CUDA_ERRORS as error:
+        problem = "" if out_of_memory(error) else _reason(error)  # A full card works, and its memory may return.
+    fix = _fix(problem, driver, capability) if problem else ""
+    return Gpu(str(device), name, total, free, dtype_name(dtype), problem, fix)
+
+
+def _lacks_kernels(name: str, capability: tuple[int, int]) -> str:
+    """Return a reason if torch has no code for an NVIDIA card. Machine code suits one generation, and PTX later ones."""
+    built = [] if torch.version.hip else torch.cuda.get_arch_list()
+    for kind, major, minor in re.findall(r"(sm|compute)_(\d+)(\d)", " ".join(built)):
+        if (int(major), int(minor)) <= capability and (kind == "compute" or int(major) == capability[0]):
+            return ""
+    if not built:
+        return ""
+    return (
+        f"the {name} has compute capability {capability[0]}.{capability[1]}, but torch {torch.__version__} has kernels "
+        f"only for {', '.join(built)}"
+    )
+
+
+def _fix(problem: str, driver: str, capability: tuple[int, int] | None) -> str:
+    if torch.version.hip:
+        return "check that rocminfo lists the card and that this user may open /dev/kfd, and use a ROCm build for it"
+    if any(words in problem for words in ("too old", "kernel image", "has kernels only", "forward compatibility")):
+        return matching_build(torch.__version__, driver, capability)
+    return "check that nvidia-smi lists the card and that CUDA_VISIBLE_DEVICES is right, or restart the machine"
+
+
+def suitable_gpus(least_free: int = LEAST_FREE) -> list[int]:
+    """Return the indices of the CUDA or ROCm cards that torch can use and that have ``least_free`` bytes free.
+
+    The card with the most free memory comes first. Differences below a gigabyte are ignored.
+    """
+    return _ranked(describe_devices(), least_free)
+
+
+def _ranked(devices: Devices, least_free: int) -> list[int]:
+    cards = dict(enumerate(gpu for gpu in devices.gpus if gpu.device != "mps"))
+    usable = [index for index, gpu in cards.items() if not gpu.problem and gpu.free >= least_free]
+    return sorted(usable, key=lambda index: -round(cards[index].free / 2**30))
+
+
+def _fails(device: torch.device) -> str:
+    """Return why a GPU cannot compute, or an empty string if it can."""
+    try:
+        if torch.ones(2, device=device).sum().item() == 2:
+            return ""
+    except _CUDA_ERRORS as error:
+        # A full GPU still counts as usable. The shortage is reported where the memory is needed.
+        return "" if out_of_memory(error) else _reason(error)
+    return "it returned a wrong result for a test sum"
+
+
+def _first_working(devices: Devices, names: list[str]) -> tuple[torch.device | None, str]:
+    """Return the first of the named GPUs that computes, or else None and the reason with its fix, if there is one."""
+    why = f"{devices.problem}; {devices.fix}" if devices.problem else ""
+    for gpu in (gpu for name in names for gpu in devices.gpus if gpu.device == name):
+        device = torch.device(gpu.device)
+        problem = gpu.problem or _fails(device)
+        if not problem:
+            return device, ""
+        fix = "update macOS" if device.type == "mps" else gpu.fix or _fix(problem, devices.driver, None)
+        why = f"{problem}; {fix}"
+    return None, why
+
+
+@functools.cache
+def _best_gpu() -> tuple[torch.device | None, str]:
+    """Return the choice of ``auto``. It is cached, so that everything in one process uses the same card."""
+    devices = describe_devices()
+    return _first_working(devices, [*(f"cuda:{index}" for index in _ranked(devices, 0)), "mps"])
+
+
+def unusable_gpu() -> str:
+    """Return why torch cannot use the machine's GPU, with the fix. The result is empty if one works or there is none."""
+    return _best_gpu()[1]
+
+
+def forget_devices() -> None:
+    """Make the next choice look at the machine again."""
+    _initialise.cache_clear()
+    _best_gpu.cache_clear()
+
+
+unusable_gpu.cache_clear = forget_devices  # type: ignore[attr-defined]
+
+
+def choose_device(name: str, *, had_gpu: bool = False) -> torch.device:
+    """Return the named device.
+
+    Args:
+        name: ``cpu``, ``mps``, ``cuda:N``, ``cuda`` for the card with the most free memory, or ``auto``, which is the
+            first that works of ``cuda``, ``mps`` and ``cpu``.
+        had_gpu: Whether this node has trained on a GPU, so that ``auto`` must not fall back to the CPU.
+
+    Raises:
+        ResourceError: The device is absent or unusable.
+    """
+    if name == "auto":
+        best, why = _best_gpu()
+        if best is None and had_gpu:
+            raise ResourceError(
+                f"this node has lost the GPU that it trained on: {why or 'torch finds none; check the driver'}; "
+                "to train without a GPU, use --device cpu"
+            )
+        return best or torch.device("cpu")
+    try:
+        device = torch.device(name)
+    except RuntimeError:
+        raise ResourceError(f"device {name!r} is unknown; use {NAMES}") from None
+    if device.type == "cpu":
+        return device
+    if device.type not in ("cuda", "mps"):
+        raise ResourceError(f"device {name!r} is not supported; use {NAMES}")
+    if device.index is not None and device.type == "cuda" and device.index < _initialise()[0] and not _fails(device):
+        return device  # The other cards are left alone.
+    devices = describe_devices()
+    found, why = _best_gpu() if name == "cuda" else _first_working(devices, [name.replace("mps:0", "mps")])
+    if found is not None and found.type == device.type:
+        return found
+    if why:
+        raise ResourceError(f"device {name!r} cannot be used: {why}; or use --device auto or cpu")
+    count = sum(gpu.device.startswith(device.type) and not gpu.problem for gpu in devices.gpus)
+    lacks_build = device.type == "cuda" and not (torch.version.cuda or torch.version.hip)
+    raise ResourceError(
+        f"device {name!r} was asked for, but this machine has {count} usable {device.type.upper()} devices (torch "
+        f"{devices.torch}, built for {devices.build}); use --device auto or cpu"
+        + (", or install a CUDA or ROCm build of torch" if lacks_build else "")
+    )

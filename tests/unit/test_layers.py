@@ -27,6 +27,7 @@ ORDER = {
     ],
     "node": [
         "models",
+        "sizing",
         "data",
         "training",
         "islands",

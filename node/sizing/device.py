@@ -1,0 +1,220 @@
+"""The device memory that training needs, and the settings under which it fits a given device.
+
+The weights, gradients and optimizer state are counted exactly. The activations follow the built-in transformer, and
+are an estimate for other architectures.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import astuple, dataclass, replace
+from typing import Literal
+
+from atoll.protocol.base.errors import ResourceError
+
+from .shape import ModelShape
+
+Precision = Literal["float32", "bfloat16", "float16"]
+
+RUNTIME = 600 << 20
+"""The bytes assumed for a GPU's context, its kernels and the libraries' workspaces."""
+FRAGMENTATION = 0.1
+"""The share of the short-lived tensors that the allocator is assumed to waste."""
+LOGITS_AT_ONCE = 1 << 26
+"""The most logits that a chunked loss computes at a time."""
+MUON_AT_ONCE = 1 << 25
+"""The most elements that Muon orthogonalises at a time, unless one matrix is larger."""
+NF4_BYTES = 0.516
+"""The bytes per parameter of NF4 with double quantization (arXiv:2305.14314)."""
+ENCODING_TEMPORARIES = 200 << 20
+"""The bytes of the temporaries of the most demanding codec."""
+
+
+class DoesNotFit(ResourceError):
+    """The model needs more memory than the device has free, even with the most frugal settings."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The choices that determine how much device memory a model takes."""
+
+    micro_batch: int = 1
+    """The number of sequences in a forward pass on one device."""
+    checkpointing: bool = False
+    """Whether each block's activations are recomputed in the backward pass (arXiv:1604.06174)."""
+    optimizer: str = "muon"
+    """The manifest's ``inner.optimizer``."""
+    optimizer_bits: Literal[8, 32] = 32
+    """The size of the optimizer state of the weight matrices. ``adamw8bit`` always has 8 bits."""
+    precision: Precision = "bfloat16"
+    shards: int = 1
+    """The number of devices across which FSDP divides the weights, gradients and optimizer state."""
+    encoding_vectors: int = 0
+    """The vectors for encoding on the device: 0 if the host encodes, 2 with a residual, and otherwise 1."""
+    snapshot_share: float = 0.0
+    """The share of the weights in the snapshots of overlapping rounds. It counts only if the device encodes."""
+    chunked_loss: bool = True
+    """Whether at most :data:`LOGITS_AT_ONCE` logits exist at a time."""
+    runtime: int = RUNTIME
+    """The bytes that the device's libraries take. Use 0 for a CPU."""
+
+    def __str__(self) -> str:
+        parts = [self.precision, f"micro-batch {self.micro_batch}"]
+        parts += ["activation checkpointing"] * self.checkpointing
+        parts += ["8-bit optimizer state"] * (self.optimizer_bits == 8 or self.optimizer == "adamw8bit")
+        return ", ".join(parts)
+
+
+@dataclass(frozen=True)
+class DeviceMemory:
+    """The peak bytes on one device, by purpose."""
+
+    weights: int
+    frozen: int
+    gradients: int
+    optimizer: int
+    encoding: int
+    activations: int
+    """The tensors that are kept for the backward pass, including half-precision copies of the weights."""
+    temporaries: int
+    """The logits, the layers that FSDP gathers, and what the optimizer needs beyond the freed activations."""
+    overhead: int
+    """The libraries' own memory and the allocator's waste."""
+
+    @property
+    def state(self) -> int:
+        """The part that does not depend on the micro-batch and is no estimate."""
+        return self.weights + self.frozen + self.gradients + self.optimizer + self.encoding
+
+    @property
+    def total(self) -> int:
+        return sum(astuple(self))
+
+    def __str__(self) -> str:
+        parts = {
+            "weights": self.weights + self.frozen,
+            "gradients": self.gradients,
+            "optimizer": self.optimizer,
+            "encoding": self.encoding,
+            "activations": self.activations,
+            "other": self.temporaries + self.overhead,
+        }
+        return f"{_size(self.total)} ({', '.join(f'{name} {_size(n)}' for name, n in parts.items() if n)})"
+
+
+@dataclass(frozen=True)
+class Fit:
+    """The result of :func:`fit`. If nothing fits, it holds the most frugal settings."""
+
+    settings: Settings
+    memory: DeviceMemory
+    capacity: int
+
+    @property
+    def fits(self) -> bool:
+        return self.memory.total <= self.capacity
+
+    def error(self, device: str = "the device") -> DoesNotFit:
+        """Return the one-line error, with the numbers, for a model that does not fit ``device``."""
+        each = f" on each of {self.settings.shards} devices" if self.settings.shards > 1 else ""
+        return DoesNotFit(
+            f"the model does not fit into the memory of {device}, which has {_size(self.capacity)} free: with "
+            f"{self.settings} it needs about {self.memory}{each}; stop other programs that use the device, use a "
+            "larger one or more GPUs, or join a run with a smaller model, a shorter context or LoRA"
+        )
+
+    def __str__(self) -> str:
+        return f"{self.settings}: about {_size(self.memory.total)} of {_size(self.capacity)} free"
+
+
+def device_memory(shape: ModelShape, settings: Settings) -> DeviceMemory:
+    """Return the peak memory of one device during training."""
+    element = 4 if settings.precision == "float32" else 2
+    tables = 0 if shape.frozen else shape.embeddings
+    matrices = shape.trained - tables
+    is_small = settings.optimizer_bits == 8 or settings.optimizer == "adamw8bit"
+    moments = 1 if settings.optimizer == "muon" else 2
+    optimizer = 8 * tables + moments * (1.016 if is_small else 4) * matrices  # 8-bit state has a scale per 256 values.
+    encoding = 0.0
+    if settings.encoding_vectors:
+        vectors = settings.encoding_vectors + settings.snapshot_share
+        encoding = 4 * vectors * shape.trained / settings.shards + min(50 * shape.trained, ENCODING_TEMPORARIES)
+    activations = activation_bytes(shape, settings)
+    logits = settings.micro_batch * shape.context * shape.vocab
+    # The logits exist in float32 as log-probabilities, as their gradient and as the gradient of the logits.
+    temporaries = 12 * (min(logits, LOGITS_AT_ONCE) if settings.chunked_loss else logits)
+    temporaries += 4 * shape.vocab * shape.width * (not shape.frozen)  # The head's gradient before it is accumulated.
+    if settings.shards > 1:
+        # FSDP holds the embeddings, the current block and the next one in full, with their gradients.
+        gathered = shape.embeddings + 2 * (shape.total - shape.embeddings) // shape.layers
+        temporaries += gathered * (element if shape.frozen else element + 4)
+    if settings.optimizer == "muon":
+        largest = 0 if shape.frozen else shape.width * shape.ffn
+        temporaries = max(temporaries, 20 * min(max(MUON_AT_ONCE, largest), matrices) - activations)
+    return DeviceMemory(
+        weights=4 * shape.trained // settings.shards,
+        frozen=_frozen_bytes(shape, element, settings.shards),
+        gradients=4 * shape.trained // settings.shards,
+        optimizer=int(optimizer / settings.shards),
+        encoding=int(encoding),
+        activations=activations,
+        temporaries=temporaries,
+        overhead=settings.runtime + int(FRAGMENTATION * (activations + temporaries)),
+    )
+
+
+def activation_bytes(shape: ModelShape, settings: Settings) -> int:
+    """Return the bytes that a forward pass keeps for the backward pass, without the logits."""
+    element = 4 if settings.precision == "float32" else 2
+    tokens = settings.micro_batch * shape.context
+    # Two norms keep two float32 vectors each. Attention and the linear layers keep eight of the width, and SwiGLU four.
+    block = tokens * (16 * shape.width + element * (8 * shape.width + 4 * shape.ffn))
+    head = tokens * (8 + element) * shape.width
+    if element == 2 and settings.shards == 1:  # Autocast keeps a half-precision copy of each float32 matrix.
+        copied = shape.total if shape.frozen_dtype == "float32" else shape.trained
+        is_head_copied = copied == shape.total
+        block += 2 * max(copied - shape.embeddings * is_head_copied, 0) // shape.layers
+        head += 2 * shape.vocab * shape.width * is_head_copied
+    if settings.checkpointing:
+        return shape.layers * tokens * 4 * shape.width + block + head
+    return shape.layers * block + head
+
+
+def _frozen_bytes(shape: ModelShape, element: int, shards: int) -> int:
+    if shape.frozen and shape.frozen_dtype == "nf4":  # The embeddings are not quantized, and every device holds it all.
+        return int(NF4_BYTES * (shape.frozen - shape.embeddings)) + element * shape.embeddings
+    return {"float32": 4, "bfloat16": 2}.get(shape.frozen_dtype or "", element) * shape.frozen // shards
+
+
+def fit(shape: ModelShape, capacity: int, wanted: Settings, *, allow_8bit: bool = True) -> Fit:
+    """Return the fastest settings under which training fits into ``capacity`` bytes on each device.
+
+    The micro-batch is halved first. If one sequence does not fit, encoding moves to the host, then activation
+    checkpointing is turned on, and then the optimizer state shrinks to 8 bits. Only the last changes the result beyond
+    rounding. After each of these, the micro-batch is again the largest that fits.
+
+    Args:
+        shape: The model.
+        capacity: The free bytes of one device.
+        wanted: The settings to use if memory is plentiful. Their micro-batch is the largest useful one.
+        allow_8bit: Whether 8-bit optimizer state is available.
+    """
+    for settings in _candidates(wanted, allow_8bit):
+        found = Fit(settings, device_memory(shape, settings), capacity)
+        if found.fits:
+            break
+    return found
+
+
+def _candidates(wanted: Settings, allow_8bit: bool) -> Iterator[Settings]:
+    on_host = replace(wanted, encoding_vectors=0)
+    checkpointed = replace(on_host, checkpointing=True)
+    for settings in (wanted, on_host, checkpointed, *[replace(checkpointed, optimizer_bits=8)] * allow_8bit):
+        yield settings
+        while settings.micro_batch > 1:
+            settings = replace(settings, micro_batch=(settings.micro_batch + 1) // 2)
+            yield settings
+
+
+def _size(count: int) -> str:
+    return f"{count / 1e9:,.1f} GB" if count >= 1e8 else f"{count / 1e6:.1f} MB"

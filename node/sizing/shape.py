@@ -1,0 +1,127 @@
+"""The sizes of a model that determine its memory, from a manifest, a model, a preset or a parameter count."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import HFModelConfig, ModelConfig, read_model_table
+from atoll.node.models.files import MissingFile, folder_of, read_settings
+from atoll.node.models.spec import ModelSpec
+from atoll.protocol.rules.manifest import Manifest
+
+FrozenType = Literal["float32", "bfloat16", "nf4"]
+
+
+@dataclass(frozen=True)
+class ModelShape:
+    """The sizes of a decoder-only transformer."""
+
+    trained: int
+    """The number of trained parameters, which is the length of the flat vector."""
+    layers: int
+    width: int
+    ffn: int
+    """The inner width of the feed-forward network."""
+    vocab: int
+    context: int
+    embeddings: int
+    """The number of parameters in the embedding and the head. They are frozen if any parameter is."""
+    frozen: int = 0
+    """The number of frozen parameters."""
+    frozen_dtype: FrozenType | None = None
+    """How the frozen parameters are held. None means the precision that the device computes in."""
+
+    @property
+    def total(self) -> int:
+        """The number of trained and frozen parameters."""
+        return self.trained + self.frozen
+
+    def with_lora(self, rank: int, frozen_dtype: FrozenType | None = None) -> ModelShape:
+        """Return this model frozen, with adapters on the seven linear layers of each block as Llama has them."""
+        adapters = self.layers * rank * (11 * self.width + 3 * self.ffn)
+        return replace(self, trained=adapters, frozen=self.total, frozen_dtype=frozen_dtype)
+
+    @classmethod
+    def from_preset(cls, name: str, **overrides: Any) -> ModelShape:
+        """Return the shape of a preset, with ``overrides`` of ``[model]`` fields. Raises :class:`ManifestError`."""
+        return cls.from_spec(spec_of(ModelConfig.from_table({"preset": name, **overrides})))
+
+    @classmethod
+    def from_parameters(cls, parameters: int, *, context: int = 2048, vocab: int = 32_000) -> ModelShape:
+        """Return the usual proportions for a parameter count: 12 · width² in a layer, and a layer per 128 of width."""
+        width = max(round((parameters * 128 / 12) ** (1 / 3) / 64), 1) * 64
+        embeddings = min(2 * vocab * width, parameters // 2)
+        layers = max(round((parameters - embeddings) / (12 * width**2)), 1)
+        return cls(parameters, layers, width, 8 * width // 3, vocab, context, embeddings)
+
+    @classmethod
+    def from_hf_config(cls, settings: Mapping[str, Any], context: int) -> ModelShape:
+        """Return the shape for training all of the model that a ``config.json`` describes.
+
+        The parameter count is an estimate that leaves out norms and biases. Missing sizes take the values of GPT-2.
+        """
+        text = settings.get("text_config")
+        values = {**settings, **text} if isinstance(text, dict) else settings
+
+        def size(default: int, *keys: str) -> int:
+            return next((n for n in map(values.get, keys) if type(n) is int and 0 < n < 1 << 31), default)
+
+        width = size(768, "hidden_size", "n_embd", "d_model", "n_embed")
+        layers = size(12, "num_hidden_layers", "n_layer", "num_layers", "n_layers")
+        ffn = size(4 * width, "intermediate_size", "n_inner", "ffn_dim", "ffn_hidden_size")
+        heads = size(12, "num_attention_heads", "n_head", "n_heads")
+        vocab, head = size(50_257, "vocab_size"), size(width // heads, "head_dim")
+        attention = 2 * width * head * (heads + size(heads, "num_key_value_heads"))
+        experts = size(1, "num_local_experts", "num_experts", "n_routed_experts")
+        matrices = 3 if "rms_norm_eps" in values else 2  # Models with RMSNorm have a gated feed-forward network.
+        expert = size(ffn, "moe_intermediate_size")
+        embeddings = vocab * width * (1 if values.get("tie_word_embeddings", True) else 2)
+        parameters = embeddings + layers * (attention + matrices * width * expert * experts)
+        return cls(parameters, layers, width, expert * size(1, "num_experts_per_tok"), vocab, context, embeddings)
+
+    @classmethod
+    def from_spec(cls, spec: ModelSpec) -> ModelShape:
+        """Return the shape with exact parameter counts. A Hugging Face model that is not prepared imports torch."""
+        config, trained = spec.config, spec.parameters
+        frozen = spec.total_parameters - trained
+        tables = sum(tensor.size for tensor in spec.tensors if tensor.name in spec.embeddings)
+        if isinstance(config, ModelConfig):
+            return cls(trained, config.layers, config.width, config.ffn, config.vocab, config.context, tables)
+        if isinstance(config, HFModelConfig):
+            base = _configured(config)
+            tables = base.embeddings if frozen else tables
+            return replace(base, trained=trained, frozen=frozen, embeddings=tables, frozen_dtype=config.base_dtype)
+        return replace(cls.from_parameters(trained, context=1), frozen=frozen, frozen_dtype="float32")
+
+    @classmethod
+    def from_manifest(cls, manifest: Manifest) -> ModelShape:
+        """Return the shape of a run's model. At most the ``config.json`` of a Hugging Face model is downloaded.
+
+        A user's own module has no known proportions, so only its parameter count is meaningful.
+
+        Raises:
+            MissingFile: The frozen model of a LoRA run is not on the Hub, and its configuration was not fetched yet.
+            NetworkError: The Hub cannot be reached.
+        """
+        config, trained = read_model_table(manifest.model), manifest.state.parameters
+        if isinstance(config, ModelConfig):
+            return cls.from_spec(spec_of(config))
+        if not isinstance(config, HFModelConfig):
+            return cls.from_parameters(trained, context=1)
+        try:
+            base = _configured(config)
+        except MissingFile:
+            if config.lora_rank is not None:
+                raise
+            return cls.from_parameters(trained, context=config.context)
+        if config.lora_rank is None:
+            return replace(base, trained=trained, embeddings=min(base.embeddings, trained))
+        return replace(base, trained=trained, frozen=base.trained, frozen_dtype=config.base_dtype)
+
+
+def _configured(config: HFModelConfig) -> ModelShape:
+    settings = read_settings(folder_of(config.pins()["config"]) / "config.json", "the model's config.json")
+    return ModelShape.from_hf_config(settings, config.context)
