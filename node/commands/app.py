@@ -17,6 +17,7 @@ from .lenient import LenientGroup
 from .manifest import manifest_app
 from .node import node
 from .observe import observe
+from .plan import plan
 from .status import status
 from .swarm import swarm
 
@@ -29,6 +30,7 @@ def register(app: typer.Typer) -> None:
     app.command(rich_help_panel="Try it")(swarm)
     app.command(rich_help_panel="Try it")(compare)
     app.command(rich_help_panel="Try it")(generate)
+    app.command(rich_help_panel="Organise a run")(plan)
     app.command(rich_help_panel="Organise a run")(observe)
     app.command(rich_help_panel="Organise a run")(anchor)
     app.command(rich_help_panel="Organise a run")(export)

@@ -32,6 +32,15 @@ if TYPE_CHECKING:
     pass
 
 
+SCALED = "follows the model, --tokens and --peers"
+
+
+class Decay(StrEnum):
+    linear = "linear"
+    cosine = "cosine"
+    wsd = "wsd"
+
+
 class Optimizer(StrEnum):
     muon = "muon"
     adamw = "adamw"
@@ -105,9 +114,9 @@ def new(
             show_default=False,
         ),
     ] = None,
-    batch: Annotated[int | None, typer.Option(help="Sequences in one step of one node.", show_default="4")] = None,
+    batch: Annotated[int | None, typer.Option(help="Sequences in one step of one node.", show_default=SCALED)] = None,
     inner_steps: Annotated[
-        int | None, typer.Option("--inner-steps", "-H", help="Inner steps in a round.", show_default="50")
+        int | None, typer.Option("--inner-steps", "-H", help="Inner steps in a round.", show_default=SCALED)
     ] = None,
     fragments: Annotated[
         int | None,
@@ -166,12 +175,20 @@ def new(
         int | None,
         typer.Option(
             min=1,
-            help="With --tokens: the number of nodes that you expect, so that each takes about H steps a round.",
+            help="The number of nodes that you expect. The batch and the length of a round follow from it.",
             show_default="the quorum",
         ),
     ] = None,
     val_data: ValDataOption = None,
     text_field: TextFieldOption = None,
+    decay: Annotated[
+        Decay | None,
+        typer.Option(
+            help="How the learning rate falls. wsd (warm-up, stable, decay) keeps the peak until the last fifth, so "
+            "that a new run can continue from an earlier checkpoint.",
+            show_default="linear; cosine for the demo",
+        ),
+    ] = None,
 ) -> int:
     """Write a draft manifest with a comment on every field.
 
@@ -191,13 +208,12 @@ def new(
     from atoll.node.organiser.manifest_draft import Tables, draft, new_manifest
     from atoll.node.organiser.manifest_edit import write_manifest
     from atoll.node.organiser.model_choice import ModelChoice
+    from atoll.node.organiser.scaling import is_scaled
     from atoll.node.organiser.unused_settings import unused_settings, warn
     from atoll.protocol.base.errors import UsageError
 
     if tokens is not None and rounds is not None:
         raise UsageError("--tokens and --rounds both set the length of the run; give only one of them")
-    if peers is not None and tokens is None:
-        raise UsageError("--peers only divides a token budget into rounds; give --tokens too, or leave it out")
     if os.path.lexists(output) and not force:
         raise UsageError(f"{output} exists; name another file with -o, or overwrite it with --force")
     interval = _interval(every, is_tokens=by is By.tokens)
@@ -234,6 +250,8 @@ def new(
             codec=codec.value,
             rank=rank,
             rounds=rounds,
+            inner={} if decay is None else {"decay": decay.value},
+            scaled=True,
             digest=False,  # The draft leaves the digest to signing.
         )
     if manifest.data["source"] == "text" and "|" not in absolute(paths)[0]:
@@ -243,7 +261,9 @@ def new(
     warn(unused_settings(manifest))
     if tokens is not None and by is By.steps:
         warn(["--by steps has no effect with --tokens, which starts rounds by tokens"])
-    if peers is not None and interval:
+    if peers is not None and tokens is None and not is_scaled(manifest.model, manifest.state.parameters):
+        warn(["--peers has no effect on this model without --tokens"])
+    elif peers is not None and interval:
         warn(["--peers has no effect with --every, which already sets the tokens in a round"])
     elif peers is not None and peers > manifest.round.max_group:
         warn([f"--peers has no effect above --max-group, which is {manifest.round.max_group}; raise --max-group too"])

@@ -222,8 +222,9 @@ class InnerConfig(Table):
     """The number of sequences (sample units) in one inner step of one peer."""
     warmup: float = Field(default=INNER["warmup"], ge=0, le=0.5)
     """The fraction of the run over which the learning rate rises to its peak."""
-    decay: Literal["cosine", "linear"] = INNER["decay"]
-    """How the learning rate falls from its peak to ``final_lr``."""
+    decay: Literal["cosine", "linear", "wsd"] = INNER["decay"]
+    """How the learning rate falls from its peak to ``final_lr``. ``wsd`` keeps the peak until the last fifth of the
+    run, so that a new run can continue from any earlier checkpoint."""
     final_lr: float = Field(default=INNER["final_lr"], ge=0, le=1)
     """The learning rate at the end of the run, as a fraction of the peak."""
     grad_clip: float = Field(default=1.0, ge=0)

@@ -13,12 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.data.pinning import Paths, data_table, join_paths
+from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import (
     to_toml,
 )
 from atoll.node.models.files import looking_in
 from atoll.node.models.module_config import require_known_model
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
+from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ManifestError, VersionError
 from atoll.protocol.rules.manifest import (
     Manifest,
@@ -48,6 +50,7 @@ from .manifest_defaults import (
 )
 from .manifest_verify import anew, data_here, verify
 from .model_pins import MODEL_PINS, inner_defaults
+from .scaling import scaled_settings
 from .unused_settings import unused_settings, warn
 
 __all__ = [
@@ -108,6 +111,7 @@ def new_manifest(
     model: Mapping[str, Any] | None = None,
     inner: Mapping[str, Any] | None = None,
     digest: bool = True,
+    scaled: bool = False,
     **sections: Mapping[str, Any],
 ) -> Manifest:
     """Return a complete, unsigned manifest, with defaults for whatever is not given.
@@ -126,6 +130,7 @@ def new_manifest(
         inner: Further fields of ``[inner]``.
         digest: Whether to compute ``state.theta0``. Pass False only if the result is just written with
             :func:`draft`.
+        scaled: Whether the defaults follow the model's size, ``tokens`` and ``peers`` (see :mod:`.scaling`).
         sections: Further fields of ``round``, ``outer``, ``state``, ``budget`` and ``access``.
 
     Raises:
@@ -158,7 +163,13 @@ def new_manifest(
     }
     for key, values in sections.items():
         raw[key] = {**raw.get(key, {}), **values}
-    manifest = Manifest.from_dict(complete(raw, digest=digest))
+    manifest = Manifest.from_dict(complete(raw, digest=digest and not scaled))
+    if scaled:
+        shape = ModelShape.from_spec(spec_of(Tables.of(full := manifest.model_dump()).model))
+        for key, values in scaled_settings(shape, full, raw, tokens, peers or manifest.round.quorum).items():
+            raw[key] = {**values, **raw.get(key, {})}
+        raw |= {"model": full["model"], "data": full["data"]}  # They are pinned now, which can take long.
+        manifest = Manifest.from_dict(complete(raw, digest=digest))
     return manifest if tokens is None else with_token_budget(manifest, tokens, peers or manifest.round.quorum)
 
 

@@ -23,6 +23,9 @@ from .device import precision
 if TYPE_CHECKING:
     from .optim8bit import AdamW8bit
 
+WSD_DECAY = 0.2
+"""The share of the run over which the warmup-stable-decay schedule falls (arXiv:2405.18392)."""
+
 
 def rate(config: InnerConfig, progress: float) -> float:
     """Return the learning-rate factor at ``progress`` (0 to 1): a linear warmup, then a decay to ``final_lr``."""
@@ -31,7 +34,9 @@ def rate(config: InnerConfig, progress: float) -> float:
         # The factor is never zero, so that the first step of the run has an effect.
         return max(progress / config.warmup, 0.01)
     done = (progress - config.warmup) / (1.0 - config.warmup)
-    shape = 1.0 - done if config.decay == "linear" else 0.5 * (1.0 + math.cos(math.pi * done))
+    if config.decay == "wsd":
+        done = max(1.0 - (1.0 - progress) / WSD_DECAY, 0.0)
+    shape = 0.5 * (1.0 + math.cos(math.pi * done)) if config.decay == "cosine" else 1.0 - done
     return config.final_lr + (1.0 - config.final_lr) * shape
 
 

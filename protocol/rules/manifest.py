@@ -326,7 +326,7 @@ class Manifest(Section):
             inner: The ``[inner]`` table.
             **sections: Values for the typed tables, such as ``round`` and ``outer``.
         """
-        raw: dict[str, Any] = {"protocol": lowest_version(sections), "name": name}
+        raw: dict[str, Any] = {"protocol": lowest_version({**sections, "inner": inner}), "name": name}
         raw |= {"model": model or {}, "data": data or {}, "inner": inner or {}}
         for section, values in cls.SUGGESTED.items():
             raw[section] = {**values, **sections.pop(section, {})}

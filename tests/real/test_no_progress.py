@@ -16,16 +16,17 @@ from .harness import LEAVE, MODEL, OWNER, SILENCE, START, STEPS, Process, Swarm,
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
 
 
-def diverging(folder, rounds, **inner):
+def diverging(folder, rounds, steps, **inner):
     return new_manifest(
         "diverging", data=text_folder(folder / "text"), model=MODEL, inner={"batch": 2, "lr": 10.0, **inner},
-        round={"inner_steps": 10 * STEPS, "silence": SILENCE, "quorum": 1}, budget={"rounds": rounds},
+        round={"inner_steps": steps, "silence": SILENCE, "quorum": 1}, budget={"rounds": rounds},
+        outer={"lr": 10.0},
     ).sign(OWNER)  # fmt: skip
 
 
 def test_a_run_that_ends_with_a_loss_above_guessing_is_no_success(tmp_path):
     with place(tmp_path) as here:
-        node = Swarm(here, diverging(tmp_path, 3, adamw_lr=1.0)).start("a")
+        node = Swarm(here, diverging(tmp_path, 8, 10, adamw_lr=1.0, final_lr=1.0, weight_decay=0.01)).start("a")
         assert node.ended(START + LEAVE) == 3
         assert node.last("diverged")["kind"] == "loss"
         assert "lower learning rates" in node.last("exit")["reason"]
@@ -33,7 +34,7 @@ def test_a_run_that_ends_with_a_loss_above_guessing_is_no_success(tmp_path):
 
 def test_gradients_that_are_not_finite_fail_the_health_check_and_show_in_the_status(tmp_path, monkeypatch):
     with place(tmp_path) as here:
-        swarm = Swarm(here, diverging(tmp_path, 1000, weight_decay=1.0))
+        swarm = Swarm(here, diverging(tmp_path, 1000, 10 * STEPS, weight_decay=1.0))
         node = swarm.start("جزيرة")
         node.wait_for("diverged", kind="not_finite")
         assert check_health(node.state, 300, as_json=True) == 1

@@ -34,6 +34,7 @@ ORDER = {
         "monitor",
         "runtime",
         "organiser",
+        "planning",
         "swarm",
         "compare",
         "commands",

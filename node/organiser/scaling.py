@@ -1,0 +1,116 @@
+"""Derives the training settings of a new run from its model size, token budget and number of peers.
+
+docs/planning.md lists the rules with their sources, and says at which sizes they have been checked.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from atoll.node.models.presets import INNER
+from atoll.node.sizing.shape import ModelShape
+
+TOKENS_PER_PARAMETER = 20
+"""The compute-optimal token budget (arXiv:2203.15556). It stands in for a budget that is not given."""
+SMALL = 2_000_000
+"""The number of parameters below which call overhead, not arithmetic, decides the time of an optimizer step."""
+MUON_TOKENS_PER_WIDTH = 32
+"""The smallest step with Muon, in tokens per unit of the model's width.
+
+Orthogonalisation costs about 25 × width operations per parameter and a token costs 6, so Muon takes 12 % of the step.
+"""
+MIN_STEPS = 200
+"""A budget is never cut into fewer steps than this just to save optimizer time."""
+USEFUL_STEPS = 4000
+"""The Step Law was fitted to billions of tokens. With millions, smaller batches that give this many steps do better."""
+ROUNDS = 200
+MIN_INNER_STEPS, MAX_INNER_STEPS = 10, 100
+"""The inner steps are chosen to give :data:`ROUNDS` rounds, within these limits."""
+ADAMW_PER_MUON = 0.5
+"""The highest rate of the embeddings, norms and head relative to Muon's."""
+MAX_BATCH = 1 << 16
+WARMUP_STEPS, MIN_WARMUP, MAX_WARMUP = 40, 0.02, 0.2
+
+
+def batch_size(shape: ModelShape, tokens: int, peers: int, optimizer: str) -> int:
+    """Return the sequences in one step of one peer.
+
+    All peers together take the batch of the Step Law (arXiv:2503.04715), which depends only on the token budget.
+    """
+    each = min(0.58 * tokens**0.571, tokens / USEFUL_STEPS) / peers
+    sequences = round(each / shape.context)
+    if optimizer == "muon" and shape.trained > SMALL:
+        least = min(MUON_TOKENS_PER_WIDTH * shape.width, tokens // (MIN_STEPS * peers))
+        sequences = max(sequences, math.ceil(least / shape.context))
+    return min(max(sequences, 1), MAX_BATCH)
+
+
+def inner_steps(steps: float) -> int:
+    """Return the inner steps of a round, for a run in which each peer takes ``steps`` steps."""
+    return min(max(round(steps / ROUNDS), MIN_INNER_STEPS), MAX_INNER_STEPS)
+
+
+def learning_rates(shape: ModelShape, tokens: float, steps: float, optimizer: str) -> dict[str, float]:
+    """Return the peak rates for pre-training on ``tokens`` tokens in ``steps`` steps per peer."""
+    adamw = 0.3118 * (6 * shape.trained * tokens) ** -0.125  # arXiv:2401.02954
+    # Muon's updates have a fixed spectral norm, so its rate depends on their number and not on the model's size.
+    muon = min(0.6 / math.sqrt(steps), INNER["lr"])
+    if optimizer != "muon":
+        return {"adamw_lr": _rounded(min(adamw, INNER["adamw_lr"]))}
+    return {"lr": _rounded(muon), "adamw_lr": _rounded(min(adamw, ADAMW_PER_MUON * muon))}
+
+
+def outer_rate(peers: int) -> float:
+    """Return the outer learning rate, which grows with the peers but not with the model (arXiv:2503.09799)."""
+    return round(0.7 + 0.1 * min(max(math.log2(peers / 4), 0), 2), 2)
+
+
+def is_pretraining(model: Mapping[str, Any]) -> bool:
+    """Return whether a ``[model]`` table starts from random weights."""
+    return "init_from" not in model and ("source" not in model or bool(model.get("from_scratch")))
+
+
+def is_scaled(model: Mapping[str, Any], parameters: int) -> bool:
+    """Return whether the defaults for a ``[model]`` table are scaled even without a token budget.
+
+    The demo's settings were tuned directly, and fine-tuning has no budget that follows from the model's size.
+    """
+    return is_pretraining(model) and parameters > SMALL
+
+
+def scaled_settings(
+    shape: ModelShape, manifest: Mapping[str, Any], given: Mapping[str, Any], tokens: int | None, peers: int
+) -> dict[str, dict[str, Any]]:
+    """Return the recommended fields of ``[inner]``, ``[round]`` and ``[outer]``. They may repeat given fields.
+
+    Args:
+        shape: The model.
+        manifest: The tables of the manifest with its unscaled defaults.
+        given: The tables with only the fields that the author has set.
+        tokens: The token budget, or None if the number of rounds sets the length of the run.
+        peers: The number of nodes that are expected.
+    """
+    model, optimizer = manifest["model"], manifest["inner"]["optimizer"]
+    if tokens is None and not is_scaled(model, shape.trained):
+        return {}
+    batch, steps_per_round = manifest["inner"]["batch"], manifest["round"]["inner_steps"]
+    budget, chosen = tokens or TOKENS_PER_PARAMETER * shape.trained, given["round"].keys()
+    # These settings are only valid for some lengths of a round, so that length must stay what their author assumed.
+    if "batch" not in given["inner"] and "every" not in chosen:
+        batch = batch_size(shape, budget, peers, optimizer)
+    step_tokens = batch * shape.context * peers
+    if not chosen & {"inner_steps", "every", "overlap", "fragments"}:
+        steps_per_round = inner_steps(budget / step_tokens)
+    steps = max(tokens / step_tokens, 1) if tokens else manifest["budget"]["rounds"] * steps_per_round
+    inner = {"batch": batch, "warmup": _rounded(min(max(WARMUP_STEPS / steps, MIN_WARMUP), MAX_WARMUP))}
+    inner |= {"decay": "linear", "final_lr": 0.0}  # arXiv:2502.15938
+    if is_pretraining(model):
+        inner |= learning_rates(shape, steps * step_tokens, steps, optimizer)
+    outer = {} if manifest["codec"]["name"] == "sparse" else {"lr": outer_rate(peers)}
+    return {"inner": inner, "round": {"inner_steps": steps_per_round}, "outer": outer}
+
+
+def _rounded(value: float) -> float:
+    return float(f"{value:.3g}")

@@ -1,0 +1,174 @@
+"""The machines of a plan: known GPUs, and the file that describes unequal machines."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from atoll.node.sizing.device import Precision
+from atoll.protocol.base.errors import ManifestError, UsageError, why_unreadable
+from atoll.protocol.rules.manifest_file import read_toml
+
+from .units import read_bytes, read_rate
+
+MAX_NODES = 1_000_000
+MAX_GPUS = 1_000_000
+MAX_KINDS = 256
+MAX_FILE = 1 << 17
+
+
+@dataclass(frozen=True)
+class Gpu:
+    """A device with its maker's figures."""
+
+    name: str
+    gigabytes: float
+    """The memory in units of 2³⁰ bytes."""
+    tflops: float
+    """The peak dense TFLOP/s in ``precision`` with float32 accumulation."""
+    precision: Precision = "bfloat16"
+
+
+GPUS = {
+    gpu.name: gpu
+    for gpu in (
+        Gpu("cpu", 16, 0.2, "float32"),  # This stands for a few cores; measure yours and pass --step-time.
+        Gpu("t4", 15, 65, "float16"),
+        Gpu("v100", 16, 125, "float16"),
+        Gpu("rtx2080ti", 11, 54, "float16"),
+        Gpu("rtx3060", 12, 25.5),
+        Gpu("rtx3070", 8, 41),
+        Gpu("rtx3080", 10, 60),
+        Gpu("rtx3090", 24, 71),
+        Gpu("rtx4060ti", 16, 44),
+        Gpu("rtx4070", 12, 58),
+        Gpu("rtx4080", 16, 97),
+        Gpu("rtx4090", 24, 165),
+        Gpu("rtx5090", 32, 209),
+        Gpu("a10", 22.5, 125),
+        Gpu("l4", 22.5, 121),
+        Gpu("l40s", 45, 362),
+        Gpu("a6000", 48, 155),
+        Gpu("a100-40gb", 40, 312),
+        Gpu("a100", 80, 312),
+        Gpu("a800", 80, 312),
+        Gpu("h100", 80, 989),
+        Gpu("h200", 140, 989),
+        Gpu("b200", 179, 2250),
+        Gpu("mi300x", 192, 1307),
+    )
+}
+DEFAULT_GPU = "rtx3090"
+FIELDS = ("count", "gpu", "gpus", "up", "down", "ram", "gpu_memory", "tflops")
+
+
+@dataclass(frozen=True)
+class Machine:
+    """A number of equal nodes."""
+
+    count: int
+    gpu: Gpu
+    gpus: int
+    """The GPUs of each node."""
+    up: float
+    """The upload rate in bytes per second."""
+    down: float
+    ram: int | None = None
+    """The host memory in bytes, or None if it is assumed to suffice."""
+
+
+def find_gpu(name: str, field: str) -> Gpu:
+    """Return the GPU that ``name`` spells, such as ``RTX 3090``. Raises :class:`UsageError` with the nearest names."""
+    known = {_plain(key): gpu for key, gpu in GPUS.items()}
+    key = _plain(name[:64])
+    for spelling in (key, f"rtx{key}", key.removesuffix("80gb")):
+        if spelling in known:
+            return known[spelling]
+    near = [known[match].name for match in difflib.get_close_matches(key, known, 3, 0.5)]
+    hint = f"the nearest are {', '.join(near)}" if near else f"the known ones are {', '.join(GPUS)}"
+    raise UsageError(f"{field}: there is no GPU {name[:40]!r}; {hint}. For another, give its TFLOP/s and its memory")
+
+
+def _plain(name: str) -> str:
+    return re.sub(r"nvidia|geforce|tesla|amd|instinct|[\W_]", "", name.lower())
+
+
+def make_machine(values: Mapping[str, Any], names: Mapping[str, str]) -> Machine:
+    """Validate the :data:`FIELDS` of one kind of machine.
+
+    Args:
+        values: The fields as the user wrote them.
+        names: What to call each field in an error.
+
+    Raises:
+        UsageError: A field is missing or invalid.
+    """
+
+    def whole(key: str, most: int) -> int:
+        value = values.get(key, 1)
+        if type(value) is not int or not 1 <= value <= most:
+            nearest = most if type(value) is int and value > most else 1
+            raise UsageError(
+                f"{names[key]}: expected a whole number from 1 to {most:,}, found {str(value)[:40]}; the nearest is "
+                f"{nearest}"
+            )
+        return value
+
+    count, gpus = whole("count", MAX_NODES), whole("gpus", MAX_GPUS)
+    gpu = find_gpu(str(values.get("gpu", DEFAULT_GPU)), names["gpu"])
+    if "up" not in values:
+        raise UsageError(f"{names['up']}: missing; give each node's upload rate, such as 20Mbit or 1Gbit")
+    up = read_rate(str(values["up"]), names["up"])
+    down = read_rate(str(values["down"]), names["down"]) if "down" in values else up
+    if "tflops" in values:
+        tflops = values["tflops"]
+        if type(tflops) not in (int, float) or not 0.001 <= tflops <= 1e6:
+            raise UsageError(f"{names['tflops']}: expected a number from 0.001 to 1000000, found {str(tflops)[:40]}")
+        gpu = replace(gpu, name=gpu.name if "gpu" in values else "custom GPU", tflops=float(tflops))
+    ram = read_bytes(str(values["ram"]), names["ram"]) if "ram" in values else None
+    if "gpu_memory" in values:
+        gpu = replace(gpu, gigabytes=read_bytes(str(values["gpu_memory"]), names["gpu_memory"]) / 2**30)
+    elif gpu.name == "cpu" and ram is not None:
+        gpu = replace(gpu, gigabytes=ram / 2**30)
+    return Machine(count, gpu, gpus, up, down, ram)
+
+
+def read_machines(path: Path, defaults: Mapping[str, Any]) -> list[Machine]:
+    """Read a TOML file with one ``[[machine]]`` table for each kind of machine.
+
+    Args:
+        path: The file.
+        defaults: The values of the fields that a table leaves out.
+
+    Raises:
+        UsageError: The file is unreadable or invalid.
+    """
+    example = 'each kind of machine is a table such as [[machine]] with count = 4, gpu = "rtx3090" and up = "20Mbit"'
+    try:
+        with path.open("rb") as file:
+            data = file.read(MAX_FILE + 1)
+        if len(data) > MAX_FILE:
+            raise UsageError(f"--machines: {path} is larger than {MAX_FILE:,} bytes; {example}")
+        raw = read_toml(data)
+    except OSError as error:
+        raise UsageError(f"--machines: {why_unreadable(path, error)}") from None
+    except ManifestError as error:
+        raise UsageError(f"--machines: {path}: {error}; {example}") from None
+    tables = raw.get("machine")
+    if raw.keys() != {"machine"} or not isinstance(tables, list) or not 0 < len(tables) <= MAX_KINDS:
+        raise UsageError(f"--machines: {path} must hold 1 to {MAX_KINDS} kinds of machine and nothing else; {example}")
+    machines = []
+    for number, table in enumerate(tables, 1):
+        where = f"{path}, machine {number}"
+        if not isinstance(table, dict):
+            raise UsageError(f"{where}: expected a table; {example}")
+        if unknown := sorted(table.keys() - FIELDS):
+            raise UsageError(f"{where}: there is no field {unknown[0][:40]!r}; the fields are {', '.join(FIELDS)}")
+        machines.append(make_machine({**defaults, **table}, {key: f"{where}: {key}" for key in FIELDS}))
+    if sum(machine.count for machine in machines) > MAX_NODES:
+        raise UsageError(f"--machines: {path} describes more than {MAX_NODES:,} nodes")
+    return machines

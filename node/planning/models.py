@@ -1,0 +1,65 @@
+"""Finds the shape of the model that a plan is for, without downloading its weights."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from atoll.node.models.files import read_settings
+from atoll.node.models.hub import hub_errors
+from atoll.node.models.presets import PRESETS
+from atoll.node.sizing.shape import FrozenType, ModelShape
+from atoll.protocol.base.errors import UsageError
+
+DEFAULT_CONTEXT = 1024
+"""The context that ``atoll manifest new`` gives a Hugging Face model, unless the model allows less."""
+PARAMETERS = (10_000, 2**40)
+
+
+def shape_of(
+    *, preset: str | None, model: str | None, parameters: int | None, context: int | None, lora: int | None,
+    base_dtype: FrozenType | None,
+) -> ModelShape:  # fmt: skip
+    """Return the shape for the model options of ``atoll plan``. One of the first three must be given.
+
+    Raises:
+        UsageError: An option is invalid.
+        ConfigError: The model's configuration is missing or unreadable.
+        NetworkError: The Hub cannot be reached.
+    """
+    if context is not None and not 8 <= context <= 1 << 20:
+        raise UsageError(f"--context: expected 8 to {1 << 20:,} tokens; the nearest is {min(max(context, 8), 1 << 20)}")
+    if base_dtype is not None and lora is None:
+        raise UsageError("--base-dtype sets how frozen weights are held, so it needs --lora RANK")
+    if preset is not None:
+        if preset not in PRESETS:
+            raise UsageError(
+                f"--preset: there is no {preset[:40]!r}; the presets are {', '.join(PRESETS)}, and --parameters takes "
+                "any size"
+            )
+        if lora is not None:
+            raise UsageError("--lora adapts trained weights; give --model or --parameters instead of --preset")
+        return ModelShape.from_preset(preset, **({"context": context} if context else {}))
+    if model is not None:
+        settings = read_settings(_config_file(model), f"the config.json of {model}")
+        limits = (settings.get(key) for key in ("max_position_embeddings", "n_positions"))
+        longest = next((limit for limit in limits if type(limit) is int and limit >= 8), DEFAULT_CONTEXT)
+        shape = ModelShape.from_hf_config(settings, context or min(DEFAULT_CONTEXT, longest))
+    else:
+        assert parameters is not None
+        if not PARAMETERS[0] <= parameters <= PARAMETERS[1]:
+            nearest = min(max(parameters, PARAMETERS[0]), PARAMETERS[1])
+            raise UsageError(f"--parameters: expected 10k to 1T, found {parameters:,}; the nearest is {nearest:,}")
+        shape = ModelShape.from_parameters(parameters, **({"context": context} if context else {}))
+    return shape if lora is None else shape.with_lora(lora, base_dtype)
+
+
+def _config_file(model: str) -> Path:
+    folder = Path(os.path.expanduser(model))
+    if os.path.isdir(folder):
+        return folder / "config.json"
+    from huggingface_hub import hf_hub_download, try_to_load_from_cache
+
+    with hub_errors(model):
+        cached = try_to_load_from_cache(model, "config.json")
+        return Path(cached if isinstance(cached, str) else hf_hub_download(model, "config.json"))

@@ -1,0 +1,263 @@
+"""Predicts the memory, speed and duration of a run with given settings. docs/planning.md explains the model."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from functools import lru_cache
+
+from atoll.node.sizing import host
+from atoll.node.sizing.device import RUNTIME, Fit, fit
+from atoll.node.sizing.device import Settings as DeviceSettings
+from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.rules.manifest import rounds_in_flight
+
+from .machines import Machine
+from .network import LINK_OVERHEAD, Round, join_seconds, predict_round
+
+MFU = 0.35
+"""The assumed share of a GPU's peak speed that training reaches."""
+MUON_OPERATIONS = 25
+"""The operations of Muon's orthogonalisation, per parameter and unit of the model's width."""
+COPY_RATE = 10e9
+"""The assumed bytes per second between a device and the host. Training pauses for two copies in every round."""
+ACTIVATION_BYTES = 1.03
+"""The bytes of an int8 activation with its share of the block's scale."""
+STARTUP = 30.0
+"""The seconds that a node is assumed to need to start and find the run."""
+CHECKPOINT_EVERY = 10
+
+
+@dataclass(frozen=True)
+class Job:
+    """What is to be trained, and on what."""
+
+    shape: ModelShape
+    machines: tuple[Machine, ...]
+    tokens: int
+    optimizer: str = "muon"
+    is_pretrained: bool = False
+    rtt: float = 0.1
+    """The round-trip time between nodes in seconds."""
+    mfu: float = MFU
+    step_time: float | None = None
+    """The measured seconds of an inner step, which replace the calculated ones."""
+    mtbf: float = math.inf
+    """The mean seconds between two failures of one node."""
+    downtime: float = 60.0
+    """The mean seconds for which a failed node is away."""
+    startup: float = STARTUP
+    silence: float = 5.0
+    """The run's failure timeout."""
+
+    @property
+    def nodes(self) -> int:
+        return sum(machine.count for machine in self.machines)
+
+    def with_links(self, factor: float) -> Job:
+        """Return this job with every link ``factor`` times as fast."""
+        faster = (replace(kind, up=kind.up * factor, down=kind.down * factor) for kind in self.machines)
+        return replace(self, machines=tuple(faster))
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The manifest fields that decide the speed of a run."""
+
+    batch: int
+    inner_steps: int
+    codec: str = "int8"
+    fragments: int = 1
+    overlap: int = 0
+    max_group: int = 16
+    stages: int = 1
+
+
+@dataclass(frozen=True)
+class Needs:
+    """What one node of a kind of machine needs, and how fast it is."""
+
+    machine: Machine
+    device: Fit
+    ram: int
+    offloads: bool
+    disk: int
+    step_seconds: float
+    """The time of an inner step, including any waits within a pipeline."""
+    compute_seconds: float
+    """The part of that time in which the device computes."""
+
+    @property
+    def fits(self) -> bool:
+        return self.device.fits and (self.machine.ram is None or self.ram <= self.machine.ram)
+
+
+@dataclass(frozen=True)
+class Prediction:
+    """The predicted course of a run."""
+
+    job: Job
+    settings: Settings
+    needs: tuple[Needs, ...]
+    round: Round
+    """The cost of averaging one fragment."""
+    replicas: int
+    """The number of copies of the model: nodes, or lanes if there are stages."""
+    groups: int
+    cycle: float
+    """The seconds in which every fragment is averaged once."""
+    utilisation: float
+    """The share of a live node's time in which its device computes, averaged over the nodes."""
+    goodput: float
+    """The share of all the nodes' time, including failures, whose work reaches the model."""
+    tokens_per_second: float
+    join: float
+    """The seconds until a newcomer has the state. It is infinite if the newcomer cannot keep up."""
+
+    @property
+    def fits(self) -> bool:
+        return all(needs.fits for needs in self.needs)
+
+    @property
+    def rounds(self) -> int:
+        """The number of cycles in the run."""
+        each = self.settings.batch * self.job.shape.context * self.settings.inner_steps
+        return math.ceil(self.job.tokens / (each * self.replicas))
+
+    @property
+    def finish(self) -> float:
+        """The seconds until the token budget is used up."""
+        return self.job.tokens / self.tokens_per_second if self.tokens_per_second else math.inf
+
+
+def stage_of(shape: ModelShape, stages: int) -> ModelShape:
+    """Return the shape of the largest stage, which holds its share of the layers and the head."""
+    if stages == 1:
+        return shape
+    layers = math.ceil(shape.layers / stages)
+    head = shape.vocab * shape.width
+    return replace(
+        shape,
+        layers=layers,
+        embeddings=head,
+        trained=(shape.trained - shape.embeddings) * layers // shape.layers + head,
+    )
+
+
+def as_nodes(machine: Machine, stages: int) -> Machine:
+    """Return the nodes that a kind of machine runs. A stage uses one GPU, so each GPU is then a node of its own."""
+    if stages == 1 or machine.gpus == 1:
+        return machine
+    gpus = machine.gpus
+    ram = machine.ram and machine.ram // gpus
+    return replace(machine, count=machine.count * gpus, gpus=1, up=machine.up / gpus, down=machine.down / gpus, ram=ram)
+
+
+@lru_cache(maxsize=4096)
+def _fit(shape: ModelShape, capacity: int, wanted: DeviceSettings) -> Fit:
+    return fit(shape, capacity, wanted)
+
+
+def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
+    """Return the memory and the speed of one node, with the memory model that the node and ``atoll doctor`` use."""
+    shape, gpu, is_cpu = stage_of(job.shape, settings.stages), machine.gpu, machine.gpu.name == "cpu"
+    wanted = DeviceSettings(
+        micro_batch=math.ceil(settings.batch / machine.gpus) if settings.stages == 1 else 1, optimizer=job.optimizer,
+        precision=gpu.precision, shards=machine.gpus, runtime=0 if is_cpu else RUNTIME,
+    )  # fmt: skip
+    device = _fit(shape, int(gpu.gigabytes * 2**30), wanted)
+    on_host = host.HostSettings(
+        codec=settings.codec, group=min(settings.max_group, job.nodes), fragments=settings.fragments,
+        in_flight=rounds_in_flight(settings.overlap, settings.fragments, settings.inner_steps),
+        overlap=settings.overlap > 0, checkpoint_every=CHECKPOINT_EVERY, on_gpu=not is_cpu,
+        processes=min(machine.gpus, 8),
+    )  # fmt: skip
+    on_host = host.choose_offload(
+        shape, on_host, machine.ram or math.inf, device.settings, is_pretrained=job.is_pretrained
+    )
+    ram = host.host_memory(shape, on_host, device.settings, is_pretrained=job.is_pretrained).total
+    disk = host.disk_space(shape, on_host, is_pretrained=job.is_pretrained).total
+    compute = job.step_time or _operations(job, settings, device) / (machine.gpus * gpu.tflops * 1e12 * job.mfu)
+    step = compute if settings.stages == 1 else _pipelined(job, settings, machine, compute)
+    return Needs(machine, device, ram, on_host.is_offloaded, disk, step, compute)
+
+
+def _operations(job: Job, settings: Settings, device: Fit) -> float:
+    """Return the floating-point operations of one node's inner step."""
+    shape = job.shape
+    weights = shape.total - shape.embeddings + shape.vocab * shape.width  # The input embedding is only looked up.
+    forward = 2 * weights + 2 * shape.layers * shape.width * shape.context
+    passes = (2 if shape.frozen else 3) + device.settings.checkpointing
+    muon = MUON_OPERATIONS * shape.width * shape.trained if job.optimizer == "muon" and not shape.frozen else 0
+    return (passes * forward * settings.batch * shape.context + muon) / settings.stages
+
+
+def _pipelined(job: Job, settings: Settings, machine: Machine, compute: float) -> float:
+    """Return the seconds of a lane's step, in which each sequence is a micro-batch."""
+    size = job.shape.context * job.shape.width * ACTIVATION_BYTES
+    transfer = LINK_OVERHEAD * size / min(machine.up, machine.down)
+    each = max(compute / settings.batch, min(settings.stages - 1, 2) * transfer)  # A middle stage sends both ways.
+    hops = settings.stages - 1
+    return (settings.batch + hops) * each + 2 * hops * (job.rtt / 2 + transfer)
+
+
+def predict(job: Job, settings: Settings) -> Prediction:
+    """Return the prediction for a job. There must be at least as many GPUs as stages."""
+    machines = [as_nodes(machine, settings.stages) for machine in job.machines]
+    needs = [needs_of(job, settings, machine) for machine in machines]
+    nodes = sum(machine.count for machine in machines)
+    replicas, fragments = nodes // settings.stages, settings.fragments
+    if settings.stages > 1:  # A lane is as slow as its slowest node, and lanes form without regard to speed.
+        slowest = max(kind.step_seconds for kind in needs)
+        needs = [replace(kind, step_seconds=slowest) for kind in needs]
+    groups = math.ceil(replicas / settings.max_group)
+    parameters = stage_of(job.shape, settings.stages).trained
+    one = predict_round(
+        machines, parameters / fragments, settings.codec, math.ceil(replicas / groups), groups, job.rtt
+    )  # fmt: skip
+    copying = 8 * parameters / fragments / COPY_RATE
+    # A round is due when all nodes together have trained its tokens, so a faster node takes more of the steps.
+    rates = [kind.machine.count / kind.step_seconds for kind in needs]
+    pauses = [
+        fragments * (max(one.seconds - settings.overlap * kind.step_seconds, 0) + copying / kind.machine.gpus)
+        for kind in needs
+    ]
+    unpaused = (nodes * settings.inner_steps + sum(map(math.prod, zip(rates, pauses, strict=True)))) / sum(rates)
+    # However much is overlapped, the links and the host must keep up, and the groups commit one after another.
+    shortest = fragments * max(one.transfer, groups * one.host, groups * one.own_seconds * (groups > 1))
+    cycle = max(unpaused, shortest)
+    training = [max(unpaused - pause, 0) / cycle for pause in pauses]
+    working = replicas * settings.stages / nodes
+    busy = [share * kind.compute_seconds / kind.step_seconds for share, kind in zip(training, needs, strict=True)]
+    utilisation = working * sum(share * kind.machine.count for share, kind in zip(busy, needs, strict=True)) / nodes
+    averages = groups * fragments * one.average / cycle
+    state = 8 * parameters + 2 * job.shape.frozen
+    join = job.startup + join_seconds(machines, state, averages, min(fragments * one.transfer / cycle, 1))
+    kept = _share_kept(job, settings, one, cycle, averages, join, replicas / groups)
+    steps = sum(map(math.prod, zip(training, rates, strict=True))) * working / settings.stages
+    speed = steps * settings.batch * job.shape.context * kept
+    return Prediction(
+        job, settings, tuple(needs), one, replicas, groups, cycle, utilisation, utilisation * kept, speed, join
+    )
+
+
+def _share_kept(
+    job: Job, settings: Settings, one: Round, cycle: float, averages: float, join: float, members: float
+) -> float:
+    """Return the share of the work that remains after failures.
+
+    A failed node is away, restarts, fetches the averages that it missed, waits for a lease, and has lost half a
+    round's work. A failure during a round also stalls its group until the failure timeout ends.
+    """
+    if math.isinf(job.mtbf):
+        return 1.0
+    away = job.downtime + job.startup
+    download = min(machine.down for machine in job.machines) / LINK_OVERHEAD
+    missed = away * averages / (download - averages) if download > averages else math.inf
+    away += min(missed, join) + min(job.silence, cycle / 2)
+    lost = min(cycle / 2, job.mtbf * 0.9)
+    slack = max(settings.overlap * cycle / settings.inner_steps - one.seconds, 0)
+    in_round = min(settings.fragments * one.seconds / cycle, 1)
+    stall = in_round * max(job.silence + one.transfer / members - slack, 0) * (members - 1) / job.mtbf
+    # Without a spare, the other stages of a lane wait for the failed one.
+    return (job.mtbf - lost) / (job.mtbf + away * settings.stages) / (1 + stall)

@@ -1,0 +1,138 @@
+"""Presents a prediction as text, as JSON and as a plot."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from atoll.node.monitor.console import human_bytes, several
+from atoll.protocol.base.rates import format_rate
+
+from .prediction import Needs, Prediction
+from .search import TARGET, bottleneck, curve
+from .units import count, duration
+
+BAR = 40
+"""The width of a full bar in characters."""
+
+
+def _finite(seconds: float) -> float | None:
+    return round(seconds, 1) if math.isfinite(seconds) else None
+
+
+def to_json(found: Prediction) -> dict[str, Any]:
+    """Return the report of ``atoll plan --json``. Sizes are in bytes, times in seconds and rates in bit/s."""
+    job, one, fragments, limit = found.job, found.round, found.settings.fragments, bottleneck(found)
+    machines = [
+        {
+            "count": kind.machine.count, "gpu": kind.machine.gpu.name, "gpus": kind.machine.gpus,
+            "up": 8 * kind.machine.up, "down": 8 * kind.machine.down, "fits": kind.fits,
+            "device_memory": kind.device.memory.total, "device_capacity": kind.device.capacity,
+            "device_settings": str(kind.device.settings), "host_memory": kind.ram, "offload": kind.offloads,
+            "disk": kind.disk, "step_seconds": kind.step_seconds, "bytes_sent_per_round": round(fragments * sent),
+        }
+        for kind, sent in zip(found.needs, one.sent, strict=True)
+    ]  # fmt: skip
+    return {
+        "fits": found.fits, "utilisation": round(found.utilisation, 4), "goodput": round(found.goodput, 4),
+        "bottleneck": limit and limit[0], "explanation": limit and limit[1],
+        "parameters": job.shape.trained, "tokens": job.tokens, "nodes": job.nodes, "rounds": found.rounds,
+        "groups": found.groups, "settings": asdict(found.settings), "machines": machines,
+        "bytes_per_round": round(fragments * max(one.sent)), "seconds_per_round": round(found.cycle, 3),
+        "averaging_seconds": round(fragments * one.seconds, 3), "tokens_per_second": round(found.tokens_per_second, 1),
+        "seconds_to_join": _finite(found.join), "seconds_to_finish": _finite(found.finish), "warnings": warnings(found),
+        "curve": [{"up": round(8 * up), "utilisation": round(value, 4)} for up, value in curve(found)],
+    }  # fmt: skip
+
+
+def warnings(found: Prediction) -> list[str]:
+    """Return what an organiser should know before relying on the plan."""
+    notes = []
+    if found.settings.codec == "sparse":
+        notes.append("the sparse codec raised the loss by about 6 % in small trials; faster links avoid it")
+    if found.rounds < 10:
+        notes.append(f"the run has only {several(found.rounds, 'round')}, which is too few for DiLoCo to do well")
+    if math.isinf(found.join):
+        notes.append("a newcomer on the slowest link downloads more slowly than the run advances, so it cannot join")
+    if min(found.replicas, found.settings.max_group) > 64:
+        notes.append("groups of more than 64 peers have not been tested")
+    return notes
+
+
+def to_text(found: Prediction) -> list[str]:
+    """Return the lines of the report."""
+    job, settings, one, limit = found.job, found.settings, found.round, bottleneck(found)
+    frozen = f" and {count(job.shape.frozen)} frozen" if job.shape.frozen else ""
+    lines = [
+        f"{count(job.shape.trained)} trained{frozen} parameters, context {job.shape.context}, {count(job.tokens)} "
+        f"tokens, {several(job.nodes, 'node')}, round trip {duration(job.rtt)}",
+        "",
+    ]
+    for kind in found.needs:
+        lines += _machine(kind)
+    if not found.fits and limit is not None:
+        return [*lines, "", f"The model does not fit: {limit[1]}."]
+    failures = "no failures are assumed; see --mtbf"
+    if math.isfinite(job.mtbf):
+        failures = f"each node fails every {duration(job.mtbf)} and is away for {duration(job.downtime)}"
+    layout = f", {settings.stages} stages in {several(found.replicas, 'lane')}" if settings.stages > 1 else ""
+    layout += f", {found.groups} groups" if found.groups > 1 else ""
+    rows = {
+        "settings": f"batch {settings.batch}, {settings.inner_steps} inner steps, "
+        f"{several(settings.fragments, 'fragment')}, overlap {settings.overlap}, {settings.codec}{layout}",
+        "round": f"{duration(found.cycle)}, with {duration(settings.fragments * one.seconds)} of averaging; a node "
+        f"sends up to {human_bytes(settings.fragments * max(one.sent))}",
+        "utilisation": f"{found.utilisation:.1%}",
+        "goodput": f"{found.goodput:.1%} ({failures})",
+        "time to join": duration(found.join) if math.isfinite(found.join) else "never",
+        "time to finish": "never" if math.isinf(found.finish) else
+        f"{duration(found.finish)} ({several(found.rounds, 'round')}, {found.tokens_per_second:,.0f} tokens/s)",
+    }  # fmt: skip
+    lines += ["", *(f"{name:<16}{text}" for name, text in rows.items()), ""]
+    lines += ["Utilisation of these settings against the slowest upload rate:", *_bars(curve(found)[2:-2:2]), ""]
+    if limit is not None:
+        lines.append(f"The run stays below {TARGET:.0%} utilisation. The bottleneck is {limit[0]}: {limit[1]}.")
+    lines += [f"Warning: {note}." for note in warnings(found)]
+    speed = "your --step-time" if job.step_time else f"{job.mfu:.0%} of the peak speed (see --mfu and --step-time)"
+    return [*lines, f"These figures are calculated, and assume {speed}."]
+
+
+def _machine(kind: Needs) -> list[str]:
+    machine, device = kind.machine, kind.device
+    gpus = f"{machine.gpus} × {machine.gpu.name}" if machine.gpus > 1 else machine.gpu.name
+    return [
+        f"{several(machine.count, 'node')} with {gpus}, {format_rate(machine.up)} up, {format_rate(machine.down)} "
+        f"down: {'fits' if kind.fits else 'does not fit'}",
+        f"  device memory {human_bytes(device.memory.total)} of {human_bytes(device.capacity)} ({device.settings})",
+        f"  RAM {human_bytes(kind.ram)}{' with --offload disk' * kind.offloads}, disk {human_bytes(kind.disk)}, "
+        f"inner step {duration(kind.step_seconds)}",
+    ]
+
+
+def _bars(points: Sequence[tuple[float, float]]) -> list[str]:
+    """Draw a bar for each point. The middle one is the planned link."""
+    return [
+        f"{format_rate(up):>14} {'#' * round(BAR * value):<{BAR}} {value:4.0%}" + "  <- yours" * (i == len(points) // 2)
+        for i, (up, value) in enumerate(points)
+    ]
+
+
+def plot(found: Prediction, path: Path) -> None:
+    """Write the utilisation against the upload rate as a PNG file. Raises :class:`OSError`."""
+    from matplotlib.backends.backend_agg import FigureCanvasAgg
+    from matplotlib.figure import Figure
+
+    points = [(8e-6 * up, 100 * value) for up, value in curve(found)]
+    figure = Figure(figsize=(7, 4.2), dpi=130)
+    FigureCanvasAgg(figure)
+    axes = figure.subplots()
+    axes.plot(*zip(*points, strict=True), color="#0b7a75", label="the planned settings")
+    axes.plot(*points[len(points) // 2], "o", color="#c2410c", label="your links")
+    axes.axhline(100 * TARGET, color="#949494", linestyle="--", linewidth=1, label=f"target, {TARGET:.0%}")
+    axes.set(xscale="log", ylim=(0, 102), xlabel="slowest upload rate, Mbit/s", ylabel="calculated utilisation, %")
+    axes.set_title(f"{count(found.job.shape.trained)} parameters on {several(found.job.nodes, 'node')}")
+    axes.legend(loc="lower right")
+    figure.savefig(path, format="png")

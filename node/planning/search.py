@@ -1,0 +1,157 @@
+"""Chooses the settings that reach the target utilisation at the least cost in learning, and names the bottleneck."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from atoll.node.organiser import scaling
+from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.rates import format_rate
+from atoll.protocol.rules.manifest_checks import MAX_FRAGMENTS
+from atoll.protocol.wire.messages import MAX_MEMBERS
+
+from .prediction import Job, Prediction, Settings, as_nodes, needs_of, predict
+from .units import duration
+
+TARGET = 0.95
+MAX_INNER_STEPS = 500
+"""The longest round that is chosen, which is that of the DiLoCo paper (arXiv:2311.08105)."""
+MIN_ROUNDS = 20
+"""Rounds are not lengthened so much that the run has fewer."""
+SPARSE_ROUNDS = 130
+"""The fewest rounds with which ``sparse`` is chosen. Its error feedback needs many rounds (docs/learning.md)."""
+FRAGMENTS = 4
+"""With this many fragments, the link can be busy all the time while the overlap is only a quarter of a round."""
+GROWTH = 1.25
+MARGIN = 1.25
+"""The overlap relative to the predicted time of a round. Overlap that is not needed is not used."""
+MICRO_BATCHES_PER_STAGE = 20
+"""With this many, a pipeline is idle for less than 5 % of a step."""
+CURVE = tuple(2 ** (exponent / 2) for exponent in range(-10, 11))
+"""The factors on the links for which the utilisation is plotted."""
+
+
+def choose(job: Job, fixed: Mapping[str, Any], *, may_cut: bool = True) -> Prediction:
+    """Return the prediction for the first settings that reach :data:`TARGET`, or else for the best ones.
+
+    Args:
+        job: What is to be trained.
+        fixed: The fields of :class:`Settings` that the user has set.
+        may_cut: Whether the model can be cut into stages.
+
+    Raises:
+        UsageError: The fixed settings contradict each other or the job.
+    """
+    _check(job, fixed)
+    stages = fixed.get("stages") or (_stages_needed(job) if may_cut else 1)
+    best: Prediction | None = None
+    for settings in _candidates(job, fixed, stages):
+        found = predict(job, settings)
+        if found.utilisation >= TARGET:
+            return found
+        if best is None or found.utilisation > best.utilisation * 1.01:  # A cost in learning must buy something.
+            best = found
+    assert best is not None
+    return best
+
+
+def _check(job: Job, fixed: Mapping[str, Any]) -> None:
+    gpus = sum(machine.count * machine.gpus for machine in job.machines)
+    if fixed.get("stages", 1) > (most := min(gpus, job.shape.layers)):
+        raise UsageError(
+            f"--stages: each stage needs a GPU and a layer, and there are {gpus} and {job.shape.layers}; the nearest "
+            f"is {most}"
+        )
+    for name in ("fragments", "overlap"):
+        if fixed.get(name, 0) > fixed.get("inner_steps", math.inf):
+            raise UsageError(f"--{name}: it cannot exceed --inner-steps; the nearest is {fixed['inner_steps']}")
+    if job.tokens < (least := fixed.get("batch", 1) * job.shape.context * job.nodes):
+        raise UsageError(f"--tokens: {job.tokens:,} is less than one step of every node; the nearest is {least:,}")
+
+
+def _stages_needed(job: Job) -> int:
+    """Return the fewest stages with which every machine can hold its part, or 1 if there is no such number."""
+    gpus = sum(machine.count * machine.gpus for machine in job.machines)
+    for stages in range(1, min(gpus, job.shape.layers) + 1):
+        settings = Settings(batch=1, inner_steps=1, stages=stages)
+        if all(needs_of(job, settings, as_nodes(machine, stages)).fits for machine in job.machines):
+            return stages
+    return 1
+
+
+def _candidates(job: Job, fixed: Mapping[str, Any], stages: int) -> Iterator[Settings]:
+    """Yield settings in the order of their cost in learning, as measured in docs/learning.md."""
+    replicas = sum(as_nodes(machine, stages).count for machine in job.machines) // stages
+    batch = fixed.get("batch") or scaling.batch_size(job.shape, job.tokens, replicas, job.optimizer)
+    if "batch" not in fixed:
+        least = MICRO_BATCHES_PER_STAGE * (stages - 1) or max(machine.gpus for machine in job.machines)
+        room = job.tokens // (scaling.MIN_STEPS * replicas * job.shape.context)
+        batch = min(max(batch, min(least, room)), scaling.MAX_BATCH)
+    steps = job.tokens / (batch * job.shape.context * replicas)
+    shortest = max(scaling.inner_steps(steps), fixed.get("overlap", 0) * fixed.get("fragments", 1))
+    shortest = max(shortest, fixed.get("fragments", 0))
+    lengths = [fixed.get("inner_steps", shortest)]
+    while "inner_steps" not in fixed and lengths[-1] < (longest := int(min(MAX_INNER_STEPS, steps / MIN_ROUNDS))):
+        lengths.append(min(math.ceil(lengths[-1] * GROWTH), longest))
+    room = min(max(16, replicas + replicas // 4), MAX_MEMBERS)  # More volunteers than expected may come.
+    sizes = [fixed["max_group"]] if "max_group" in fixed else [room, *(size for size in (128, 64) if size < replicas)]
+    plan = [(length, codec) for length in lengths for codec in ("int8", "int4")]
+    plan += [(length, "sparse") for length in lengths if steps / length >= SPARSE_ROUNDS]
+    if "codec" in fixed:
+        plan = [(length, fixed["codec"]) for length in lengths]
+    for length, codec in plan:
+        for size in sizes:
+            yield from _overlapped(job, Settings(batch, length, codec, max_group=size, stages=stages), fixed)
+
+
+def _overlapped(job: Job, plain: Settings, fixed: Mapping[str, Any]) -> Iterator[Settings]:
+    """Yield ``plain`` without overlap, with up to a quarter of a round of overlap, and with fragments as well."""
+    length = plain.inner_steps
+    most = min(FRAGMENTS, length // max(fixed.get("overlap", 1), 1), math.ceil(job.shape.layers / plain.stages) + 2)
+    for fragments in [fixed["fragments"]] if "fragments" in fixed else dict.fromkeys((1, min(most, MAX_FRAGMENTS))):
+        settings = replace(plain, fragments=fragments, overlap=fixed.get("overlap", 0))
+        yield settings
+        if "overlap" not in fixed:
+            found = predict(job, settings)
+            needed = math.ceil(MARGIN * found.round.seconds / min(kind.step_seconds for kind in found.needs))
+            yield replace(settings, overlap=min(needed, length // max(fragments, min(FRAGMENTS, length))))
+
+
+def curve(found: Prediction) -> list[tuple[float, float]]:
+    """Return the utilisation of the chosen settings against the slowest upload rate in bytes per second."""
+    slowest = min(machine.up for machine in found.job.machines)
+    return [(slowest * factor, predict(found.job.with_links(factor), found.settings).utilisation) for factor in CURVE]
+
+
+def bottleneck(found: Prediction) -> tuple[str, str] | None:
+    """Return the name of what keeps the run from its target and a sentence about it, or None if nothing does."""
+    if short := next((kind for kind in found.needs if not kind.device.fits), None):
+        return "device memory", (
+            f"a node with {short.machine.gpus} × {short.machine.gpu.name} needs {short.device}; use more GPUs in a "
+            "node, more nodes for stages, a shorter context or LoRA"
+        )
+    if short := next((kind for kind in found.needs if not kind.fits), None):
+        return "host memory", f"a node needs {short.ram / 1e9:,.1f} GB of RAM even with --offload disk"
+    if found.utilisation >= TARGET:
+        return None
+    job, one, stages = found.job, found.round, found.settings.stages
+    slowest = min(machine.up for machine in job.machines)
+    factors = (2 ** (exponent / 4) for exponent in range(1, 57))
+    enough = next((f for f in factors if predict(job.with_links(f), found.settings).utilisation >= TARGET), None)
+    remedy = f"; links with {format_rate(slowest * enough)} of upload reach {TARGET:.0%}" if enough else ""
+    busy = min(kind.compute_seconds / kind.step_seconds for kind in found.needs)
+    if stages > 1 and busy**2 < found.utilisation * 1.01:
+        return "pipeline", f"a stage computes for only {busy:.0%} of a step, and waits for its neighbours{remedy}"
+    if (spare := sum(kind.machine.count for kind in found.needs) % stages) and not enough:
+        return "spare nodes", f"{spare} of the nodes are left over from lanes of {stages}, and only stand by"
+    if one.transfer >= max(one.latency, found.groups * one.host) and one.limit != "daemon":
+        return one.limit, f"the slowest link needs {duration(one.transfer)} for each {one.limit} of a round{remedy}"
+    if one.latency >= max(one.transfer, found.groups * one.host):
+        return "latency", f"a round needs {duration(one.latency)} for round trips alone; raise --batch or --tokens"
+    return "host", (
+        f"one process per node encodes, sends and applies every update, which takes {duration(one.seconds)} a round; "
+        "raise --batch or --inner-steps, or divide the model with --stages"
+    )
