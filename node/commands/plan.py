@@ -176,6 +176,8 @@ def plan(
         choice = {"preset": preset, "model": model, "from_scratch": from_scratch, "context": context, "lora": lora}
         with contextlib.redirect_stdout(sys.stderr if as_json else sys.stdout):
             _write(found, output=output, force=force, data=data, base_dtype=base_dtype, **choice)
+        if not data:
+            typer.echo("atoll: warning: the manifest trains on Python's own sources; choose data with --data", err=True)
     if as_json:
         print(json.dumps(report.to_json(found) | {"manifest": str(output) if is_written else None}))
     return 0 if found.fits else ResourceError.exit_code

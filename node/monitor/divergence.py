@@ -10,6 +10,9 @@ from atoll.protocol.base.errors import NonFinite
 
 MARGIN = 1.25
 """A loss counts as diverged above this multiple of the loss of uniform guessing. An untrained model stays below it."""
+LEARNED, COLLAPSED, RECOVERED = 0.75, 0.95, 0.9
+"""Further multiples of that loss. Weights that have overflowed guess uniformly, so the limit falls to ``COLLAPSED``
+once the loss has been below ``LEARNED`` or above :data:`MARGIN`. A divergence ends below ``RECOVERED``."""
 REPORTS = 3
 """The number of consecutive progress reports with such a loss that count as a divergence."""
 SKIPPED = 30
@@ -40,6 +43,7 @@ class DivergenceDetector:
 
     def __init__(self, vocabulary: int | None, log: Callable[..., None]) -> None:
         self._guess = math.log(vocabulary) if vocabulary else math.inf
+        self._limit = MARGIN * self._guess
         self._log = log
         self._told: dict[str, Any] | None = None
         """The fields of the last ``diverged`` event, while it holds."""
@@ -74,29 +78,33 @@ class DivergenceDetector:
             self._tell(now, "not_finite", outer_step, reason, remedy)
             if now - self._told_at >= GIVE_UP:
                 self.check()
-        elif loss is not None and outer_step and loss > MARGIN * self._guess:
+        elif loss is not None and self._is_high(outer_step, loss):
             self._high += 1
             if self._high >= REPORTS or is_last:
                 self._tell(now, "loss", outer_step, self._too_high("training", loss), RUN_REMEDY)
         else:
             self._high = 0
-            # The gap between the two limits keeps a loss near one of them from filling the log.
-            if loss is None or loss < self._guess or (self._told is not None and self._told["kind"] != "loss"):
+            if (loss is not None and loss < RECOVERED * self._guess) or (self._told or {}).get("kind") == "not_finite":
                 self._recover(outer_step)
 
     def on_evaluation(self, outer_step: int, loss: float) -> None:
         """Take note of an observer's validation loss."""
         if not math.isfinite(loss):
             self._tell(0.0, "not_finite", outer_step, "the validation loss is NaN or infinite", RUN_REMEDY)
-        elif outer_step and loss > MARGIN * self._guess:
+        elif self._is_high(outer_step, loss):
             self._tell(0.0, "loss", outer_step, self._too_high("validation", loss), RUN_REMEDY)
-        elif loss < self._guess:
+        elif loss < RECOVERED * self._guess:
             self._recover(outer_step)
 
     def check(self) -> None:
         """Raise :class:`NonFinite` with the cause and the remedy if training has diverged and not recovered."""
         if self._told is not None:
             raise NonFinite(describe_divergence(self._told))
+
+    def _is_high(self, outer_step: int, loss: float) -> bool:
+        if outer_step and not LEARNED * self._guess <= loss <= MARGIN * self._guess:
+            self._limit = COLLAPSED * self._guess
+        return outer_step > 0 and loss > self._limit
 
     def _too_high(self, name: str, loss: float) -> str:
         return f"the {name} loss is {loss:.3g}, while guessing at random scores {self._guess:.1f}"

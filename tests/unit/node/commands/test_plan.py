@@ -1,0 +1,171 @@
+"""``atoll plan``, and the defaults that ``atoll manifest new`` derives from the size of a run."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from atoll.__main__ import run
+from atoll.node.models.config import InnerConfig
+from atoll.node.models.presets import INNER, PRESETS
+from atoll.node.organiser.manifest_draft import read_draft
+
+HOME = "--preset 150m --nodes 12 --gpu rtx3090 --up 20Mbit --down 100Mbit --tokens 3B"
+PLAIN = "--batch 32 --inner-steps 100 --fragments 1 --overlap 0 --codec float32"
+
+
+@pytest.fixture
+def plan(capsys, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def planned(line, code=0):
+        assert run(["plan", *line.split(), "--json"]) == code
+        return json.loads(capsys.readouterr().out)
+
+    return planned
+
+
+def test_the_manifest_has_the_planned_settings_and_budget(plan, tmp_path, small_corpus):
+    found = plan(f"{HOME} -o run.toml --data {small_corpus} --plot plot.png")
+    assert found["fits"]
+    assert found["utilisation"] >= 0.95
+    assert found["bottleneck"] is None
+    manifest, settings = read_draft("run.toml", digest=False), found["settings"]
+    written = manifest.round.model_dump() | {"batch": manifest.inner["batch"], "codec": manifest.codec.name}
+    assert {key: written[key] for key in settings if key != "stages"} | {"stages": 1} == settings
+    assert manifest.budget.rounds == found["rounds"]
+    assert manifest.round.every * manifest.budget.rounds == pytest.approx(3e9, rel=1e-6)
+    assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
+    values = [point["utilisation"] for point in found["curve"]]
+    assert values == sorted(values)
+    assert values[0] < 0.2
+
+
+def test_a_plain_round_costs_what_a_butterfly_all_reduce_sends(plan):
+    found = plan(f"--parameters 100M --nodes 4 --up 80Mbit --rtt 0 --step-time 1s {PLAIN}")
+    assert found["bytes_per_round"] == pytest.approx(2 * 3 / 4 * 400e6, rel=1e-3)
+    assert found["seconds_per_round"] == pytest.approx(100 + 1.15 * 60, rel=0.01)
+    assert found["utilisation"] == pytest.approx(100 / found["seconds_per_round"], abs=1e-3)
+    assert found["seconds_to_finish"] == pytest.approx(found["rounds"] * found["seconds_per_round"], rel=0.02)
+    assert found["bottleneck"] == "upload"
+
+
+def test_fast_links_need_no_lossy_setting_and_slow_ones_are_named(plan):
+    fast = plan(HOME.replace("20Mbit", "10Gbit").replace("100Mbit", "10Gbit"))["settings"]
+    assert (fast["codec"], fast["fragments"]) == ("int8", 1)
+    slow = plan(HOME.replace("20Mbit", "100kbit"))
+    assert slow["utilisation"] < 0.95
+    assert slow["bottleneck"] == "upload"
+    assert "reach 95%" in slow["explanation"]
+
+
+def test_failures_lower_the_goodput_but_not_the_utilisation(plan):
+    calm, rough = plan(HOME), plan(f"{HOME} --mtbf 1h --downtime 1h")
+    assert calm["goodput"] == calm["utilisation"] == rough["utilisation"]
+    assert 0.45 < rough["goodput"] < 0.5
+    assert rough["seconds_to_finish"] > 2 * calm["seconds_to_finish"]
+
+
+def test_a_model_that_no_node_holds_is_cut_or_refused(plan, tmp_path):
+    assert plan("--parameters 8B --nodes 32 --gpu rtx4090 --up 10Gbit")["settings"]["stages"] > 1
+    assert plan("--parameters 8B --lora 16 --base-dtype nf4 --tokens 1B --up 20Mbit")["fits"]
+    found = plan("--preset 1b --nodes 1 --gpu-memory 2GB --up 1Gbit -o run.toml", code=7)
+    assert (found["fits"], found["bottleneck"], found["manifest"]) == (False, "device memory", None)
+    assert not (tmp_path / "run.toml").exists()
+
+
+def test_unequal_machines_add_up_and_the_slowest_link_sets_the_round(plan, tmp_path):
+    (tmp_path / "m.toml").write_text(
+        '\ufeff[[machine]]\ncount = 2\ngpu = "NVIDIA H100"\nup = "1Gbit"\n[[machine]]\ncount = 3\ngpu = "RTX 3060"\n'
+    )
+    found = plan(f"--preset 150m --machines m.toml --up 80Mbit {PLAIN}")
+    fast, slow = found["machines"]
+    assert (found["nodes"], fast["gpu"], slow["gpu"], slow["up"]) == (5, "h100", "rtx3060", 80e6)
+    assert fast["bytes_sent_per_round"] > slow["bytes_sent_per_round"] >= 4 * found["parameters"]
+    assert found["averaging_seconds"] > slow["bytes_sent_per_round"] / 10e6
+
+
+def test_a_model_is_planned_from_its_configuration_alone(plan, tmp_path):
+    config = {"hidden_size": 4096, "num_hidden_layers": 32, "intermediate_size": 14336, "num_attention_heads": 32,
+              "num_key_value_heads": 8, "vocab_size": 128256, "rms_norm_eps": 1e-5, "tie_word_embeddings": False}  # fmt: skip
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    found = plan("--model . --tokens 1B --gpu h100 --gpus 8 --up 1Gbit")
+    assert found["parameters"] == pytest.approx(8.03e9, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("--preset 10m", ["--up", "20Mbit"]),
+        ("--preset 10m --up 0Mbit", ["--up", "above zero"]),
+        ("--preset 10m --up 20 ", ["--up", "Mbit"]),
+        ("--preset 10m --up 1Gbit --down 5furlongs", ["--down", "Gbit"]),
+        ("--preset 10m --up 1Gbit --nodes 0", ["--nodes", "the nearest is 1"]),
+        ("--preset 10m --up 1Gbit --gpu rtx3095", ["--gpu", "rtx3090"]),
+        ("--preset 10m --up 1Gbit --mtbf 3", ["--mtbf", "min, h"]),
+        ("--preset 10m --up 1Gbit --mfu nan", ["--mfu"]),
+        ("--preset 10m --up 1Gbit --tokens 5", ["--tokens", "the nearest is 2,048"]),
+        ("--preset 10m --up 1Gbit --stages 9", ["--stages", "the nearest is 4"]),
+        ("--preset 10m --up 1Gbit -H 5 --overlap 6", ["--overlap", "the nearest is 5"]),
+        ("--preset 7b --up 1Gbit", ["--preset", "400m", "--parameters"]),
+        ("--up 1Gbit", ["--preset", "--model", "--parameters"]),
+        ("--parameters 1B --up 1Gbit -o run.toml", ["-o", "--preset"]),
+        ("--preset 10m --machines absent.toml", ["--machines", "no file"]),
+    ],
+)
+def test_impossible_input_is_refused_with_its_name(capsys, line, words):
+    assert run(["plan", *line.split()]) == 2
+    error = capsys.readouterr().err
+    assert [word for word in words if word not in error] == []
+
+
+def test_a_plan_imports_no_heavy_library():
+    script = (
+        f"import sys; from atoll.__main__ import run; run(['plan', *{HOME!r}.split()]);"
+        "print(sorted({'torch', 'numba', 'matplotlib', 'transformers', 'hivemind'} & sys.modules.keys()))"
+    )
+    out = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout
+    assert "<- yours" in out
+    assert out.endswith("[]\n")
+
+
+@pytest.fixture
+def new(tmp_path, small_corpus):
+    def drafted(line=""):
+        path = tmp_path / "run.toml"
+        assert run(["manifest", "new", "-o", str(path), "--force", "--data", str(small_corpus), *line.split()]) == 0
+        return read_draft(path, digest=False)
+
+    return drafted
+
+
+def test_the_demo_keeps_its_settings_and_given_values_are_kept(new):
+    assert {key: new().inner[key] for key in INNER} == INNER
+    given = new("--preset 60m --tokens 1B --batch 3 --lr 0.05 -H 7 --decay cosine")
+    assert (given.inner["batch"], given.inner["lr"], given.inner["decay"]) == (3, 0.05, "cosine")
+    assert given.round.inner_steps == 7
+
+
+def test_longer_runs_get_larger_batches_and_lower_rates(new):
+    short, long = (new(f"--preset 10m --peers 4 --tokens {tokens}").inner for tokens in ("100M", "30B"))
+    assert long["batch"] > short["batch"]
+    assert long["lr"] < short["lr"]
+    assert long["adamw_lr"] < short["adamw_lr"]
+    assert new("--preset 10m --peers 16 --tokens 30B").inner["batch"] < long["batch"]
+
+
+@pytest.mark.parametrize("preset", ["10m", "60m", "150m", "400m", "1b"])
+def test_the_default_batch_is_large_enough_for_muon(new, preset):
+    manifest = new(f"--preset {preset} --peers 16")
+    assert manifest.inner["batch"] * manifest.model["context"] >= 32 * PRESETS[preset]["width"]
+
+
+def test_the_wsd_schedule_is_flat_until_its_last_fifth_and_needs_a_newer_protocol(new):
+    from atoll.node.training.optim import rate
+
+    manifest = new("--preset 10m --decay wsd")
+    config = InnerConfig.from_table(manifest.inner)
+    assert [rate(config, at) for at in (0.1, 0.8, 0.9, 1.0)] == pytest.approx([1, 1, 0.5, 0])
+    assert rate(config, config.warmup / 2) == pytest.approx(0.5)
+    assert manifest.protocol == 3
