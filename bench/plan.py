@@ -49,7 +49,7 @@ def links(folder: Path, seconds: float) -> Iterator[Row]:
     for number, (setting, mbit, rtt) in enumerate(LINKS):
         options = argparse.Namespace(
             seconds=seconds, mbit=mbit, rtt=rtt, peers=3, preset="tiny", context=128, batch=2, steps=32, lr=1e-3,
-            fragments=2, overlap=8, congestion="cubic",
+            fragments=2, overlap=8, congestion="",
         )  # fmt: skip
         found = utilisation.measure(setting, options, folder / str(number))
         machine = Machine(options.peers, GPUS["cpu"], 1, mbit * 1e6 / 8, mbit * 1e6 / 8)
