@@ -17,7 +17,7 @@ from atoll.protocol.base.errors import AtollError, ConfigError, ResourceError
 from atoll.protocol.diloco.initial_weights import TensorSpec
 
 from .files import read_settings
-from .network import NextLogits, cross_entropy, views_of
+from .network import NextLogits, chunk_rows, chunked_cross_entropy, cross_entropy, views_of
 
 
 class HFNetwork(nn.Module):
@@ -29,6 +29,8 @@ class HFNetwork(nn.Module):
         embeddings: The names of the trained tensors that are indexed by token or position.
         flat: The float32 vector of the trained tensors.
     """
+
+    logits_at_once: int | None = None
 
     def __init__(self, model: Any, tensors: Sequence[TensorSpec], embeddings: Collection[str], flat: Tensor) -> None:
         super().__init__()
@@ -44,13 +46,64 @@ class HFNetwork(nn.Module):
                 if id(parameter) in views:
                     setattr(module, name, views[id(parameter)])
         self.model = model if getattr(model, "is_loaded_in_4bit", False) else model.to(flat.device)
+        self._vocab = model.get_input_embeddings().weight.shape[0]
+        self._is_head_separable: bool | None = None if model.get_output_embeddings() is not None else False
+        """Whether the model's logits are :meth:`_adjusted` of its head's output. None until that has been tested."""
         self.train()
 
     def forward(self, tokens: Tensor) -> Tensor:
         return self.model(input_ids=tokens, use_cache=False).logits
 
     def loss(self, tokens: Tensor, reduction: str = "mean", mask: Tensor | None = None) -> Tensor:
-        return cross_entropy(self(tokens[:, :-1]), tokens[:, 1:], reduction, mask)
+        inputs, targets = tokens[:, :-1], tokens[:, 1:]
+        rows = chunk_rows(self.logits_at_once, inputs.numel(), self._vocab)
+        if rows and self._is_head_separable is not False and (hidden := self._hidden(inputs)) is not None:
+            head = self.model.get_output_embeddings()
+            return chunked_cross_entropy(hidden, lambda x: self._adjusted(head(x)), targets, reduction, mask, rows)
+        return cross_entropy(self(inputs), targets, reduction, mask)
+
+    def _hidden(self, tokens: Tensor) -> Tensor | None:
+        """Return the input of the model's head, or None if the logits cannot be computed from it separately.
+
+        The head sees only one position. The first call also replaces its output with known values, to test that the
+        model does nothing to them but what :meth:`_adjusted` does.
+        """
+        head = self.model.get_output_embeddings()
+        inputs: list[Tensor] = []
+        probes: list[Tensor] = []
+
+        def intercept(_: nn.Module, args: tuple[Tensor, ...]) -> Tensor:
+            inputs.append(args[0])
+            return args[0][..., -1:, :]
+
+        def probe(_: nn.Module, __: object, output: Tensor) -> Tensor:
+            probes.append(torch.linspace(-100, 100, output.shape[-1], device=output.device).expand_as(output))
+            return probes[-1].clone()
+
+        with contextlib.ExitStack() as hooks:
+            hooks.enter_context(head.register_forward_pre_hook(intercept))
+            if self._is_head_separable is None:
+                hooks.enter_context(head.register_forward_hook(probe))
+            logits = self(tokens)
+        if self._is_head_separable is None:
+            self._is_head_separable = (
+                len(inputs) == 1
+                and inputs[0].shape[:-1] == tokens.shape
+                and logits.shape == probes[0].shape
+                and float((logits.detach() - self._adjusted(probes[0])).abs().max()) < 1e-3
+            )
+        return inputs[0] if self._is_head_separable else None
+
+    def _adjusted(self, logits: Tensor) -> Tensor:
+        """Scale the head's output as Cohere and Granite do, and cap it as Gemma does."""
+        config = self.model.config.get_text_config()
+        if scale := getattr(config, "logit_scale", None):
+            logits = logits * scale
+        if divisor := getattr(config, "logits_scaling", None):
+            logits = logits / divisor
+        if cap := getattr(config, "final_logit_softcapping", None):
+            logits = torch.tanh(logits / cap) * cap
+        return logits
 
     def predictor(self) -> NextLogits:
         limit = max_context(self.model.config) or 1 << 30

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
+import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 from atoll.protocol.diloco.initial_weights import TensorSpec, elements
 
@@ -17,6 +19,9 @@ IGNORED = -100
 
 class Network(Protocol):
     """A module whose trained parameters are views into one flat float32 vector."""
+
+    logits_at_once: int | None
+    """The most logits that :meth:`loss` holds at a time, or None for no limit. It changes the result by rounding."""
 
     @property
     def named(self) -> Mapping[str, nn.Parameter]:
@@ -54,6 +59,29 @@ def cross_entropy(logits: Tensor, targets: Tensor, reduction: str, mask: Tensor 
     if mask is not None:
         targets = targets.masked_fill(~mask, IGNORED)
     return F.cross_entropy(logits.float().flatten(0, 1), targets.flatten(), reduction=reduction, ignore_index=IGNORED)
+
+
+def chunked_cross_entropy(
+    hidden: Tensor, head: Callable[[Tensor], Tensor], targets: Tensor, reduction: str, mask: Tensor | None, rows: int
+) -> Tensor:
+    """Like :func:`cross_entropy` of ``head(hidden)``, but with the logits of only ``rows`` tokens in memory at a time.
+
+    The backward pass computes each chunk's logits again, which adds a third to the cost of the head.
+    """
+
+    def chunk_loss(part: Tensor, wanted: Tensor) -> Tensor:
+        return cross_entropy(head(part[None]), wanted[None], "sum", None)
+
+    if mask is not None:
+        targets = targets.masked_fill(~mask, IGNORED)
+    chunks = zip(hidden.flatten(0, 1).split(rows), targets.flatten().split(rows), strict=True)
+    total = torch.stack([checkpoint(chunk_loss, *chunk, use_reentrant=False) for chunk in chunks]).sum()
+    return total if reduction == "sum" else total / (targets != IGNORED).sum()
+
+
+def chunk_rows(logits_at_once: int | None, tokens: int, vocab: int) -> int | None:
+    """Return the tokens in one chunk of the loss, or None if all logits may exist at once."""
+    return None if logits_at_once is None or tokens * vocab <= logits_at_once else max(logits_at_once // vocab, 1)
 
 
 def views_of(tensors: Sequence[TensorSpec], flat: Tensor) -> dict[str, nn.Parameter]:

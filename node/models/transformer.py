@@ -15,7 +15,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from .config import ModelConfig
-from .network import NextLogits, cross_entropy, views_of
+from .network import NextLogits, chunk_rows, chunked_cross_entropy, cross_entropy, views_of
 from .tensor_specs import EMBEDDINGS, matrices, tensor_specs
 
 
@@ -50,9 +50,11 @@ class Attention(nn.Module):
 def groups_cost_memory(device: torch.device) -> bool:
     """Return whether grouped-query attention would make torch store all context² scores of each head.
 
-    That happens in float32 on CUDA, where the only memory-efficient kernel for grouped heads needs half precision.
+    On CUDA, the only memory-efficient kernel for grouped heads needs half precision and a card that has bfloat16.
     """
-    return device.type == "cuda" and not torch.is_autocast_enabled("cuda")
+    if device.type != "cuda":
+        return False
+    return not torch.is_autocast_enabled("cuda") or torch.get_autocast_dtype("cuda") is not torch.bfloat16
 
 
 class SwiGLU(nn.Module):
@@ -83,6 +85,7 @@ class Transformer(nn.Module):
     elements."""
 
     turn: Tensor
+    logits_at_once: int | None = None
 
     def __init__(self, config: ModelConfig, flat: Tensor) -> None:
         super().__init__()
@@ -104,15 +107,24 @@ class Transformer(nn.Module):
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Return the logits [batch, time, vocab] for ``tokens`` [batch, time], where time is at most the context."""
+        return self._logits(self._hidden(tokens))
+
+    def _hidden(self, tokens: Tensor) -> Tensor:
         x = F.embedding(tokens, self.embedding)
         turn = self.turn[:, : tokens.shape[1]]
         for block in self.blocks:
             x = block(x, turn)
-        return F.linear(self.norm(x), self.head)
+        return self.norm(x)
+
+    def _logits(self, hidden: Tensor) -> Tensor:
+        return F.linear(hidden, self.head)
 
     def loss(self, tokens: Tensor, reduction: str = "mean", mask: Tensor | None = None) -> Tensor:
         """See :meth:`.network.Network.loss`."""
-        return cross_entropy(self(tokens[:, :-1]), tokens[:, 1:], reduction, mask)
+        inputs, targets = tokens[:, :-1], tokens[:, 1:]
+        if rows := chunk_rows(self.logits_at_once, inputs.numel(), self.config.vocab):
+            return chunked_cross_entropy(self._hidden(inputs), self._logits, targets, reduction, mask, rows)
+        return cross_entropy(self(inputs), targets, reduction, mask)
 
     def predictor(self) -> NextLogits:
         """See :meth:`.network.Network.predictor`."""

@@ -23,7 +23,7 @@ FRAGMENTATION = 0.1
 LOGITS_AT_ONCE = 1 << 26
 """The most logits that a chunked loss computes at a time."""
 MUON_AT_ONCE = 1 << 25
-"""The most elements that Muon orthogonalises at a time, unless one matrix is larger."""
+"""The most elements orthogonalised at a time, unless one matrix is larger. Temporaries take 12 to 20 bytes each."""
 NF4_BYTES = 0.516
 """The bytes per parameter of NF4 with double quantization (arXiv:2305.14314)."""
 ENCODING_TEMPORARIES = 200 << 20

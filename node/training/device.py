@@ -175,7 +175,7 @@ def _cuda_gpu(index: int, free_by_uuid: dict[str, int | None], driver: str) -> G
 
 
 def _lacks_kernels(name: str, capability: tuple[int, int]) -> str:
-    """Return a reason if torch has no code for an NVIDIA card. Machine code suits one generation, and PTX later ones."""
+    """Return a reason if torch has no code for a card. Machine code suits one generation, and PTX all later ones."""
     built = [] if torch.version.hip else torch.cuda.get_arch_list()
     for kind, major, minor in re.findall(r"(sm|compute)_(\d+)(\d)", " ".join(built)):
         if (int(major), int(minor)) <= capability and (kind == "compute" or int(major) == capability[0]):
@@ -242,7 +242,7 @@ def _best_gpu() -> tuple[torch.device | None, str]:
 
 
 def unusable_gpu() -> str:
-    """Return why torch cannot use the machine's GPU, with the fix. The result is empty if one works or there is none."""
+    """Return why torch cannot use the machine's GPU, with the fix. It is empty if one works or there is none."""
     return _best_gpu()[1]
 
 

@@ -41,8 +41,8 @@ class Evaluator:
     ) -> None:
         import torch
 
-        from .device import precision
-        from .learner import choose_device, within_memory
+        from .device import choose_device, precision
+        from .learner import within_memory
 
         self._device = choose_device(device)
         self._config, self._data = model, data

@@ -51,8 +51,8 @@ def sample(
     """Like :func:`generate`, from a flat float32 vector. Bytes that are not valid UTF-8 become U+FFFD."""
     import torch
 
-    from .device import precision
-    from .learner import choose_device, within_memory
+    from .device import choose_device, precision
+    from .learner import within_memory
 
     where, spec = choose_device(device), spec_of(model)
     tokenizer = load_tokenizer(spec.tokenizer_folder())

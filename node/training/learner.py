@@ -6,27 +6,38 @@ The trainer child, the hyperparameter sweep and the data-parallel baseline all u
 from __future__ import annotations
 
 import contextlib
-import functools
 import math
 import time
-import warnings
 from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import cast
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import nn
 
 from atoll.node.data.samples import ArraySamples, Batch, Samples
 from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
+from atoll.node.models.network import Network
+from atoll.node.models.spec import ModelSpec
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW, longest
+from atoll.node.sizing.device import LOGITS_AT_ONCE, Fit, Settings, device_memory
+from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.host_limits import cores
 
-from .device import precision
+from .blocks import Blocks
+from .device import choose_device as choose_device
+from .device import release_cache
+from .device import unusable_gpu as unusable_gpu
+from .fitting import UNLIMITED, fit_device, has_8bit_state
+from .loss_scale import LossScale
 from .microbatch import FIRST_TRY, MicroBatch, out_of_memory
 from .optim import InnerOptimizer, progress_of_run
+from .options import DeviceOptions
 
 LISTENS = 1.0
 """The target number of seconds between two points at which a step can be interrupted. A sequence is never split."""
@@ -39,9 +50,9 @@ MOVED_AT_ONCE = 1 << 24
 
 
 class Learner:
-    """Runs inner steps on a flat vector of weights, in the precision that :func:`.device.precision` selects.
+    """Runs inner steps on a flat vector of weights, with settings that fit the device (see :mod:`.fitting`).
 
-    On a CPU, every step updates ``host`` directly, unless ``apart`` is set. On CUDA, the weights live on the device,
+    On a CPU, every step updates ``host`` directly, unless ``apart`` is set. On a GPU, the weights live on the device,
     and :meth:`store` and :meth:`load` copy them.
 
     Args:
@@ -51,14 +62,17 @@ class Learner:
         rounds: The number of rounds of each fragment in the whole run.
         text: The run's samples, or an array of tokens.
         host: The trained weights as a float32 vector, which may be shared with another process.
-        device: ``auto`` (CUDA if available, otherwise the CPU), ``cpu``, ``cuda`` or ``cuda:N``.
-        micro_batch: The number of sequences in a forward pass. A step's gradient always covers the whole batch.
+        device: A name for :func:`.device.choose_device`, or a ``torch.device``, which is used unchecked.
+        micro_batch: The most sequences in a forward pass at first. A step's gradient always covers the whole batch.
         patience: Seconds before :meth:`grow` tries to double the micro-batch.
         fragments: The number of fragments that the model is split into.
         apart: Whether to train on a copy of ``host`` even on a CPU.
+        options: Whether to compile, and how much memory to plan for.
+        fit: The settings to start with, instead of those that ``micro_batch`` and the free memory lead to.
+        on_notice: Receives a sentence for the user whenever the learner falls back to slower settings.
 
     Raises:
-        ResourceError: The device is absent.
+        ResourceError: The device is absent, or the model does not fit it.
     """
 
     def __init__(
@@ -70,28 +84,89 @@ class Learner:
         text: NDArray[np.uint8] | Samples,
         host: NDArray[np.float32],
         *,
-        device: str = "auto",
+        device: str | torch.device = "auto",
         micro_batch: int | None = None,
         patience: float = FIRST_TRY,
         fragments: int = 1,
         apart: bool = False,
+        options: DeviceOptions | None = None,
+        fit: Fit | None = None,
+        on_notice: Callable[[str], None] = lambda _: None,
     ) -> None:
-        self.device = choose_device(device)
+        options, spec = options or DeviceOptions(), spec_of(model)
+        self.device = choose_device(device, had_gpu=options.had_gpu) if isinstance(device, str) else device
+        self.fit = fit or fit_device(spec, inner, self.device, micro_batch=micro_batch, limit=options.memory)
+        """The settings that training started with, and the memory that they were calculated to take."""
+        self._shape, self._on_notice = ModelShape.from_spec(spec), on_notice
         self.inner, self.inner_steps, self.rounds, self.fragments = inner, inner_steps, rounds, fragments
         self.samples = ArraySamples(text, text[:0], model.context, model.seed) if isinstance(text, np.ndarray) else text
         self.host = torch.from_numpy(host)
-        shared = self.device.type == "cpu" and not apart
-        self.flat = self.host if shared else torch.empty_like(self.host, device=self.device)
-        self.dtype = precision(self.device)
-        spec = spec_of(model)
-        self.model = spec.build(self.flat, self.dtype)
-        self.optimizer = InnerOptimizer(self.model, inner)
-        self._at_once = MicroBatch(micro_batch or inner.batch, inner.batch, patience)
+        settings = self.fit.settings
+        self.dtype: torch.dtype = getattr(torch, settings.precision)
+        self.loss_scale = LossScale() if self.dtype is torch.float16 else None
+        self.model = self._build(spec, apart)
+        self._bits = settings.optimizer_bits
+        self.optimizer = self._new_optimizer(self._bits)
+        self._has_stepped = False
+        self._at_once = MicroBatch(settings.micro_batch, inner.batch, patience)
+        if options.memory is not None or self.device.type == "mps":
+            self._at_once.cap()
         self.tokens_per_step = inner.batch * model.context
         self._pace = longest(self.device.type, spec.total_parameters, model.context)
         """Seconds per sequence in the last step. Before the first step, it is an upper estimate."""
         self.in_vain = 0
         """The number of consecutive steps that were skipped because their gradients were not finite."""
+        if options.compile and (why := self.blocks.compile(lambda: self._warm_up(model.context))):
+            self._forget()
+            on_notice(f"training without --compile, because the model could not be compiled: {why}")
+
+    def _build(self, spec: ModelSpec, apart: bool) -> Network:
+        """Set ``flat``, and return the model whose trained parameters are views into it."""
+        shared = self.device.type == "cpu" and not apart
+        self.flat = self.host if shared else torch.zeros_like(self.host, device=self.device)
+        return self._equip(spec.build(self.flat, self.dtype))
+
+    def _equip(self, network: Network) -> Network:
+        """Apply the settings of ``fit`` to a model that :meth:`_build` has made, and return it."""
+        network.logits_at_once = LOGITS_AT_ONCE if self.fit.settings.chunked_loss else None
+        self._module = cast(nn.Module, network)
+        self.blocks = Blocks(self._module)
+        if self.fit.settings.checkpointing:
+            self.blocks.checkpoint()
+        return network
+
+    def _new_optimizer(self, bits: int) -> InnerOptimizer:
+        return InnerOptimizer(self.model, self.inner, bits)
+
+    def _warm_up(self, context: int) -> None:
+        """Compute and discard gradients of two sequences, which stand for any larger number, and of one."""
+        for sequences in range(min(self.micro_batch, 2), 0, -1):
+            with self._autocast():
+                loss = self.model.loss(torch.zeros(sequences, context + 1, dtype=torch.int64, device=self.device))
+            loss.backward()  # type: ignore[no-untyped-call]
+            self._forget()
+
+    @property
+    def settings(self) -> Settings:
+        """The settings in use now."""
+        return replace(
+            self.fit.settings,
+            micro_batch=self.micro_batch,
+            checkpointing=self.blocks.is_checkpointed,
+            optimizer_bits=self._bits,
+            precision="float32" if self.dtype is torch.float32 else self.fit.settings.precision,
+        )
+
+    def describe(self) -> dict[str, object]:
+        """Return the fields of the ``trainer`` event that say how the model was fitted to the device."""
+        settings, capacity = self.settings, self.fit.capacity
+        return {
+            "checkpointing": settings.checkpointing,
+            "optimizer_bits": 8 if settings.optimizer == "adamw8bit" else settings.optimizer_bits,
+            "compiled": self.blocks.is_compiled,
+            "memory_needed": self.fit.memory.total,
+            "memory_free": None if capacity == UNLIMITED else capacity,
+        }
 
     @property
     def text(self) -> NDArray[np.integer]:
@@ -158,7 +233,8 @@ class Learner:
     ) -> float:  # fmt: skip
         """Run one inner step and return its loss.
 
-        If the device runs out of memory, the micro-batch is halved and the step starts again.
+        If the device runs out of memory, the step starts again with more frugal settings. If float16 overflows, it
+        starts again with a lower loss scale, and finally in float32.
 
         Args:
             units: The sample units of the batch.
@@ -172,31 +248,80 @@ class Learner:
         """
         batch = self.samples.batch(units)
         while True:
-            try:
-                loss = self._gradient(batch, between)
+            loss = self._fitted_gradient(batch, between)
+            progress, scale = self.progress(outer_step, steps), self.loss_scale
+            is_finite = self.optimizer.step(progress) if scale is None else self.optimizer.step(progress, scale.value)
+            if scale is None:
                 break
-            except torch.OutOfMemoryError as error:
-                self._forget()
-                if not self._at_once.shrink():
-                    raise ResourceError(
-                        f"one sequence does not fit into the memory of {self.device}: {str(error).splitlines()[0]}; "
-                        "use a device with more memory, or a smaller model or context"
-                    ) from None
-            except BaseException:
-                self._forget()
-                raise
-            # Free the cache outside the handler, whose traceback keeps the failed step's tensors alive.
-            if self.device.type == "cuda":
-                torch.cuda.empty_cache()
-        self.in_vain = 0 if self.optimizer.step(self.progress(outer_step, steps)) else self.in_vain + 1
+            if is_finite:
+                scale.count_step()
+                break
+            if not scale.lower():
+                self._leave_float16()
+        self._has_stepped = True
+        self.in_vain = 0 if is_finite else self.in_vain + 1
         return loss
+
+    def _fitted_gradient(self, batch: Batch, between: Callable[[], None] | None) -> float:
+        """Like :meth:`_gradient`, but economise and start again whenever memory runs out."""
+        while True:
+            try:
+                with self.blocks.without_compiling():
+                    return self._gradient(batch, between)
+            except BaseException as error:
+                self._forget()
+                if not is_retryable(error):
+                    raise
+                reason = str(error).partition("\n")[0]
+            # This happens outside the handler, whose traceback keeps the failed step's tensors alive.
+            release_cache(self.device)
+            if not self._economise():
+                raise self._does_not_fit(reason)
+
+    def _economise(self) -> bool:
+        """Take the next measure that saves memory, in the order of :func:`atoll.node.sizing.device.fit`.
+
+        Return False if none is left.
+        """
+        if self._at_once.shrink():
+            return True
+        if self.blocks.checkpoint():
+            self._on_notice(f"the memory of {self.device} ran out, so activation checkpointing is now on")
+            return True
+        # After a first step, the shortage is another program's doing, and is no reason to discard the state.
+        is_open = not self._has_stepped and self.fit.capacity != UNLIMITED and self.inner.optimizer != "adamw8bit"
+        if is_open and self._bits != 8 and has_8bit_state(self.inner, self.device):
+            del self.optimizer
+            self._bits = 8
+            self.optimizer = self._new_optimizer(self._bits)
+            self._on_notice(f"the memory of {self.device} ran out, so the optimizer state now has 8 bits")
+            return True
+        return False
+
+    def _does_not_fit(self, reason: str) -> ResourceError:
+        return ResourceError(
+            f"one sequence does not fit into the memory of {self.device}: with {self.settings} it was calculated to "
+            f"need {device_memory(self._shape, self.settings)}, and torch reports: {reason}; use a device with more "
+            "memory, or a smaller model or context"
+        )
+
+    def _leave_float16(self) -> None:
+        """Continue in float32, as a model needs whose activations exceed the range of float16."""
+        self.dtype, self.loss_scale = torch.float32, None
+        for module in self._module.modules():
+            if getattr(module, "compute_dtype", None) is torch.float16:  # The 4-bit layers of bitsandbytes have this.
+                vars(module)["compute_dtype"] = torch.float32
+            for parameter in module.parameters(recurse=False):
+                if parameter.dtype is torch.float16:
+                    parameter.data = parameter.data.float()
+        self._on_notice("the model overflows in float16 even without loss scaling, so training continues in float32")
 
     def _forget(self) -> None:
         for parameter in self.optimizer.parameters:
             parameter.grad = None
 
     def _gradient(self, batch: Batch, between: Callable[[], None] | None) -> float:
-        """Leave the gradient of the mean loss in the parameters' ``grad``, and return that loss.
+        """Leave the gradient of the mean loss, times any loss scale, in the parameters' ``grad``. Return that loss.
 
         The mean is over the predictions that the batch's mask keeps. If it keeps none, the loss is NaN and the gradient
         is zero.
@@ -219,7 +344,8 @@ class Learner:
                 loss = loss / max(counted, 1)
             elif len(part) != len(tokens):
                 loss = loss * (len(part) / len(tokens))
-            loss.backward()  # type: ignore[no-untyped-call]
+            scaled = loss if self.loss_scale is None else loss * self.loss_scale.value
+            scaled.backward()  # type: ignore[no-untyped-call]
             total += loss.detach()
             done += len(part)
         mean = float(total)
@@ -234,27 +360,13 @@ class Learner:
     def _autocast(self) -> contextlib.AbstractContextManager[object]:
         if self.dtype is torch.float32:
             return contextlib.nullcontext()
-        return torch.autocast(self.device.type, self.dtype)
+        # The cache would keep a copy of every matrix until the forward pass ends, which defeats checkpointing.
+        return torch.autocast(self.device.type, self.dtype, cache_enabled=False)
 
 
-@functools.cache
-def unusable_gpu() -> str:
-    """Return why a CUDA build of torch cannot use the GPU, such as an outdated driver.
-
-    The result is empty if the GPU works or torch was built without CUDA.
-    """
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
-        available = torch.cuda.is_available()
-    if not available:
-        return str(said[-1].message).splitlines()[0] if said else ""
-    try:
-        if torch.ones(2, device="cuda").sum().item() == 2:
-            return ""
-    except (RuntimeError, AssertionError) as error:
-        # A full GPU still counts as usable. The shortage is reported where the memory is needed.
-        return "" if out_of_memory(error) else str(error).splitlines()[0]
-    return "it returned a wrong result for a test sum"
+def is_retryable(error: BaseException) -> bool:
+    """Return whether ``error`` is a failed allocation of a GPU's allocator, after which the device still works."""
+    return isinstance(error, torch.OutOfMemoryError) or str(error).startswith("MPS backend out of memory")
 
 
 @contextlib.contextmanager
@@ -269,27 +381,6 @@ def within_memory(device: torch.device) -> Iterator[None]:
             f"the memory of {device} ran out, which a node may be using: {str(error).splitlines()[0]}; "
             "try again with --device cpu"
         ) from None
-
-
-def choose_device(name: str) -> torch.device:
-    """Return the named device, or raise :class:`ResourceError` if it is absent. ``auto`` prefers a working GPU."""
-    if name == "auto":
-        # The order matters, because torch warns about an unusable GPU only on the first call.
-        return torch.device("cuda" if not unusable_gpu() and torch.cuda.is_available() else "cpu")
-    try:
-        device = torch.device(name)
-    except RuntimeError:
-        raise ResourceError(f"device {name!r} is unknown; use auto, cpu, cuda or cuda:N") from None
-    if device.type == "cuda":
-        count = torch.cuda.device_count() if torch.cuda.is_available() else 0
-        if (device.index or 0) >= count:
-            raise ResourceError(
-                f"device {name!r} was asked for, but this machine has {count} usable CUDA devices "
-                f"(torch {torch.__version__}); use --device auto or cpu, or install a CUDA build of torch"
-            )
-    elif device.type != "cpu":
-        raise ResourceError(f"device {name!r} is not supported; use auto, cpu, cuda or cuda:N")
-    return device
 
 
 def default_threads(parameters: int) -> int:

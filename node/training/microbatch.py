@@ -44,6 +44,10 @@ class MicroBatch:
         """Whether the size was just increased and is not yet known to fit."""
         return self._left > 0
 
+    def cap(self) -> None:
+        """Never grow beyond the current size, because the device would not report that memory runs out."""
+        self._most = self.size
+
     def shrink(self) -> bool:
         """Halve the size after memory has run out. Return False if it is already 1."""
         if self.size == 1:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -17,11 +17,10 @@ from torch.optim.adamw import adamw
 
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.network import Network
+from atoll.node.sizing.device import MUON_AT_ONCE as AT_ONCE
 
 from .device import precision
-
-if TYPE_CHECKING:
-    from .optim8bit import AdamW8bit
+from .optim8bit import AdamW8bit, Int8State
 
 
 def rate(config: InnerConfig, progress: float) -> float:
@@ -44,31 +43,38 @@ def progress_of_run(outer_step: int, steps: int, inner_steps: int, rounds: int, 
 
 
 class InnerOptimizer:
-    """Updates a model from its gradients: it clips them, sets the learning rates, steps and clears them."""
+    """Updates a model from its gradients: it clips them, sets the learning rates, steps and clears them.
 
-    def __init__(self, model: Network, config: InnerConfig) -> None:
+    With ``bits=8``, the state of the weight matrices is kept in 8 bits whichever optimizer ``config`` names.
+    """
+
+    def __init__(self, model: Network, config: InnerConfig, bits: int = 32) -> None:
         self.config = config
         self.parameters = list(model.named.values())
         taken = model.matrices if config.optimizer == "muon" else {}
-        self.muon = Muon([(model.named[n], rows) for n, rows in taken.items()], config) if taken else None
+        self.muon = Muon([(model.named[n], rows) for n, rows in taken.items()], config, bits) if taken else None
         rest = [(n, p) for n, p in model.named.items() if n not in taken]
         embeddings = model.embeddings
         decayed = [p for n, p in rest if p.dim() > 1 and n not in embeddings]
         others = [p for n, p in rest if p.dim() < 2 or n in embeddings]
         self.adamw: list[AdamW | AdamW8bit] = []
         if decayed:
-            self.adamw.append(_kind(config)(decayed, config, config.weight_decay))
+            self.adamw.append(_kind(config, bits)(decayed, config, config.weight_decay))
         if others:
             # This group includes the embeddings, whose state should not be kept in 8 bits (arXiv:2110.02861).
             self.adamw.append(AdamW(others, config, 0.0))
 
-    def step(self, progress: float) -> bool:
-        """Update the weights at ``progress`` of the run. Skip the update and return False if the gradient is not
-        finite."""
+    def step(self, progress: float, loss_scale: float = 1.0) -> bool:
+        """Update the weights at ``progress`` of the run, from gradients that are ``loss_scale`` times too large.
+
+        Skip the update and return False if the gradient is not finite.
+        """
         factor = rate(self.config, progress)
         for parameter in self.parameters:
             if parameter.grad is None:  # The batch did not reach it, as happens to an expert that no token chose.
                 parameter.grad = torch.zeros_like(parameter)
+        if loss_scale != 1:
+            torch._foreach_mul_([p.grad for p in self.parameters if p.grad is not None], 1 / loss_scale)
         largest = self.config.grad_clip or math.inf
         norm = nn.utils.clip_grad_norm_(self.parameters, largest)
         finite = bool(torch.isfinite(norm))
@@ -82,13 +88,8 @@ class InnerOptimizer:
         return finite
 
 
-def _kind(config: InnerConfig) -> type[AdamW] | type[AdamW8bit]:
-    if config.optimizer != "adamw8bit":
-        return AdamW
-    # bitsandbytes takes seconds to import.
-    from .optim8bit import AdamW8bit
-
-    return AdamW8bit
+def _kind(config: InnerConfig, bits: int = 32) -> type[AdamW] | type[AdamW8bit]:
+    return AdamW8bit if config.optimizer == "adamw8bit" or (config.optimizer == "adamw" and bits == 8) else AdamW
 
 
 class AdamW:
@@ -131,14 +132,10 @@ class _Slice(NamedTuple):
 class _Stack:
     """Matrices of one shape, orthogonalised in one batch."""
 
-    momentum: Tensor
-    """The momentum, float32 [count, smaller dimension, larger dimension]."""
+    momentum: Tensor | Int8State
+    """The momentum, [count, smaller dimension, larger dimension]."""
     slices: list[_Slice]
     scale: float
-
-
-AT_ONCE = 1 << 25
-"""The most elements orthogonalised at a time, unless one matrix is larger. Temporaries take 12 to 20 bytes each."""
 
 
 class Muon:
@@ -151,7 +148,9 @@ class Muon:
     small model. A large model uses several batches, since a single one would need more memory than a training step.
     """
 
-    def __init__(self, parameters: list[tuple[nn.Parameter, tuple[int, ...]]], config: InnerConfig) -> None:
+    def __init__(
+        self, parameters: list[tuple[nn.Parameter, tuple[int, ...]]], config: InnerConfig, bits: int = 32
+    ) -> None:
         self.parameters = [p for p, _ in parameters]
         self.momentum, self.weight_decay = config.momentum, config.weight_decay
         shapes: dict[tuple[int, int, float], list[_Slice]] = defaultdict(list)
@@ -167,7 +166,9 @@ class Muon:
             together = max(1, AT_ONCE // (small * large))
             for first in range(0, len(slices), together):
                 some = slices[first : first + together]
-                self.stacks.append(_Stack(parameters[0][0].new_zeros(len(some), small, large), some, scale))
+                shape, like = (len(some), small, large), parameters[0][0]
+                momentum = Int8State(shape, like.device) if bits == 8 else like.new_zeros(shape)
+                self.stacks.append(_Stack(momentum, some, scale))
 
     @torch.no_grad()
     def step(self, lr: float) -> None:
@@ -179,10 +180,17 @@ class Muon:
 
     def _update(self, stack: _Stack, lr: float) -> None:
         gradient = torch.stack([_slice(self.parameters[s.number].grad, s) for s in stack.slices])
-        stack.momentum.lerp_(gradient, 1.0 - self.momentum)
-        direction = orthogonalise(gradient.lerp_(stack.momentum, self.momentum))
+        direction = orthogonalise(self._with_momentum(stack, gradient))
         direction.mul_(-lr * stack.scale)
         torch._foreach_add_([_slice(self.parameters[s.number], s) for s in stack.slices], direction.unbind())
+
+    def _with_momentum(self, stack: _Stack, gradient: Tensor) -> Tensor:
+        """Update the stack's momentum, and turn ``gradient`` into the Nesterov direction in place."""
+        momentum = stack.momentum.read() if isinstance(stack.momentum, Int8State) else stack.momentum
+        momentum.lerp_(gradient, 1.0 - self.momentum)
+        if isinstance(stack.momentum, Int8State):
+            stack.momentum.write(momentum)
+        return gradient.lerp_(momentum, self.momentum)
 
 
 def _slice(tensor: Tensor | None, where: _Slice) -> Tensor:

@@ -1,19 +1,48 @@
-"""AdamW with 8-bit state (arXiv:2110.02861) from bitsandbytes, which is installed by default only on Linux.
+"""Optimizer state in 8 bits (arXiv:2110.02861).
 
-It saves 6 bytes of device memory per parameter. It is designed for CUDA and works slowly on a CPU.
+AdamW's comes from bitsandbytes, which is installed by default only on Linux. It saves 6 bytes of device memory per
+parameter. It is designed for CUDA and works slowly on a CPU. Muon's momentum needs no library, and saves 3 bytes.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from torch import nn
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
 
 from atoll.node.models.config import InnerConfig
 from atoll.protocol.base.errors import ResourceError
 
 LEAST = 4096
 """bitsandbytes keeps 32-bit state for tensors with fewer elements than this."""
+BLOCK = 256
+"""The number of values of :class:`Int8State` that share a scale."""
+
+
+class Int8State:
+    """A float32 tensor, initially zero, that is kept as int8 with one scale per block.
+
+    Evenly spaced levels suit a momentum. They would not suit AdamW's squared gradients, which are divisors.
+    """
+
+    def __init__(self, shape: tuple[int, ...], device: torch.device) -> None:
+        self.shape = torch.Size(shape)
+        blocks = -(-self.shape.numel() // BLOCK)
+        self.levels = torch.zeros(blocks, BLOCK, dtype=torch.int8, device=device)
+        self.scales = torch.zeros(blocks, 1, device=device)
+
+    def read(self) -> Tensor:
+        """Return the values as a new float32 tensor."""
+        return self.levels.float().mul_(self.scales).view(-1)[: self.shape.numel()].view(self.shape)
+
+    def write(self, values: Tensor) -> None:
+        """Round ``values`` to the nearest levels and keep them."""
+        blocks = F.pad(values.flatten(), (0, -values.numel() % BLOCK)).view(-1, BLOCK)
+        largest = torch.linalg.vector_norm(blocks, torch.inf, dim=1, keepdim=True)
+        self.scales.copy_(largest / 127).clamp_(min=torch.finfo(torch.float32).tiny)
+        self.levels.copy_((blocks / self.scales).round_())
 
 
 class AdamW8bit:

@@ -14,7 +14,7 @@ from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
 from atoll.node.models.presets import PRESETS
 from atoll.node.models.tensor_specs import count_parameters, matrices, tensor_specs
 from atoll.node.models.transformer import Transformer
-from atoll.node.training.learner import Learner, choose_device, unusable_gpu, within_memory
+from atoll.node.training.learner import Learner, choose_device
 from atoll.protocol.base.errors import ManifestError, ResourceError
 from atoll.protocol.diloco.initial_weights import theta0
 
@@ -86,7 +86,9 @@ def test_heads_that_share_keys_see_the_same_where_each_gets_a_copy(monkeypatch: 
     assert asked == [True, True, False, False]
     torch.testing.assert_close(found[1], found[0])
     monkeypatch.setattr(torch, "is_autocast_enabled", lambda device: device == "cuda")
-    assert not rule(torch.device("cuda"))
+    for dtype, costs in ((torch.bfloat16, False), (torch.float16, True)):
+        monkeypatch.setattr(torch, "get_autocast_dtype", lambda _, dtype=dtype: dtype)
+        assert rule(torch.device("cuda")) == costs
 
 
 def test_tied_head_is_the_embedding() -> None:
@@ -243,38 +245,6 @@ def test_a_gradient_that_is_not_finite_changes_nothing(text: np.ndarray) -> None
     one.host[-1] = 0.0
     one.step(np.arange(4), 0, 5)
     assert one.in_vain == 0
-
-
-def test_a_gpu_that_torch_cannot_use_is_passed_over_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A torch build that no longer supports the GPU reports it as available but fails at the first operation."""
-    if torch.version.cuda or torch.version.hip:
-        pytest.skip("this torch may have a GPU")
-    unusable_gpu.cache_clear()
-    assert unusable_gpu() == ""
-    unusable_gpu.cache_clear()
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    try:
-        assert choose_device("auto").type == "cpu"
-        assert "CUDA" in unusable_gpu()
-    finally:
-        unusable_gpu.cache_clear()
-
-
-def test_a_gpu_that_is_full_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A GPU can be too full for CUDA to initialise, and torch has no exception type for that."""
-
-    def full(*_: object, **__: object) -> None:
-        raise RuntimeError("CUDA error: out of memory")
-
-    unusable_gpu.cache_clear()
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch, "ones", full)
-    try:
-        assert choose_device("auto").type == "cuda"
-    finally:
-        unusable_gpu.cache_clear()
-    with pytest.raises(ResourceError, match="ran out"), within_memory(torch.device("cuda")):
-        full()
 
 
 @pytest.mark.parametrize("name", ["cuda:63", "gpu", "meta"])

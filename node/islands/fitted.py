@@ -1,0 +1,51 @@
+"""Fits a trainer child's model, and its state for encoding, to the device."""
+
+from __future__ import annotations
+
+import torch
+
+from atoll.node.models.config import InnerConfig
+from atoll.node.models.spec import ModelSpec
+from atoll.node.sizing.device import DoesNotFit, Fit
+from atoll.node.training.fitting import fit_device
+from atoll.protocol.base.errors import ResourceError
+
+from .channel import Setup
+
+
+def fit_trainer(
+    setup: Setup, spec: ModelSpec, device: torch.device, *, has_trained: bool, shards: int = 1
+) -> tuple[Fit, str]:
+    """Return the settings for a child, and why it must leave encoding to the host or else an empty string.
+
+    Args:
+        setup: The child's configuration.
+        spec: The model.
+        device: The child's device.
+        has_trained: Whether an earlier child made steps, which shows that a shortage is another program's doing.
+        shards: The number of devices that share the model.
+
+    Raises:
+        ResourceError: The model does not fit, and never has.
+        torch.OutOfMemoryError: The model does not fit any more. The parent then waits for the memory to return.
+    """
+    coding, vectors = setup.coding, 0
+    if coding is not None and (coding.must or device.type == "cuda"):
+        vectors = 1 if coding.decay is None else 2
+    try:
+        fit = fit_device(
+            spec,
+            InnerConfig.from_table(setup.inner),
+            device,
+            micro_batch=setup.micro_batch,
+            limit=setup.options.memory,
+            shards=shards,
+            encoding_vectors=vectors,
+            snapshot_share=1 / setup.fragments if setup.frozen else 0.0,
+        )
+    except DoesNotFit as error:
+        if has_trained:
+            raise torch.OutOfMemoryError(f"out of memory: {error}") from None
+        raise ResourceError(str(error)) from None
+    is_crowded = vectors > fit.settings.encoding_vectors
+    return fit, f"{device} has no room for the {4 * vectors} bytes per parameter that it takes" if is_crowded else ""
