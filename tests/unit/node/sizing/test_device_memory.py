@@ -1,0 +1,123 @@
+"""The model of device memory, compared with the tensors that a learner really holds."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+
+from atoll.node.models import files
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import InnerConfig, ModelConfig, read_model_table
+from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.organiser.model_pins import pin_model
+from atoll.node.sizing.device import Fit, Settings, activation_bytes, device_memory, fit
+from atoll.node.sizing.shape import ModelShape
+from atoll.node.training.learner import Learner
+
+ONE_B = ModelShape.from_preset("1b")
+LLAMA_8B = {
+    "hidden_size": 4096, "num_hidden_layers": 32, "intermediate_size": 14336, "num_attention_heads": 32,
+    "num_key_value_heads": 8, "vocab_size": 128256, "tie_word_embeddings": False, "rms_norm_eps": 1e-5,
+}  # fmt: skip
+
+
+def test_sizing_does_not_import_torch():
+    code = "import sys, atoll.node.sizing.device, atoll.node.training.options; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+@pytest.mark.parametrize(("settings", "parameters"), [(LLAMA_8B, 8_030_261_248), ({"n_embd": 768}, 124_439_808)])
+def test_a_configuration_gives_the_published_parameter_count(settings, parameters):
+    assert ModelShape.from_hf_config(settings, 1024).total == pytest.approx(parameters, rel=0.01)
+
+
+@pytest.mark.parametrize("value", [None, 0, -1, "8", [8], True, 1.5, 10**400])
+def test_an_unusable_size_in_a_configuration_is_ignored(value):
+    settings = dict.fromkeys((*LLAMA_8B, "text_config", "head_dim"), value)
+    assert 1e8 < device_memory(ModelShape.from_hf_config(settings, 1024), Settings()).total < 1e10
+
+
+@pytest.mark.parametrize("parameters", [1, 10**6, 8 * 10**9, 10**13])
+def test_a_bare_count_is_kept(parameters):
+    memory = device_memory(ModelShape.from_parameters(parameters), Settings(optimizer="adamw"))
+    assert memory.state == 16 * parameters
+
+
+@pytest.mark.parametrize("table", [{}, {"lora_rank": 2, "base_dtype": "nf4"}])
+def test_a_manifest_gives_the_shape_without_the_weights(llama, table):
+    model = pin_model({"source": "hf", "name": str(llama), "context": 20} | table)
+    manifest, exact = new_manifest("shape", model=model), ModelShape.from_spec(spec_of(read_model_table(model)))
+    files.stored(model["weights_hash"]).unlink()
+    found = ModelShape.from_manifest(manifest)
+    assert found.frozen == pytest.approx(exact.frozen, rel=0.01)
+    assert replace(found, frozen=exact.frozen) == exact
+    assert (exact.layers, exact.width, exact.ffn, exact.frozen_dtype) == (2, 64, 128, table.get("base_dtype"))
+
+
+def learner_with(settings):
+    model = ModelConfig.from_table({"width": 128, "layers": 4, "heads": 2, "ffn": 352, "context": 64})
+    shape, inner = ModelShape.from_spec(spec := spec_of(model)), InnerConfig(optimizer=settings.optimizer)
+    planned = Fit(settings, device_memory(shape, settings), 1 << 40)
+    return shape, Learner(model, inner, 1, 1, np.zeros(999, np.uint8), spec.initial(), device="cpu", fit=planned)
+
+
+@pytest.mark.parametrize("precision", ["float32", "bfloat16"])
+def test_the_activations_are_what_autograd_keeps(precision):
+    settings = Settings(2, precision=precision)
+    shape, learner = learner_with(settings)
+    kept = {}
+
+    def keep(tensor):
+        kept[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor), learner._autocast():
+        logits = learner.model(torch.zeros(2, 64, dtype=torch.int64))
+    assert logits.requires_grad
+    del kept[learner.flat.untyped_storage().data_ptr()]
+    assert 0.95 <= activation_bytes(shape, settings) / sum(kept.values()) <= 1.2
+
+
+@pytest.mark.parametrize(("optimizer", "bits"), [("adamw", 32), ("muon", 32), ("muon", 8)])
+def test_the_optimizer_state_is_what_the_optimizer_holds(optimizer, bits):
+    _, learner = learner_with(Settings(optimizer=optimizer, optimizer_bits=bits, precision="float32"))
+    held = [tensor for group in learner.optimizer.adamw for tensor in (*group.averages, *group.squares)]
+    for stack in learner.optimizer.muon.stacks if optimizer == "muon" else ():
+        held += [stack.momentum.levels, stack.momentum.scales] if bits == 8 else [stack.momentum]
+    assert learner.fit.memory.optimizer == pytest.approx(sum(tensor.nbytes for tensor in held), rel=0.01)
+
+
+def test_the_measures_come_in_order_as_the_device_shrinks():
+    seen = []
+    for megabytes in range(80_000, 8_000, -100):
+        found = fit(ONE_B, megabytes * 10**6, Settings(8, encoding_vectors=2))
+        chosen = found.settings
+        stage = (chosen.encoding_vectors, chosen.checkpointing, chosen.optimizer_bits, found.fits)
+        seen += [stage] * (stage not in seen[-1:])
+        if found.fits and chosen.micro_batch < 8:
+            assert device_memory(ONE_B, replace(chosen, micro_batch=2 * chosen.micro_batch)).total > found.capacity
+    assert seen == [
+        (2, False, 32, True), (0, False, 32, True), (0, True, 32, True), (0, True, 8, True), (0, True, 8, False),
+    ]  # fmt: skip
+    assert not fit(ONE_B, 12 * 10**9, Settings(8), allow_8bit=False).fits
+
+
+def test_shards_and_a_4_bit_base_make_8b_fit():
+    shape, wanted = ModelShape.from_hf_config(LLAMA_8B, 2048), Settings(optimizer="adamw")
+    assert not fit(shape, 40 * 10**9, wanted).fits
+    assert fit(shape, 40 * 10**9, replace(wanted, shards=8)).fits
+    assert not fit(shape.with_lora(16), 12 * 10**9, wanted).fits
+    assert fit(shape.with_lora(16, "nf4"), 12 * 10**9, wanted).fits
+
+
+def test_a_model_that_cannot_fit_gets_one_line_with_the_numbers():
+    error = fit(ONE_B, 6 * 10**9, Settings(8)).error("cuda:0")
+    assert error.exit_code == 7
+    for words in ("cuda:0, which has 6.0 GB free", "micro-batch 1, activation checkpointing, 8-bit", "weights 3.8 GB"):
+        assert words in str(error)
+    assert "\n" not in str(error)

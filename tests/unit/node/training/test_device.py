@@ -1,0 +1,213 @@
+"""Choosing a device on machines that are simulated by replacing torch's queries and nvidia-smi."""
+
+from __future__ import annotations
+
+import warnings
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.sizing.device import DoesNotFit
+from atoll.node.training import builds, device
+from atoll.node.training.device import choose_device, describe_devices, suitable_gpus, unusable_gpu
+from atoll.node.training.fitting import fit_device
+from atoll.node.training.learner import within_memory
+from atoll.node.training.options import had_gpu, remember_device
+from atoll.protocol.base.errors import ResourceError
+
+GB = 10**9
+OLD_DRIVER = (
+    "CUDA initialization: The NVIDIA driver on your system is too old (found version 12040). Please update your GPU "
+    "driver by downloading and installing a new version from the URL: http://www.nvidia.com/Download/index.aspx"
+)
+
+
+def card(free=20, capability=(8, 6), name="card", arch="", fails=None):
+    major, minor = capability
+    return SimpleNamespace(
+        name=name, free=int(free * GB), total_memory=24 * GB, major=major, minor=minor, gcnArchName=arch, fails=fails
+    )
+
+
+@pytest.fixture
+def machine(monkeypatch, tmp_path):
+    """Return a function that installs cards, and that returns the set of those on which torch makes a context."""
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
+    real_ones = torch.ones
+
+    def install(*cards, cuda="13.0", hip=None, driver="580.65.06", warning=None, error=None):
+        opened, left = set(), [warning] if warning else []
+        for index, one in enumerate(cards):
+            one.uuid = f"0000-{index}"
+        if driver:  # The driver lists the cards in another order than torch.
+            rows = [f"GPU-{c.uuid}, {c.name}, {driver}, {c.free >> 20}, {c.major}.{c.minor}" for c in cards[::-1]]
+            (tmp_path / "nvidia-smi").write_text("#!/bin/sh\n" + "".join(f"echo '{row}'\n" for row in rows))
+            (tmp_path / "nvidia-smi").chmod(0o700)
+
+        def is_available():
+            if left:
+                warnings.warn(left.pop(), stacklevel=1)
+            return bool(cards and (cuda or hip) and not warning)
+
+        def init():
+            if error:
+                raise error
+
+        def use(place):
+            opened.add(place.index)
+            if place.type == "cuda" and cards[place.index].fails:
+                raise cards[place.index].fails
+
+        queries = {
+            "is_available": is_available,
+            "init": init,
+            "device_count": lambda: len(cards),
+            "get_arch_list": lambda: ["gfx90a"] if hip else ["sm_75", "sm_80", "sm_90", "sm_120", "compute_120"],
+            "get_device_properties": lambda place: cards[place.index],
+            "get_device_capability": lambda place: (cards[place.index].major, cards[place.index].minor),
+            "mem_get_info": lambda place: use(place) or (cards[place.index].free, 24 * GB),
+            "memory_reserved": lambda _: 0,
+            "memory_allocated": lambda _: 0,
+        }
+        for name, query in queries.items():
+            monkeypatch.setattr(torch.cuda, name, query)
+        monkeypatch.setattr(torch, "ones", lambda size, device: use(device) or real_ones(size))
+        monkeypatch.setattr(torch, "__version__", "2.13.0+cu130" if cuda else "2.13.0")
+        monkeypatch.setattr(torch.version, "cuda", cuda)
+        monkeypatch.setattr(torch.version, "hip", hip)
+        device.forget_devices()
+        return opened
+
+    yield install
+    device.forget_devices()
+
+
+def test_a_machine_without_a_gpu_has_no_problem(machine):
+    machine(driver="")
+    assert (choose_device("auto").type, unusable_gpu(), suitable_gpus()) == ("cpu", "", [])
+    with pytest.raises(ResourceError, match="0 usable CUDA devices") as caught:
+        choose_device("cuda")
+    assert "install" not in str(caught.value)
+
+
+def test_auto_takes_the_card_with_free_memory_and_opens_no_other(machine):
+    opened = machine(card(0.3), card(9), card(22), card(23, (6, 1)))
+    assert suitable_gpus() == [2, 1]
+    assert suitable_gpus(10 * GB) == [2]
+    assert choose_device("auto") == choose_device("cuda") == torch.device("cuda:2")
+    assert opened == {2}
+    assert choose_device("cuda:1").index == 1
+    with pytest.raises(ResourceError, match="has 3 usable CUDA devices"):
+        choose_device("cuda:4")
+
+
+def test_a_card_that_fails_is_passed_over(machine):
+    machine(card(22, fails=RuntimeError("CUDA error: uncorrectable ECC error encountered\nmore")), card(9))
+    assert (choose_device("auto").index, unusable_gpu()) == (1, "")
+    with pytest.raises(ResourceError, match="uncorrectable ECC error encountered; check that nvidia-smi"):
+        choose_device("cuda:0")
+
+
+@pytest.mark.parametrize("driver", ["580.65.06", ""])
+def test_a_full_card_is_chosen_and_waited_for(machine, driver):
+    """A GPU can be too full for CUDA to initialise, and torch has no exception type for that."""
+    full = RuntimeError("CUDA error: out of memory")
+    machine(card(0, fails=full), driver=driver)
+    assert (choose_device("auto").type, suitable_gpus()) == ("cuda", [])
+    with pytest.raises(ResourceError, match="ran out"), within_memory(torch.device("cuda")):
+        raise full
+
+
+@pytest.mark.parametrize(
+    ("setup", "capability", "reason", "fix"),
+    [
+        ({"warning": OLD_DRIVER, "driver": "550.54.15"}, (8, 6), "too old (found version 12040)", "2.13.0+cu126 --"),
+        ({"warning": OLD_DRIVER, "driver": "470.82"}, (7, 5), "too old", "update the NVIDIA driver to 525"),
+        ({"warning": OLD_DRIVER, "driver": "570.1"}, (12, 0), "too old", "update the NVIDIA driver to 580"),
+        ({}, (7, 0), "compute capability 7.0", "pip install torch==2.13.0+cu126"),
+        ({}, (3, 7), "compute capability 3.7", "no build of torch supports"),
+        ({"cuda": None}, (8, 9), "built without CUDA", "pip install torch==2.13.0+cu130"),
+        ({"error": torch.cuda.DeferredCudaCallError("failed lazily\n\nat")}, (8, 6), "failed lazily", "nvidia-smi"),
+    ],
+)
+def test_an_unusable_gpu_is_explained_with_its_fix(machine, setup, capability, reason, fix):
+    machine(card(capability=capability), **setup)
+    assert (choose_device("auto").type, suitable_gpus()) == ("cpu", [])
+    found = describe_devices()
+    assert reason in found.problem
+    assert fix in found.fix
+    assert unusable_gpu() == f"{found.problem}; {found.fix}"
+    with pytest.raises(ResourceError) as caught:
+        choose_device("cuda")
+    assert unusable_gpu() in str(caught.value)
+    assert "\n" not in str(caught.value)
+
+
+def test_a_node_that_had_a_gpu_does_not_fall_back_to_the_cpu(machine, tmp_path):
+    machine(driver="")
+    remember_device(tmp_path, "cuda:1")
+    with pytest.raises(ResourceError, match="lost the GPU") as caught:
+        choose_device("auto", had_gpu=had_gpu(tmp_path))
+    assert caught.value.exit_code == 7
+    remember_device(tmp_path, str(choose_device("cpu", had_gpu=True)))
+    assert not had_gpu(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("capability", "arch", "expected"),
+    [
+        ((6, 1), "", "float32"), ((7, 0), "", "float16"), ((7, 5), "", "float16"), ((8, 0), "", "bfloat16"),
+        ((9, 0), "gfx906:sramecc+", "float16"), ((9, 0), "gfx90a:sramecc+", "bfloat16"),
+        ((10, 3), "gfx1030", "float16"), ((11, 0), "gfx1100", "bfloat16"),
+    ],
+)  # fmt: skip
+def test_the_precision_follows_the_card(machine, capability, arch, expected):
+    machine(card(capability=capability, arch=arch), **({"cuda": None, "hip": "7.1", "driver": ""} if arch else {}))
+    assert describe_devices().gpus[0].precision == expected
+
+
+def test_a_rocm_build_is_used(machine):
+    machine(card(3, (11, 0), arch="gfx1100"), card(20, (9, 0), arch="gfx90a"), cuda=None, hip="7.1", driver="")
+    assert (describe_devices().build, suitable_gpus(), choose_device("auto").index) == ("ROCm 7.1", [1, 0], 1)
+
+
+def test_an_apple_gpu_is_used(machine, monkeypatch):
+    machine(cuda=None, driver="")
+    with pytest.raises(ResourceError, match="0 usable MPS devices"):
+        choose_device("mps")
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: True)
+    monkeypatch.setattr(torch.backends.mps, "is_macos_or_newer", lambda *_: True)
+    monkeypatch.setattr(torch.mps, "recommended_max_memory", lambda: 12 * GB)
+    monkeypatch.setattr(torch.mps, "current_allocated_memory", lambda: GB)
+    device.forget_devices()
+    assert choose_device("auto") == choose_device("mps") == torch.device("mps")
+    assert [(gpu.free, gpu.precision) for gpu in describe_devices().gpus] == [(11 * GB, "bfloat16")]
+    assert suitable_gpus() == []
+    with pytest.raises(ResourceError, match="0 usable CUDA devices"):
+        choose_device("cuda")
+
+
+@pytest.mark.parametrize("output", ["", "No devices were found", "GPU-1, A100, 535.1, [N/A], [N/A]", "\\377,,"])
+def test_unusual_output_of_the_driver_gives_no_figures(machine, tmp_path, output):
+    machine(card())
+    (tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\nprintf '{output}'\n")
+    assert [(found.free, found.capability) for found in builds.nvidia_cards()] == [(None, None)] * ("GPU-" in output)
+    assert describe_devices().gpus[0].free == 20 * GB
+
+
+def test_the_settings_follow_the_free_memory_of_the_card(machine):
+    machine(card(23), card(15, (7, 5)), card(11), card(9), card(6))
+    spec = spec_of(ModelConfig.from_table({"preset": "1b"}))
+    fits = [fit_device(spec, InnerConfig(batch=8), torch.device("cuda", index)) for index in range(4)]
+    chosen = [(f.settings.precision, f.settings.checkpointing, f.settings.optimizer_bits, f.fits) for f in fits]
+    assert chosen == [
+        ("bfloat16", False, 32, True), ("float16", True, 32, True), ("bfloat16", True, 8, True),
+        ("bfloat16", True, 8, False),  # Only estimates exceed the memory, so the first step decides.
+    ]  # fmt: skip
+    with pytest.raises(DoesNotFit, match=r"cuda:4, which has 6\.0 GB free"):
+        fit_device(spec, InnerConfig(), torch.device("cuda:4"))

@@ -1,0 +1,217 @@
+"""The learner's ways to save memory, float16 with loss scaling, and compilation."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import InnerConfig, ModelConfig, read_model_table
+from atoll.node.organiser.model_pins import pin_model
+from atoll.node.training import loss_scale
+from atoll.node.training.fitting import fit_device
+from atoll.node.training.learner import Learner
+from atoll.node.training.optim8bit import Int8State
+from atoll.node.training.options import DeviceOptions
+from atoll.protocol.base.errors import ResourceError
+from tests import tiny_models
+
+MODEL = ModelConfig.from_table({"width": 32, "layers": 2, "heads": 4, "kv_heads": 2, "ffn": 48, "context": 16})
+TEXT = np.frombuffer(b"the quick brown fox jumps over the lazy dog. " * 100, np.uint8)
+TOKENS = torch.arange(2 * 17).reshape(2, 17) * 7 % 250
+MASK = TOKENS[:, 1:] % 3 > 0
+CPU = torch.device("cpu")
+
+
+def pinned(folder, **table):
+    return read_model_table(pin_model({"source": "hf", "name": str(folder), "context": 16} | table))
+
+
+def make(model=MODEL, options=None, device=CPU, optimizer="muon", **changes):
+    """Return a learner with ``changes`` to its settings. Its notices are collected in ``said``."""
+    spec, inner, said = spec_of(model), InnerConfig(warmup=0, optimizer=optimizer), []
+    fit = fit_device(spec, inner, device, limit=options and options.memory)
+    fit = replace(fit, settings=replace(fit.settings, **changes))
+    learner = Learner(
+        model, inner, 100, 1, TEXT, spec.initial(), device=device, options=options, fit=fit, on_notice=said.append
+    )
+    learner.said = said
+    return learner
+
+
+def train(learner, steps=3):
+    torch.manual_seed(0)
+    return [learner.step(np.arange(4) + 4 * step, 0, step) for step in range(steps)]
+
+
+def kept_for_backward(network):
+    kept = []
+    with torch.autograd.graph.saved_tensors_hooks(lambda tensor: kept.append(tensor) or tensor, lambda tensor: tensor):
+        network.loss(TOKENS)
+    return [tensor for tensor in kept if not isinstance(tensor, torch.nn.Parameter)]
+
+
+def test_a_cpu_keeps_the_plain_settings():
+    learner = Learner(MODEL, InnerConfig(), 1, 1, TEXT, spec_of(MODEL).initial(), device="cpu")
+    assert (str(learner.settings), learner.model.logits_at_once) == ("float32, micro-batch 4", None)
+
+
+@pytest.mark.parametrize("kind", ["built-in", "gpt2", "lora"])
+def test_checkpointing_keeps_less_and_gives_the_same_bits(kind, llama, tmp_path):
+    model = MODEL if kind == "built-in" else pinned(llama, lora_rank=2)
+    if kind == "gpt2":  # It has dropout, which the second pass must repeat.
+        model = pinned(tiny_models.write_model(tmp_path, "gpt2"))
+    plain, frugal = make(model), make(model, checkpointing=True)
+    assert train(plain) == train(frugal)
+    assert torch.equal(plain.host, frugal.host)
+    assert len(kept_for_backward(frugal.model)) < len(kept_for_backward(plain.model)) / 3
+
+
+def assert_chunks_change_nothing(network):
+    found = []
+    for network.logits_at_once in (None, 1500, 1500):
+        losses = [network.loss(TOKENS), network.loss(TOKENS, "mean", MASK), network.loss(TOKENS, "sum", MASK) / 20]
+        found.append((losses, torch.autograd.grad(sum(losses), list(network.named.values()))))
+    torch.testing.assert_close(found[1], found[0])
+    torch.testing.assert_close(found[2], found[0])
+
+
+@pytest.mark.parametrize("family", ["built-in", "llama", "lora", "gemma2", "cohere"])
+def test_the_chunked_loss_is_the_same_and_keeps_no_logits(family, llama, tmp_path):
+    if family in ("gemma2", "cohere"):
+        model = pinned(tiny_models.write_model(tmp_path, family))
+    else:
+        model = {"built-in": MODEL, "llama": pinned(llama), "lora": pinned(llama, lora_rank=2)}[family]
+    network, vocab = make(model).model, 256 if model is MODEL else tiny_models.VOCAB
+    assert (32, vocab) in [tensor.shape for tensor in kept_for_backward(network)]
+    assert_chunks_change_nothing(network)
+    assert (32, vocab) not in [tensor.shape for tensor in kept_for_backward(network)]
+
+
+def test_a_model_that_changes_its_logits_in_an_unknown_way_computes_all_of_them(llama):
+    network = make(pinned(llama)).model
+    network.model.register_forward_hook(lambda _, __, output: replace(output, logits=output.logits * 3))
+    assert_chunks_change_nothing(network)
+
+
+def test_8_bit_state_is_within_half_a_level_and_trains_alike():
+    values, state = torch.randn(3, 7, 50) * torch.tensor([1e-9, 0, 1])[:, None, None], Int8State((3, 7, 50), CPU)
+    assert not state.read().any()
+    state.write(values)
+    assert (state.read() - values).abs().max() <= values.abs().max() / 253
+    assert (state.read() - values)[0].abs().max() < 1e-10
+    exact, small = train(make(), 12), train(make(optimizer_bits=8), 12)
+    assert small != exact
+    assert small == pytest.approx(exact, rel=0.01)
+
+
+@pytest.mark.parametrize("error", [torch.OutOfMemoryError("CUDA full"), RuntimeError("MPS backend out of memory (")])
+def test_running_out_of_memory_leads_through_every_measure(error):
+    learner, tried = make(options=DeviceOptions(memory=10**9)), []
+
+    def full(*_):
+        tried.append((learner.micro_batch, learner.settings.checkpointing, learner.settings.optimizer_bits))
+        raise error
+
+    learner.model.loss = full
+    with pytest.raises(ResourceError, match=r"one sequence does not fit .* need \d\.\d MB .*weights 0\.1 MB"):
+        train(learner)
+    assert tried == [(4, False, 32), (2, False, 32), (1, False, 32), (1, True, 32), (1, True, 8)]
+    assert len(learner.said) == 2
+    del learner.model.loss
+    assert train(learner) == pytest.approx(train(make()), rel=0.01)
+
+
+def test_a_later_shortage_keeps_the_optimizer_state():
+    learner = make(options=DeviceOptions(memory=10**9))
+    train(learner, 1)
+    optimizer = learner.optimizer
+    while learner._economise():
+        pass
+    assert learner.optimizer is optimizer
+
+
+def test_a_memory_limit_is_not_outgrown():
+    learner = make(options=DeviceOptions(memory=10**9), micro_batch=2)
+    for now in (0, 1e6, 2e6):
+        learner.grow(now)
+    assert learner.micro_batch == 2
+
+
+def test_float16_repeats_a_step_that_overflows_and_learns_like_float32(monkeypatch):
+    monkeypatch.setattr(loss_scale, "INITIAL", 2.0**24)
+    learner, plain = make(precision="float16"), make()
+    assert train(learner) == pytest.approx(train(plain), rel=0.01)
+    assert 1 < learner.loss_scale.value < 2**24
+    assert (learner.in_vain, learner.said) == (0, [])
+    assert float(learner.optimizer.adamw[0].steps[0]) == 3
+    ours, theirs = (float(one.optimizer.adamw[0].averages[0].norm()) for one in (learner, plain))
+    assert ours == pytest.approx(theirs, rel=0.05)
+
+
+def test_the_gradient_is_unscaled_before_it_is_clipped():
+    learner = make()
+    for parameter in learner.optimizer.parameters:
+        parameter.grad = torch.full_like(parameter, 1024e-6)
+    learner.optimizer.step(0, 1024)
+    assert float(learner.optimizer.adamw[0].averages[0].max()) == pytest.approx(1e-7)
+
+
+def test_the_loss_scale_grows_after_steps_without_overflow():
+    scale = loss_scale.LossScale()
+    for _ in range(2 * loss_scale.GROWTH_INTERVAL - 1):
+        scale.count_step()
+    assert scale.value == 2 * loss_scale.INITIAL
+
+
+@pytest.mark.parametrize("table", [{}, {"base_dtype": "nf4"}])
+def test_a_model_beyond_the_range_of_float16_continues_in_float32(llama, table):
+    learner = make(pinned(llama, lora_rank=2, **table), precision="float16")
+    for name, parameter in learner.model.named_parameters():
+        if "post_attention_layernorm" in name:
+            parameter.data.fill_(3e4)
+    assert np.isfinite(train(learner, 2)).all()
+    assert (learner.in_vain, learner.settings.precision) == (0, "float32")
+    assert ["overflows in float16" in words for words in learner.said] == [True]
+
+
+def compile_with(monkeypatch, backend):
+    torch.compiler.reset()
+    monkeypatch.setattr(torch, "compile", functools.partial(torch.compile, backend=backend))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "checkpointing"), [("built-in", False), ("built-in", True), ("lora", True)])
+def test_everything_is_compiled_before_the_first_step(monkeypatch, llama, kind, checkpointing):
+    graphs, runs = [], []
+
+    def backend(graph, _):
+        graphs.append(graph)
+        return lambda *args: runs.append(1) or graph(*args)
+
+    compile_with(monkeypatch, backend)
+    model = MODEL if kind == "built-in" else pinned(llama, lora_rank=2)
+    learner = make(model, DeviceOptions(compile=True), checkpointing=checkpointing)
+    compiled = len(graphs)
+    assert (learner.said, learner.describe()["compiled"]) == ([], True)
+    runs.clear()
+    assert train(learner) == pytest.approx(train(make(model)), rel=1e-4)
+    assert len(runs) >= 3 * 2
+    learner.step(np.arange(3), 0, 3)
+    assert len(graphs) == compiled
+
+
+@pytest.mark.slow
+def test_a_failed_compilation_is_explained_and_training_goes_on(monkeypatch):
+    def backend(*_):
+        raise RuntimeError("Cannot find a working triton installation")
+
+    compile_with(monkeypatch, backend)
+    learner = make(options=DeviceOptions(compile=True))
+    assert ["without --compile" in words and "working triton" in words for words in learner.said] == [True]
+    assert not learner.describe()["compiled"]
+    assert train(learner) == train(make())
