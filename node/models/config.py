@@ -159,8 +159,8 @@ class HFModelConfig(_ModelFiles):
     """The modules that get adapters, separated by commas. The default, ``all-linear``, is every linear layer but the
     output head."""
     base_dtype: Literal["float32", "bfloat16", "nf4"] | None = None
-    """How nodes hold the frozen weights of a LoRA run; ``nf4`` is 4-bit QLoRA. By default, GPUs that support bfloat16
-    use it and other devices use float32."""
+    """How nodes hold the frozen weights of a LoRA run; ``nf4`` is 4-bit QLoRA. By default, each node holds them in
+    the precision that it trains in."""
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:

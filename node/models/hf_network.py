@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.util
 import os
 import re
@@ -17,7 +18,7 @@ from atoll.protocol.base.errors import AtollError, ConfigError, ResourceError
 from atoll.protocol.diloco.initial_weights import TensorSpec
 
 from .files import read_settings
-from .network import NextLogits, chunk_rows, chunked_cross_entropy, cross_entropy, views_of
+from .network import NextLogits, chunk_rows, chunked_cross_entropy, cross_entropy, groups_cost_memory, views_of
 
 
 class HFNetwork(nn.Module):
@@ -34,6 +35,7 @@ class HFNetwork(nn.Module):
 
     def __init__(self, model: Any, tensors: Sequence[TensorSpec], embeddings: Collection[str], flat: Tensor) -> None:
         super().__init__()
+        _avoid_quadratic_attention()
         self.named = views_of(tensors, flat)
         self.embeddings = embeddings
         self.matrices = {name: (len(p),) for name, p in self.named.items() if p.dim() == 2 and name not in embeddings}
@@ -120,6 +122,21 @@ class HFNetwork(nn.Module):
             return output.logits[0, -1]
 
         return next_logits
+
+
+@functools.cache
+def _avoid_quadratic_attention() -> None:
+    """Make transformers repeat grouped keys where :func:`.network.groups_cost_memory` says so. It has no setting for
+    that."""
+    from transformers.integrations import sdpa_attention
+
+    original = getattr(sdpa_attention, "use_gqa_in_sdpa", None)
+    if original is not None:
+
+        def keeps_groups(mask: Tensor | None, key: Tensor, *args: Any, **kwargs: Any) -> bool:
+            return not groups_cost_memory(key.device) and original(mask, key, *args, **kwargs)
+
+        vars(sdpa_attention)["use_gqa_in_sdpa"] = keeps_groups
 
 
 def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:

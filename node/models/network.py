@@ -84,6 +84,16 @@ def chunk_rows(logits_at_once: int | None, tokens: int, vocab: int) -> int | Non
     return None if logits_at_once is None or tokens * vocab <= logits_at_once else max(logits_at_once // vocab, 1)
 
 
+def groups_cost_memory(device: torch.device) -> bool:
+    """Return whether grouped-query attention would make torch store all context² scores of each head.
+
+    On CUDA, the only memory-efficient kernel for grouped heads needs half precision and a card that has bfloat16.
+    """
+    if device.type != "cuda":
+        return False
+    return not torch.is_autocast_enabled("cuda") or torch.get_autocast_dtype("cuda") is not torch.bfloat16
+
+
 def views_of(tensors: Sequence[TensorSpec], flat: Tensor) -> dict[str, nn.Parameter]:
     """Return a parameter for each tensor that shares its memory with ``flat``."""
     if elements(tensors) != flat.numel():

@@ -15,7 +15,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from .config import ModelConfig
-from .network import NextLogits, chunk_rows, chunked_cross_entropy, cross_entropy, views_of
+from .network import NextLogits, chunk_rows, chunked_cross_entropy, cross_entropy, groups_cost_memory, views_of
 from .tensor_specs import EMBEDDINGS, matrices, tensor_specs
 
 
@@ -45,16 +45,6 @@ class Attention(nn.Module):
             grouped = False
         y = F.scaled_dot_product_attention(q, k, v, is_causal=True, enable_gqa=grouped)
         return F.linear(y.transpose(1, 2).reshape(batch, time, width), self.out)
-
-
-def groups_cost_memory(device: torch.device) -> bool:
-    """Return whether grouped-query attention would make torch store all context² scores of each head.
-
-    On CUDA, the only memory-efficient kernel for grouped heads needs half precision and a card that has bfloat16.
-    """
-    if device.type != "cuda":
-        return False
-    return not torch.is_autocast_enabled("cuda") or torch.get_autocast_dtype("cuda") is not torch.bfloat16
 
 
 class SwiGLU(nn.Module):
