@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -54,9 +55,10 @@ class Blocks:
         if not self._blocks:
             return "the model has no repeated blocks"
         try:
-            self._compiled = [torch.compile(forward, dynamic=True) for forward in self._plain]
-            self._install()
-            warm_up()
+            with warnings.catch_warnings(action="ignore"):  # The compiler warns about its own internals.
+                self._compiled = [torch.compile(forward) for forward in self._plain]
+                self._install()
+                warm_up()
         except Exception as error:  # A missing compiler, an old card and an unusual model each fail in their own way.
             self._compiled = []
             self._install()

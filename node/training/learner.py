@@ -139,8 +139,8 @@ class Learner:
         return InnerOptimizer(self.model, self.inner, bits)
 
     def _warm_up(self, context: int) -> None:
-        """Compute and discard gradients of two sequences, which stand for any larger number, and of one."""
-        for sequences in range(min(self.micro_batch, 2), 0, -1):
+        """Compute and discard gradients. The second size makes torch compile for any batch, except a batch of one."""
+        for sequences in range(min(self.micro_batch, 3), 0, -1):
             with self._autocast():
                 loss = self.model.loss(torch.zeros(sequences, context + 1, dtype=torch.int64, device=self.device))
             loss.backward()  # type: ignore[no-untyped-call]
