@@ -8,7 +8,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+import torch.nn.functional as F
 
+from atoll.node.models import hf_network
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig, read_model_table
 from atoll.node.organiser.model_pins import pin_model
@@ -96,6 +98,21 @@ def test_a_model_that_changes_its_logits_in_an_unknown_way_computes_all_of_them(
     network = make(pinned(llama)).model
     network.model.register_forward_hook(lambda _, __, output: replace(output, logits=output.logits * 3))
     assert_chunks_change_nothing(network)
+
+
+def test_a_hugging_face_model_repeats_grouped_keys_on_a_card_without_a_kernel_for_them(llama, monkeypatch):
+    network, attend, grouped, losses = make(pinned(llama)).model, F.scaled_dot_product_attention, [], []
+
+    def noted(*args, **options):
+        grouped.append(options.get("enable_gqa", False))
+        return attend(*args, **options)
+
+    monkeypatch.setattr(F, "scaled_dot_product_attention", noted)
+    for costs in (False, True):
+        monkeypatch.setattr(hf_network, "groups_cost_memory", lambda _, costs=costs: costs)
+        losses.append(network.loss(TOKENS))
+    assert grouped == [True, True, False, False]
+    torch.testing.assert_close(*losses)
 
 
 def test_8_bit_state_is_within_half_a_level_and_trains_alike():
