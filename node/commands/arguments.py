@@ -36,8 +36,8 @@ StateOption = Annotated[
 
 def _device(name: str) -> str:
     """Validate a device name in any letter case before any work starts, and return it in lower case."""
-    if re.fullmatch(r"auto|cpu|cuda(:\d+)?", name.lower()) is None:
-        raise UsageError(f"device {name!r} is unknown; use auto, cpu, cuda or cuda:N")
+    if re.fullmatch(r"auto|cpu|mps|cuda(:\d+)?", name.lower()) is None:
+        raise UsageError(f"device {name!r} is unknown; use auto, cpu, mps, cuda or cuda:N")
     return name.lower()
 
 
@@ -47,7 +47,7 @@ DeviceOption = Annotated[
         "--device",
         envvar="ATOLL_DEVICE",
         metavar="NAME",
-        help="The device to use: auto, cpu, cuda or cuda:N.",
+        help="The device to use: auto, cpu, mps, cuda or cuda:N. auto takes the GPU with the most free memory.",
         callback=_device,
     ),
 ]

@@ -68,8 +68,8 @@ BaseDtypeOption = Annotated[
     BaseDtype | None,
     _option(
         "--base-dtype",
-        "How nodes hold the frozen model of --lora; nf4 is 4-bit QLoRA. \\[default: bfloat16 on GPUs that support it, "
-        "otherwise float32]",
+        "How nodes hold the frozen model of --lora; nf4 is 4-bit QLoRA. \\[default: the precision that each node "
+        "trains in]",
         case_sensitive=False,
     ),
 ]

@@ -28,6 +28,7 @@ from .arguments import (
     where_to_listen,
 )
 from .data import ValDataOption
+from .device_options import CompileOption, DeviceMemoryOption
 from .watch_options import HttpOption, TensorboardOption, WandbOption
 
 
@@ -98,6 +99,8 @@ def node(
     log: LogOption = LogStyle.auto,
     val_data: ValDataOption = None,
     data_cache: DataCacheOption = 4.0,
+    compile: CompileOption = False,
+    device_memory: DeviceMemoryOption = None,
     http: HttpOption = None,
     tensorboard: TensorboardOption = None,
     wandb: WandbOption = None,
@@ -136,6 +139,8 @@ def node(
         device=device,
         threads=threads,
         encode=encode,
+        compile=compile,
+        device_memory=None if device_memory is None else int(device_memory * 1e9),
         data=data[0] if data and len(data) == 1 else data or None,
         val_data=tuple(val_data or ()),
         data_cache=int(data_cache * 1e9),

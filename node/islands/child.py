@@ -39,6 +39,7 @@ from .channel import (
     Hold,
     Move,
     Moved,
+    Notice,
     Piece,
     Place,
     Placed,
@@ -116,13 +117,15 @@ class Worker:
         from atoll.node.data.loader import open_samples
         from atoll.node.models.catalog import spec_of
         from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
-        from atoll.node.training.learner import Learner, choose_device, default_threads, unusable_gpu
+        from atoll.node.training.device import choose_device, device_name, unusable_gpu
+        from atoll.node.training.learner import Learner, default_threads
         from atoll.node.training.optim import rate
         from atoll.protocol.diloco.fragments import make_layout
 
         from . import codecs_torch
         from . import pinned_memory as pinned
         from .device_replica import DeviceReplica, side_stream
+        from .fitted import fit_trainer
         from .shared_memory import SharedMemory
 
         self.rate = rate
@@ -130,7 +133,7 @@ class Worker:
         spec = spec_of(model)
         threads = setup.threads or default_threads(spec.total_parameters)
         torch.set_num_threads(threads)
-        place = choose_device(setup.device)
+        place = choose_device(setup.device, had_gpu=setup.options.had_gpu)
         use(place)
         if place.type == "cpu":
             be_nice()  # This must come first, because torch's threads inherit the niceness.
@@ -148,6 +151,7 @@ class Worker:
         self.loaded = False
         """Whether the weights have been loaded from the shared memory."""
         self.stepped = False
+        fit, no_room = fit_trainer(setup, spec, place, has_trained=self.memory.read().stepping > 0)
 
         def learner(apart: bool) -> Learner:
             return Learner(
@@ -162,11 +166,14 @@ class Worker:
                 patience=setup.patience,
                 fragments=setup.fragments,
                 apart=apart,
+                options=setup.options,
+                fit=fit,
+                on_notice=lambda message: _send(control, Notice(message)),
             )
 
         coding, note = setup.coding, ""
         wanted = coding is not None and (coding.must or place.type == "cuda")
-        if coding is not None and wanted and not (note := codecs_torch.defect(coding.codec, place)):
+        if coding is not None and wanted and not (note := no_room or codecs_torch.defect(coding.codec, place)):
             layout = make_layout(setup.parameters, coding.chunk, coding.layers, setup.fragments, coding.packing)
             memory: list[torch.Tensor] = []
             try:
@@ -198,8 +205,8 @@ class Worker:
         self.told = False
         """Whether an order has arrived. Until then, only the parent may write the counters."""
         device = self.learner.device
-        name = torch.cuda.get_device_name(device) if device.type == "cuda" else "CPU"
-        precision = "bfloat16" if self.learner.dtype is torch.bfloat16 else "float32"
+        name = device_name(device)
+        precision = self.learner.settings.precision
         self.beside = side_stream(device)
         encodes = self.replica is not None
         pageable = pinned.lock([self.memory.array], device)
@@ -207,7 +214,8 @@ class Worker:
         _send(
             control,
             Ready(
-                str(device), name, threads, precision, self.learner.micro_batch, encodes, note, pageable, passed_over
+                str(device), name, threads, precision, self.learner.micro_batch, encodes, note, pageable, passed_over,
+                self.learner.describe(),
             ),
         )  # fmt: skip
 

@@ -60,6 +60,18 @@ def outer_step(event: dict[str, Any], of: Any = None) -> str:
     return f"outer step {event.get('outer_step', '?')}{total}"
 
 
+def _fitted(event: dict[str, Any]) -> str:
+    """Return the settings that a trainer chose for its device."""
+    parts = [f"training on {event.get('device')} ({event.get('name')}) in {event.get('precision')}"]
+    parts += [f"micro-batch {event.get('micro_batch')}"]
+    parts += ["activation checkpointing"] * bool(event.get("checkpointing"))
+    parts += ["8-bit optimizer state"] * (event.get("optimizer_bits") == 8)
+    parts += ["compiled"] * bool(event.get("compiled"))
+    if free := event.get("memory_free"):
+        parts += [f"about {human_bytes(event.get('memory_needed') or 0)} of {human_bytes(free)}"]
+    return ", ".join(parts)
+
+
 def describe(event: dict[str, Any], of: Any = None) -> str | None:
     """Return the console line for an event, or None if it has none.
 
@@ -93,6 +105,8 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return f"downloading {event.get('file')}: {human_bytes(event.get('done') or 0)}{total}"
     if kind == "verifying":
         return f"checking the data: {human_bytes(event.get('done') or 0)} of {human_bytes(event.get('total') or 0)}"
+    if kind == "trainer" and (event.get("memory_free") or event.get("compiled")):
+        return _fitted(event)
     if kind == "reading":
         return f"the trainer is reading {_number(event, 'bytes', '.3g')} bytes of text before it starts"
     if kind == "ended":

@@ -9,7 +9,8 @@ attempts to commit, from 1. It runs ahead, because aborted rounds and rounds tha
 ``looking``     The first event of a start: run, at (the multiaddresses in the run address).
 ``unreached``   No peer answers: reasons (by peer id). It repeats when they change, and is empty once a peer answers.
 ``start``       run, name, version, pid, addresses, device, rounds (the run's total outer steps).
-``trainer``     A trainer process is ready: pid, device, name, threads, precision, micro_batch, encode.
+``trainer``     A trainer process is ready: pid, device, name, threads, precision, micro_batch, encode,
+                checkpointing, optimizer_bits, compiled, memory_needed, memory_free (device bytes; null on a CPU).
 ``download``    A model file is being downloaded: file, done, total (bytes; 0 if unknown).
 ``verifying``   The node is hashing its own data files: done, total (bytes).
 ``reading``     The trainer is reading text before it starts, which may take minutes: bytes.

@@ -111,6 +111,7 @@ async def _train(session: Session, options: NodeOptions, name: str) -> None:
 async def _train_on(feed: DataFeed | None, session: Session, options: NodeOptions, name: str) -> None:
     from atoll.node.islands.device_encoder import coding_of
     from atoll.node.islands.process_island import TrainerProcess
+    from atoll.node.training.options import DeviceOptions, had_gpu, remember_device
 
     manifest = session.manifest
     compiling = {"reason": "compiling kernels, which happens once per machine"} if await aside(has_to_compile) else {}
@@ -125,6 +126,7 @@ async def _train_on(feed: DataFeed | None, session: Session, options: NodeOption
             device=options.device, threads=options.threads or None, overlap=manifest.round.overlap > 0,
             fragments=manifest.round.fragments, coding=coding, several=manifest.round.in_flight > 1,
             folder=session.folder, log=lambda event, fields: session.event(event, **fields), feed=feed,
+            options=DeviceOptions(options.compile, options.device_memory, had_gpu(session.folder)),
         )  # fmt: skip
     except BaseException:
         prepared.cancel()
@@ -134,6 +136,7 @@ async def _train_on(feed: DataFeed | None, session: Session, options: NodeOption
         if manifest.round.overlap and island.device == "cpu":
             # A round that overlaps training must leave the trainer's cores alone.
             session.transport.use_threads(min(cores() - island.threads, 2))
+        remember_device(session.folder, island.device)
         started(session, name, island.device)
         await run_peer(
             session,

@@ -43,7 +43,7 @@ class NodeOptions:
     name: str | None = None
     """The public name. None derives one from the peer id, and "" publishes no name."""
     device: str = "auto"
-    """auto | cpu | cuda | cuda:N"""
+    """auto | cpu | mps | cuda | cuda:N"""
     threads: int = 0
     """The trainer's CPU threads. With 0 the node chooses."""
     encode: Encode = Encode.auto
@@ -71,6 +71,10 @@ class NodeOptions:
     """The size of the cache of shards in bytes, or None for the default."""
     watch: WatchOptions = field(default_factory=WatchOptions)
     """The web page, TensorBoard and Weights & Biases."""
+    compile: bool = False
+    """Whether to compile the model with ``torch.compile``."""
+    device_memory: int | None = None
+    """The bytes of each device to fit the training into. None means all that is free on a GPU."""
 
 
 @dataclass(frozen=True)

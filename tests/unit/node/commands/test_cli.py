@@ -660,10 +660,10 @@ def test_a_name_that_no_record_can_have_is_refused_at_once(name: str, capsys: py
     assert "choose" in message
 
 
-@pytest.mark.parametrize("name", ["gpu", "cuda:", "cuda:x", "mps", "", "GPU"])
+@pytest.mark.parametrize("name", ["gpu", "cuda:", "cuda:x", "mps:1", "", "GPU"])
 def test_a_device_that_no_machine_has_is_refused_at_once(name: str, capfd: pytest.CaptureFixture[str]) -> None:
     assert command_line.run(["node", "atoll:00@/ip4/127.0.0.1/tcp/1/p2p/x", "--device", name]) == 2
-    assert f"device {name!r} is unknown; use auto, cpu, cuda or cuda:N" in capfd.readouterr().err
+    assert f"device {name!r} is unknown; use auto, cpu, mps, cuda or cuda:N" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(("name", "said"), [("run.toml", "looks like a manifest"), ("address", "write @")])
