@@ -26,6 +26,24 @@ class Coding(msgspec.Struct, frozen=True):
     packing: Literal["balanced", "strided"]
 
 
+class Rank(msgspec.Struct, frozen=True):
+    """The place of one process in a trainer that consists of several (see :mod:`.world`)."""
+
+    number: int
+    size: int
+    """The number of ranks on all machines."""
+    local: int
+    """The process's number among the ranks of its machine."""
+    local_size: int
+    host: str
+    port: int
+    """Where rank 0 serves the store through which the ranks find each other."""
+    interface: str
+    """The network interface that leads to the other ranks, or empty if it is unknown."""
+    listener: int | None = None
+    """For rank 0, the file descriptor that listens on ``port``."""
+
+
 class Setup(msgspec.Struct, tag="setup", frozen=True):
     """Parent → child: the first message, with the child's whole configuration."""
 
@@ -53,6 +71,8 @@ class Setup(msgspec.Struct, tag="setup", frozen=True):
     """The data cache in the state folder."""
     is_fed: bool = False
     """Whether the daemon puts token files into the cache before it grants their sample units."""
+    rank: Rank | None = None
+    """The process's place among several ranks, or None if it trains alone."""
 
 
 class Grant(msgspec.Struct, tag="lease", frozen=True):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -40,15 +41,17 @@ from .lease_gate import Feed
 from .leases import Leases, Orders, Spending, Tally
 from .shared_memory import Counters, SharedMemory
 from .supervisor import Hooks, Log, Supervisor
+from .world import World, WorldSupervisor
 
 
 class TrainerProcess(Island):
     """Trains in a child process. Create it with :meth:`start` and end it with :meth:`close`.
 
     When the child dies, ``local`` holds the last known weights, and the counters describe them. On a CPU, these are the
-    weights after the last step, including a partial update if the child was killed during one. On CUDA, they are the
-    weights at the last freeze or resume. If the child encodes on its device (``encoder`` is set), they are the global
-    weights, and the counters are 0. Sample units that the child had drawn are never granted again.
+    weights after the last step, including a partial update if the child was killed during one. On CUDA or with
+    several ranks, they are the weights at the last freeze or resume. If the child encodes on its device (``encoder`` is
+    set), they are the global weights, and the counters are 0. Sample units that the child had drawn are never
+    granted again.
 
     The next child continues training unless a freeze was requested in between. If :meth:`freeze` raised
     :class:`ResourceError`, the island stays frozen until :meth:`resume`. The caller may overwrite ``local`` first and
@@ -73,14 +76,17 @@ class TrainerProcess(Island):
         folder: Path | None = None,
         log: Log | None = None,
         feed: Feed | None = None,
+        world: World | None = None,
     ) -> None:
         """Allocate the shared memory. Use :meth:`start`, which also starts the child."""
         self.device = device
         """The requested device until the child is ready, and then the one that it uses, such as ``cuda:0``."""
         self.threads = 0
-        """The number of CPU threads that the child uses, once it is ready."""
+        """The number of CPU threads that the trainer uses on this machine, once it is ready."""
         self.folder = folder
         self.encoder: TrainerEncoder | None = None
+        self._world = world
+        coding = coding if world is None else None  # No rank has the whole model.
         spec = spec_of(model)
         encoded = encoded_bytes(spec.parameters, fragments, coding) if coding is not None else 0
         self._memory = SharedMemory.create(spec.parameters, frozen=overlap, encoded=encoded)
@@ -116,7 +122,7 @@ class TrainerProcess(Island):
             lambda message: self._supervisor.send(message),
             lambda: self._supervisor.is_connected,
         )
-        self._supervisor: Supervisor = Supervisor(
+        self._supervisor: Supervisor = (Supervisor if world is None else partial(WorldSupervisor, world))(
             setup,
             self._memory,
             self._leases,
@@ -147,6 +153,7 @@ class TrainerProcess(Island):
         folder: Path | None = None,
         log: Log | None = None,
         feed: Feed | None = None,
+        world: World | None = None,
     ) -> TrainerProcess:
         """Start a child and wait until it is ready, which takes 2 to 10 seconds because it imports torch.
 
@@ -167,10 +174,12 @@ class TrainerProcess(Island):
                 None, that file goes into the system's temporary folder.
             log: Called with an event's name (``warning``, ``reading``, ``trainer`` or ``ended``) and fields.
             feed: Prepares sharded data in the background. Without it, the child reads the data itself.
+            world: The devices and machines over which the model is sharded. It overrides ``device`` and ``coding``.
 
         Raises:
             DataError: The data is missing or differs from the pinned data.
             ResourceError: The device is absent, or there is not enough memory.
+            NetworkError: The other machines of ``world`` did not arrive in time.
         """
         self = cls(
             model,
@@ -188,6 +197,7 @@ class TrainerProcess(Island):
             folder=folder,
             log=log,
             feed=feed,
+            world=world,
         )
         try:
             await self._supervisor.start()
@@ -391,7 +401,7 @@ class TrainerProcess(Island):
     @property
     def _shares(self) -> bool:
         """Whether the child trains directly in ``local``, so that the parent must not write it."""
-        return self.device.startswith("cpu") and self.encoder is None
+        return self.device.startswith("cpu") and self.encoder is None and self._world is None
 
     def _snapshot(self, answer: Frozen, stopped: float) -> Snapshot:
         drawn = answer.drawn if answer.epoch == self._leases.epoch else 0
@@ -414,7 +424,7 @@ class TrainerProcess(Island):
             await asyncio.to_thread(self.encoder.end)
 
     def _on_ready(self, ready: Ready) -> None:
-        self.device, self.threads = ready.device, ready.threads
+        self.device, self.threads = ready.device, ready.threads * (len(self._world.devices) if self._world else 1)
         if ready.encodes and self.encoder is None:
             self.encoder = TrainerEncoder(self)
         elif not ready.encodes:

@@ -41,9 +41,10 @@ from .channel import (
     line,
     to_parent,
 )
+from .exits import exit_text, kill, tail
 from .leases import Leases, Orders, Tally
 from .shared_memory import Counters, SharedMemory
-from .watchdog import LOOK, Seen, Watchdog, answer_within, first_limit, share_of
+from .watchdog import LOOK, Seen, Share, Watchdog, answer_within, first_limit, share_of
 
 Log = Callable[[str, dict[str, Any]], None]
 Answer = Frozen | Moved | Placed
@@ -68,8 +69,6 @@ RESTART_DELAY = 0.5
 """Seconds before the first restart. The delay doubles each time, so that a crash loop does not occupy a core."""
 LONGEST_DELAY = 300.0
 """The longest delay between two attempts to start a child during a memory shortage, in seconds."""
-STDERR_TAIL = 4000
-"""The number of bytes at the end of the child's standard error that are kept for the log."""
 
 
 class Hooks(NamedTuple):
@@ -233,7 +232,7 @@ class Supervisor:
         step = counters.step_time
         running = time.monotonic() - counters.begun if counters.begun else 0.0
         if counters.stepping > self._stepped_before:
-            limit = FREEZE_TIMEOUT + FREEZE_STEPS * step + more
+            limit = FREEZE_TIMEOUT + FREEZE_STEPS * step + self._watchdog.more + more
         else:
             # This child's step time is unknown. The previous child may have had a GPU.
             limit = max(self._watchdog.limit, FREEZE_TIMEOUT + running) + more
@@ -273,7 +272,7 @@ class Supervisor:
                 async with asyncio.timeout(CLOSE_TIMEOUT):
                     await self._settled.wait()
 
-    def _end_at_once(self, why: ResourceError, hung: float, limit: float) -> None:
+    def _end_at_once(self, why: AtollError, hung: float, limit: float) -> None:
         """Kill the child without waiting for it.
 
         Args:
@@ -321,7 +320,7 @@ class Supervisor:
         loop, dog, counters = asyncio.get_running_loop(), self._watchdog, self._tally.read()
         limit = dog.limit
         self._warn_of_skipped_steps(counters.in_vain)
-        if dog.look(loop.time(), self._seen(counters), lambda: share_of(process.pid)):
+        if dog.look(loop.time(), self._seen(counters), lambda: self._usage(process.pid)):
             since = f", because its longest recent step took {dog.longest:.2f} s" if dog.longest else ""
             error = ResourceError(
                 f"the trainer has made no step for {dog.silent:.0f} s while it should be training; the limit is "
@@ -330,6 +329,10 @@ class Supervisor:
             self._end_at_once(error, dog.silent, limit)
         else:
             self._look_timer = loop.call_later(LOOK, self._look)
+
+    def _usage(self, pid: int) -> Share | None:
+        """Return the CPU usage of the trainer whose child has this process id."""
+        return share_of(pid)
 
     def _warn_not_gone(self) -> None:
         """Warn that a killed child has not exited."""
@@ -357,10 +360,8 @@ class Supervisor:
             self._writer.write(line(message))
 
     def _kill(self) -> None:
-        if self._process is not None and self._process.returncode is None:
-            # not Process.kill(): it polls first, and would take the exit code away from asyncio's watcher
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self._process.pid, signal.SIGKILL)
+        if self._process is not None:
+            kill(self._process)
 
     async def _supervise(self) -> None:
         """Run the restart loop until the supervisor is closed or gives up."""
@@ -380,6 +381,7 @@ class Supervisor:
         while True:
             await self.wanted.wait()
             began, stepping = time.monotonic(), self._memory.read().stepping
+            self._ended_here, self._hung, self._killed = None, 0.0, False
             try:
                 failure, memory = await self._run_child()
             except OSError as error:
@@ -456,13 +458,13 @@ class Supervisor:
 
     async def _run_child(self) -> tuple[AtollError, bool]:
         """Run one child until it exits. Return the reason, and whether it ran out of memory."""
-        self._ended_here, self._hung, self._killed = None, 0.0, False
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         setup = self.setup
         environment = dict(os.environ)
         if setup.threads is not None or self._total_parameters < ONE_THREAD_BELOW:
             environment["OMP_NUM_THREADS"] = str(setup.threads or 1)
+        listener = [setup.rank.listener] if setup.rank is not None and setup.rank.listener is not None else []
         with theirs, contextlib.ExitStack() as on_error:
             on_error.callback(ours.close)
             process = await asyncio.create_subprocess_exec(
@@ -474,14 +476,16 @@ class Supervisor:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.DEVNULL,
                 stderr=asyncio.subprocess.PIPE,
-                pass_fds=(theirs.fileno(), self._memory.fd),
+                pass_fds=(theirs.fileno(), self._memory.fd, *listener),
                 start_new_session=True,
                 env=environment,
             )
             on_error.pop_all()
         self._process = process
+        if self._ended_here is not None:  # Another rank has failed while the child was being started.
+            self._kill()
         reader, writer = await asyncio.open_unix_connection(sock=ours, limit=1 << 20)
-        stderr = asyncio.create_task(_tail(process.stderr))
+        stderr = asyncio.create_task(tail(process.stderr))
         reported: Failed | None = None
         patience, text_size = START_TIMEOUT, 0
         try:
@@ -563,18 +567,7 @@ class Supervisor:
         counters.micro_batch = ready.micro_batch
         self._memory.write(counters)
         self._writer, self.failure, self._tally.is_owned = writer, None, False
-        self._log(
-            "trainer",
-            {
-                "pid": self.pid,
-                "device": ready.device,
-                "name": ready.name,
-                "threads": ready.threads,
-                "precision": ready.precision,
-                "micro_batch": ready.micro_batch,
-                "encode": "device" if ready.encodes else "host",
-            },
-        )
+        self._log("trainer", self._describe(ready))
         self._leases.grant_all()
         if self._orders.is_training:
             self.send(Resume(counters.spent, True, self._orders.outer_step, self._orders.until))
@@ -587,6 +580,18 @@ class Supervisor:
             self._ready.set_result(None)
         if not self.wanted.is_set():
             self.rest()
+
+    def _describe(self, ready: Ready) -> dict[str, Any]:
+        """Return the fields of the ``trainer`` event."""
+        return {
+            "pid": self.pid,
+            "device": ready.device,
+            "name": ready.name,
+            "threads": ready.threads,
+            "precision": ready.precision,
+            "micro_batch": ready.micro_batch,
+            "encode": "device" if ready.encodes else "host",
+        }
 
     def _encode_on_host(self, why: str) -> None:
         """Make all later children leave encoding to the host. A non-empty ``why`` is logged as a warning."""
@@ -639,15 +644,6 @@ class Supervisor:
             self._end.set_result(failure)
 
 
-async def _tail(stream: asyncio.StreamReader | None) -> str:
-    """Return the end of a stream's output. The whole stream is read, so that its writer never blocks."""
-    assert stream is not None
-    kept = b""
-    while data := await stream.read(1 << 16):
-        kept = (kept + data)[-STDERR_TAIL:]
-    return kept.decode("utf-8", "replace").strip()
-
-
 def _gone(failure: AtollError) -> ResourceError:
     """Return ``failure`` as a :class:`ResourceError`, which is the error that :meth:`Island.freeze` may raise."""
     return failure if isinstance(failure, ResourceError) else ResourceError(f"there is no trainer: {failure}")
@@ -657,6 +653,4 @@ def _reason(reported: Failed | None, code: int | None, words: str) -> AtollError
     """Return why a child ended: its own report, or else its exit status and last line of standard error."""
     if reported is not None:
         return error_named(reported.kind, reported.message)
-    how = f"was ended by {signal.Signals(-code).name}" if code is not None and code < 0 else f"ended with code {code}"
-    said = f"; its last output was: {words.splitlines()[-1]}" if words else ""
-    return ResourceError(f"the trainer {how}{said}")
+    return ResourceError(f"the trainer {exit_text(code, words)}")

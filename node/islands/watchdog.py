@@ -88,6 +88,8 @@ class Watchdog:
     def __init__(self) -> None:
         self.silent = 0.0
         """The seconds since the last heartbeat that count towards the limit."""
+        self.more = 0.0
+        """Extra seconds for steps and orders, which ranks need to exchange their weights."""
         self._first = FIRST
         self._recent: deque[float] = deque(maxlen=RECENT)
         self._stepped = False
@@ -112,7 +114,7 @@ class Watchdog:
         The first step gets more time, and that time doubles after each child that hung before finishing a step, so that
         a slow machine does not make the node give up.
         """
-        limit = SLACK + STEPS * self.longest
+        limit = SLACK + STEPS * self.longest + self.more
         if self._stepped and self._recent:
             return limit
         return float(max(limit, self._first) * 2 ** min(self._fruitless, MAX_DOUBLINGS))
