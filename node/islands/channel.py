@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from atoll.node.training.fallbacks import Fallbacks
 from atoll.protocol.base import errors
 from atoll.protocol.base.errors import AtollError, ResourceError
 
@@ -40,6 +41,7 @@ class Rank(msgspec.Struct, frozen=True):
     """Where rank 0 serves the store through which the ranks find each other."""
     interface: str
     """The network interface that leads to the other ranks, or empty if it is unknown."""
+    fallbacks: Fallbacks = Fallbacks()
     listener: int | None = None
     """For rank 0, the file descriptor that listens on ``port``."""
 

@@ -24,8 +24,13 @@ OnFailure = Callable[[Failed], None]
 RANK = "-P", "-m", "atoll.node.islands.rank"
 
 
-async def local_devices(device: str, options: WorldOptions) -> list[str]:
+async def local_devices(device: str, options: WorldOptions, *, is_single: bool = False) -> list[str]:
     """Return the device of each rank on this machine. A trainer that needs no world keeps ``device`` as it is.
+
+    Args:
+        device: The value of ``--device``.
+        options: The island's options.
+        is_single: Whether the default is one GPU instead of all.
 
     Raises:
         ResourceError: The machine has fewer usable GPUs than were asked for.
@@ -33,9 +38,9 @@ async def local_devices(device: str, options: WorldOptions) -> list[str]:
     if device not in ("auto", "cuda"):
         return [device] * options.processes
     is_alone = options.machines == 1
-    if is_alone and options.gpus is None and not _may_have_several_gpus():
+    if is_alone and options.gpus is None and (is_single or not _may_have_several_gpus()):
         return [device]
-    found, why = await _suitable_gpus()
+    found, alike, why = await _suitable_gpus()
     wanted = options.gpus or (1 if device == "cuda" and not is_alone else 0)
     if wanted > len(found):
         asked = f"--gpus {wanted}" if options.gpus else "--device cuda"
@@ -44,7 +49,7 @@ async def local_devices(device: str, options: WorldOptions) -> list[str]:
             f"{asked} was given, but this machine has {len(found)} usable GPU{'s' * (len(found) != 1)}"
             f"{f' ({why})' if why else ''}; {fix}"
         )
-    chosen = [f"cuda:{index}" for index in sorted(found[: options.gpus])]
+    chosen = [f"cuda:{index}" for index in sorted(found[: options.gpus] if options.gpus else alike)]
     if is_alone and len(chosen) < 2:
         return ["cuda" if options.gpus else device]
     return chosen or ["cpu"]
@@ -57,8 +62,8 @@ def _may_have_several_gpus() -> bool:
     return len(list(files.glob("nvidia[0-9]*"))) > 1 or (files / "kfd").exists() or (files / "dxg").exists()
 
 
-async def _suitable_gpus() -> tuple[list[int], str]:
-    """Return the usable GPUs, best first, and the reason if there are none.
+async def _suitable_gpus() -> tuple[list[int], list[int], str]:
+    """Return what :func:`.rank.print_gpus` prints.
 
     A short-lived process asks torch, so that no CUDA context stays behind on a card that the node does not use.
     """
@@ -69,11 +74,11 @@ async def _suitable_gpus() -> tuple[list[int], str]:
     try:
         async with asyncio.timeout(START_TIMEOUT):
             output, words = await process.communicate()
-        return msgspec.json.decode(output.strip().rpartition(b"\n")[2], type=tuple[list[int], str])
+        return msgspec.json.decode(output.strip().rpartition(b"\n")[2], type=tuple[list[int], list[int], str])
     except TimeoutError:
-        return [], f"the driver did not answer within {START_TIMEOUT:.0f} s"
+        return [], [], f"the driver did not answer within {START_TIMEOUT:.0f} s"
     except msgspec.DecodeError:
-        return [], f"the search for GPUs {exit_text(process.returncode, words.decode('utf-8', 'replace').strip())}"
+        return [], [], f"the search for GPUs {exit_text(process.returncode, words.decode('utf-8', 'replace').strip())}"
     finally:
         kill(process)
         await asyncio.wait({asyncio.ensure_future(process.wait())}, timeout=CLOSE_TIMEOUT)

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from atoll.node.training.fallbacks import OVERFLOWS, Fallbacks
 from atoll.protocol.base.errors import AtollError
 
 from .channel import Failed, Rank, Ready, error_named
@@ -70,6 +71,7 @@ class WorldSupervisor(Supervisor):
         self._world, self._ranks = world, LocalRanks()
         self._lost: Failed | None = None
         """The failure of another rank that ended the current world."""
+        self._fallbacks = Fallbacks()
         speed = SLOWEST_COPY if world.rendezvous is None else SLOWEST_LINK
         # An order that collects the weights may have to wait for one that distributes them.
         self._watchdog.more = 2 * 4 * self.setup.parameters / speed
@@ -92,7 +94,8 @@ class WorldSupervisor(Supervisor):
         with listen(rendezvous.host if rendezvous is not None else LOOPBACK) as store:
             address = rendezvous.own_address if rendezvous is not None else LOOPBACK
             size = len(devices) + (rendezvous.ranks if rendezvous is not None else 0)
-            first = Rank(0, size, 0, len(devices), address, store.getsockname()[1], interface_of(address))
+            port = store.getsockname()[1]
+            first = Rank(0, size, 0, len(devices), address, port, interface_of(address), self._fallbacks)
             self._change(device=devices[0], rank=msgspec.structs.replace(first, listener=store.fileno()))
             # The other ranks get their samples from rank 0, and need no paths of this machine.
             setup = msgspec.structs.replace(self.setup, fd=-1, data={}, cache=None)
@@ -105,10 +108,23 @@ class WorldSupervisor(Supervisor):
                 if rendezvous is not None:
                     rendezvous.stop()
                 await self._ranks.stop()
+        if OVERFLOWS in str(failure):
+            self._fallbacks = msgspec.structs.replace(self._fallbacks, float32=True)
+            return failure, False
         if self._lost is None:
             return failure, memory
         self._killed = self._lost.memory
         return failure, self._lost.memory
+
+    def _shrink(self, stepping: float) -> bool:
+        """Halve the micro-batch, or turn activation checkpointing on if a single sequence was too much."""
+        if super()._shrink(stepping):
+            return True
+        counters = self._memory.read()
+        if self._fallbacks.checkpointing or not counters.begun or (self._killed and counters.stepping):
+            return False
+        self._fallbacks = msgspec.structs.replace(self._fallbacks, checkpointing=True)
+        return True
 
     def _on_lost(self, failure: Failed) -> None:
         """End the world, because a rank other than the child has failed."""

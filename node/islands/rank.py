@@ -1,0 +1,88 @@
+"""A rank other than rank 0 of a sharded trainer, started as ``python -m atoll.node.islands.rank FD``.
+
+It reads a :class:`.channel.Setup` from the descriptor and then follows rank 0 through ``torch.distributed``. It exits
+when the descriptor closes or its parent dies. With ``gpus`` in place of ``FD``, it prints the usable GPUs and exits.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from typing import TYPE_CHECKING
+
+from atoll.protocol.base.errors import ResourceError
+
+from .channel import Rank, Setup
+
+if TYPE_CHECKING:
+    import torch
+
+    from atoll.node.training.collectives import Ranks
+
+LEAST_SHARE = 0.5
+"""The share of the best card's free memory that another card needs to be used by default. Shards are equal, so a card
+with less would lower the memory of the pair."""
+GRACE = 3.0
+"""Seconds that a rank waits before it reports an unexpected error. Most such errors only mean that another rank has
+died, and the delay lets the supervisor hear of that cause first."""
+
+
+def join(rank: Rank, device: torch.device) -> Ranks:
+    """Connect to the other ranks of the world. Raises :class:`ResourceError` if that fails."""
+    import torch.distributed as dist
+
+    from atoll.node.training.collectives import FOREVER, Ranks
+
+    is_local = rank.local_size == rank.size
+    for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
+        # The ranks do not authenticate each other, so a world on one machine listens only on loopback.
+        if rank.interface and (is_local or not os.environ.get(name)):
+            os.environ[name] = "=" * name.startswith("NCCL") + rank.interface
+    try:
+        store = dist.TCPStore(
+            rank.host, rank.port, rank.size, rank.number == 0, FOREVER, master_listen_fd=rank.listener
+        )  # fmt: skip
+        return Ranks(store, rank.number, rank.size, device, rank.local, rank.local_size)
+    except RuntimeError as error:
+        time.sleep(GRACE)
+        fix = "use one device" if is_local else "open all TCP ports between the machines, or set GLOO_SOCKET_IFNAME"
+        raise ResourceError(f"the {rank.size} ranks cannot connect: {str(error).splitlines()[0][:300]}; {fix}") from None
+
+
+def follow(setup: Setup) -> None:
+    """Open the device, build this rank's part of the model, and follow rank 0. This never returns."""
+    from atoll.node.training.sharded_learner import ShardedLearner
+
+    from .child import make_learner, open_device
+
+    device, _ = open_device(setup)
+    learner = make_learner(setup, device, None, None)
+    assert isinstance(learner, ShardedLearner)
+    learner.follow()
+
+
+def print_gpus() -> None:
+    """Print, as JSON, the usable GPUs, best first, those of them that are like the best, and why others are missing."""
+    from atoll.node.training.device import describe_devices, suitable_gpus
+
+    found, devices = suitable_gpus(), describe_devices()
+    cards = {gpu.device: gpu for gpu in devices.gpus}
+    best = [cards[f"cuda:{index}"] for index in found]
+    alike = [
+        index for index, gpu in zip(found, best, strict=True)
+        if gpu.precision == best[0].precision and gpu.free >= LEAST_SHARE * best[0].free
+    ]  # fmt: skip
+    others = len(cards) - len(found) - ("mps" in cards)
+    why = f"{devices.problem}; {devices.fix}" if devices.problem else f"{others} more are full or unusable" * bool(others)
+    print(json.dumps([found, alike, why]))
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "gpus":
+        print_gpus()
+    else:
+        from .child import main
+
+        main()

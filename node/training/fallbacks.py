@@ -1,0 +1,19 @@
+"""The slower settings that a sharded trainer falls back to. This module does not import torch.
+
+A single device changes its settings between two attempts at a step. Ranks cannot, because the others are inside a
+collective when one fails, so the supervisor starts them again with these.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+OVERFLOWS = "the model overflows in float16 even without loss scaling, so training restarts in float32"
+"""The message with which ranks ask for :attr:`Fallbacks.float32`."""
+
+
+class Fallbacks(msgspec.Struct, frozen=True):
+    """What earlier worlds have found to be necessary."""
+
+    checkpointing: bool = False
+    float32: bool = False

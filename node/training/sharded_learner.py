@@ -1,0 +1,286 @@
+"""Training on several devices with FSDP2, behind the interface of :class:`.learner.Learner`.
+
+Only rank 0 has the samples and the host's vectors, and only its methods are called. Each method first sends an order,
+on which the other ranks call the same method from :meth:`ShardedLearner.follow`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any, cast
+
+import msgspec
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from atoll.node.data.samples import Batch, Samples
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import AnyModelConfig, InnerConfig
+from atoll.node.models.network import Network
+from atoll.node.models.spec import ModelSpec
+from atoll.node.sizing.device import Fit
+from atoll.protocol.base.errors import ResourceError
+
+from .collectives import Ranks
+from .fallbacks import OVERFLOWS, Fallbacks
+from .fitting import fit_device
+from .learner import Learner, is_retryable
+from .options import DeviceOptions
+from .sharded_optim import ShardedOptimizer
+from .sharding import ShardedNetwork
+
+PRECISIONS = "float32", "float16", "bfloat16"
+"""A device that has one of these has all earlier ones."""
+LOADING_BYTES = 6
+"""The host memory per parameter while a pretrained model is loaded: its files in half precision, and a float32 copy."""
+
+
+class _Step(msgspec.Struct, tag=True):
+    outer_step: int
+    steps: int
+    micro_batch: int
+    listens: bool
+    """Whether other orders may arrive between the parts of the step."""
+
+
+class _Collect(msgspec.Struct, tag=True):
+    start: int
+    stop: int
+
+
+class _Move(msgspec.Struct, tag=True):
+    start: int
+    stop: int
+    keep: float
+
+
+class _Proceed(msgspec.Struct, tag=True):
+    """Ends a pause between the parts of a step."""
+
+    is_dropped: bool
+
+
+_Order = _Step | _Collect | _Move | _Proceed
+
+
+class _Dropped(Exception):
+    """Rank 0 has cancelled the step."""
+
+
+class _SharedSamples:
+    """Gives every rank the batch that rank 0 reads."""
+
+    def __init__(self, samples: Samples | None, ranks: Ranks) -> None:
+        self._samples, self._ranks = samples, ranks
+
+    def batch(self, units: NDArray[np.int64]) -> Batch:
+        if self._samples is not None:
+            batch = self._samples.batch(units)
+            mask = None if batch.mask is None else batch.mask.tobytes()
+            self._ranks.tell((len(batch.tokens), batch.tokens.astype("<i4").tobytes(), mask))
+            return batch
+        rows, tokens, kept = self._ranks.hear(tuple[int, bytes, bytearray | None])
+        return Batch(
+            np.frombuffer(tokens, "<i4").astype(np.int64).reshape(rows, -1),
+            None if kept is None else np.frombuffer(kept, np.bool_).reshape(rows, -1),
+        )
+
+
+class ShardedLearner(Learner):
+    """One rank's part of a learner whose weights, gradients and optimizer state are sharded.
+
+    The ranks divide each batch, and ``micro_batch`` counts the sequences on one device. There is no ``flat``. Running
+    out of memory ends the step with a ``RuntimeError``, after which the world has to be started again.
+
+    Args:
+        ranks: The world, whose device is used.
+        text: The run's samples on rank 0, and None on the others.
+        host: The trained weights on rank 0, and None on the others.
+        fallbacks: Settings to use whatever the memory and the device allow.
+        host_memory: The bytes of free host memory, which limit how many ranks load a pretrained model at once.
+
+    The other arguments are those of :class:`.learner.Learner`.
+    """
+
+    def __init__(
+        self,
+        ranks: Ranks,
+        model: AnyModelConfig,
+        inner: InnerConfig,
+        inner_steps: int,
+        rounds: int,
+        text: Samples | None,
+        host: NDArray[np.float32] | None,
+        *,
+        micro_batch: int | None = None,
+        options: DeviceOptions | None = None,
+        fallbacks: Fallbacks | None = None,
+        host_memory: float = math.inf,
+        **more: Any,
+    ) -> None:
+        self.ranks, self._host_memory = ranks, host_memory
+        self._sequences = -(-inner.batch // ranks.size)
+        """The number of sequences that each rank computes in a step."""
+        spec, options = spec_of(model), options or DeviceOptions()
+        self._parameters = spec.parameters
+        most = min(micro_batch or self._sequences, self._sequences)
+        own = fit_device(spec, inner, ranks.device, micro_batch=most, limit=options.memory, shards=ranks.size)
+        super().__init__(
+            model, inner, inner_steps, rounds, cast(Samples, _SharedSamples(text, ranks)),
+            np.zeros(0, np.float32) if host is None else host, device=ranks.device, options=options,
+            fit=self._common(own, fallbacks or Fallbacks()), **more,
+        )  # fmt: skip
+
+    def _common(self, own: Fit, fallbacks: Fallbacks) -> Fit:
+        """Return the settings of the weakest device."""
+        precisions = self.ranks.collect(PRECISIONS.index(own.settings.precision))
+        capacities = self.ranks.collect(own.capacity)
+        source = capacities.index(min(capacities))
+        if source == self.ranks.rank:
+            self.ranks.tell(own)
+        fit: Fit = own if source == self.ranks.rank else self.ranks.hear(Fit, source)
+        precision: Any = PRECISIONS[0 if fallbacks.float32 else int(min(precisions))]
+        checkpointing = fit.settings.checkpointing or fallbacks.checkpointing
+        return replace(fit, settings=replace(fit.settings, precision=precision, checkpointing=checkpointing))
+
+    def _build(self, spec: ModelSpec, apart: bool) -> Network:
+        # The model is built on the host, around a vector that is never written and so takes no memory. Only a base in
+        # 4 bits is built on the device, which quantizes it and keeps all of it.
+        place = self.device if getattr(spec.config, "base_dtype", None) == "nf4" else torch.device("cpu")
+        with self._turn(LOADING_BYTES * spec.total_parameters if "weights" in spec.config.pins() else 1):
+            network = spec.build(torch.empty(spec.parameters, device=place), self.dtype)
+            self._sharded = ShardedNetwork(network, self.ranks, self.dtype)
+            del network
+        return cast(Network, self._sharded)
+
+    @contextlib.contextmanager
+    def _turn(self, need: int) -> Iterator[None]:
+        """Run the block on only as many ranks of a machine at a time as there is room for, with ``need`` bytes each."""
+        ranks = self.ranks
+        at_once = max(int(min(self._host_memory / need, ranks.local_size)), 1)
+        turns = int(max(ranks.collect(math.ceil(ranks.local_size / at_once))))
+        for turn in range(turns):
+            if turn == ranks.local % turns:
+                yield
+            ranks.add_up(0)  # This waits for all ranks.
+
+    def _new_optimizer(self, bits: int) -> ShardedOptimizer:
+        return ShardedOptimizer(self._sharded, self.inner, self.ranks, bits)
+
+    def _warm_up(self, context: int) -> None:
+        # A rank that failed alone in the middle of a pass would leave the others waiting, so each one tries first.
+        failure = None
+        try:
+            torch.compile(lambda x: x * x + 1)(torch.ones(2, device=self.device))
+        except Exception as error:
+            failure = error
+        if self.ranks.add_up(failure is not None):
+            raise failure or RuntimeError("another rank has no working compiler")
+        try:
+            super()._warm_up(context)
+        except Exception:
+            self._sharded.abandon_pass()
+            raise
+
+    def follow(self) -> None:
+        """On a rank other than rank 0, carry out the orders of rank 0. This never returns."""
+        while True:
+            self._obey()
+
+    def _obey(self) -> None:
+        """Carry out orders until rank 0 ends a pause."""
+        nothing = self.host
+        while not isinstance(order := self.ranks.hear(_Order), _Proceed):
+            if isinstance(order, _Collect):
+                self.snapshot(nothing, order.start, order.stop)
+            elif isinstance(order, _Move):
+                self.move(nothing, order.start, order.stop, order.keep)
+            else:
+                self._at_once.size = order.micro_batch
+                between = self._obey if order.listens else None
+                with contextlib.suppress(_Dropped):
+                    super().step(np.zeros(0, np.int64), order.outer_step, order.steps, between)
+        if order.is_dropped:
+            raise _Dropped
+
+    def _order(self, order: _Order) -> None:
+        if self.ranks.is_leader:
+            self.ranks.tell(order)
+
+    def grow(self, now: float) -> None:
+        if self.micro_batch < self._sequences or self.trying:
+            super().grow(now)
+
+    def load(self) -> None:
+        self.move(self.host, 0, self._parameters, 0.0)
+
+    def store(self) -> None:
+        self.snapshot(self.host, 0, self._parameters)
+
+    def snapshot(self, out: torch.Tensor, start: int, stop: int) -> None:
+        self._order(_Collect(start, stop))
+        self._sharded.collect(out if self.ranks.is_leader else None, start, stop)
+
+    def move(self, shift: torch.Tensor, start: int, stop: int, keep: float) -> None:
+        self._order(_Move(start, stop, keep))
+        for mine, given in self._sharded.distribute(shift if self.ranks.is_leader else None, start, stop):
+            if keep == 0:
+                mine.copy_(given)
+            else:
+                mine.mul_(keep).add_(given)
+
+    def step(
+        self, units: NDArray[np.int64], outer_step: int, steps: int, between: Callable[[], None] | None = None
+    ) -> float:  # fmt: skip
+        def pause() -> None:
+            assert between is not None
+            try:
+                between()
+            except BaseException:
+                self._order(_Proceed(True))
+                raise
+            self._order(_Proceed(False))
+
+        self._order(_Step(outer_step, steps, self.micro_batch, between is not None))
+        return super().step(units, outer_step, steps, pause if between is not None else None)
+
+    def _gradient(self, batch: Batch, between: Callable[[], None] | None) -> float:
+        mine, total = self._share(batch), _predictions(batch)
+        # FSDP2 takes the plain mean of the ranks' gradients.
+        self._sharded.weight = self.ranks.size * _predictions(mine) / max(total, 1)
+        try:
+            loss = super()._gradient(mine, between)
+        except RuntimeError as error:
+            if is_retryable(error):  # Change the type, because the other ranks would not take part in a retry.
+                raise RuntimeError(f"{self.device} ran out of memory with {self.settings}: {error}") from None
+            raise
+        loss = self.ranks.add_up(loss if self._sharded.weight else 0.0) / self.ranks.size
+        return loss if total else math.nan
+
+    def _share(self, batch: Batch) -> Batch:
+        """Return this rank's sequences. All ranks must make the same passes, so a masked one may be added."""
+        count, size = len(batch.tokens), self.ranks.size
+        rows = self.ranks.rank + size * np.arange(-(-count // size))
+        tokens, mask = batch.tokens[rows % count], None if batch.mask is None else batch.mask[rows % count]
+        if rows[-1] >= count:
+            mask = np.ones(tokens[:, 1:].shape, np.bool_) if mask is None else mask
+            mask[-1] = False
+        return Batch(tokens, mask)
+
+    def _uninterrupted(self, context: int) -> int:
+        return int(min(self.ranks.collect(super()._uninterrupted(context))))
+
+    def _forget(self) -> None:
+        self._sharded.take_gradients()
+        super()._forget()
+
+    def _leave_float16(self) -> None:
+        raise ResourceError(OVERFLOWS)
+
+
+def _predictions(batch: Batch) -> int:
+    return batch.tokens[:, 1:].size if batch.mask is None else int(batch.mask.sum())

@@ -1,0 +1,135 @@
+"""One rank of test_sharded_learner.py: ``python -m tests.real.sharded_cases FOLDER RANK SIZE``.
+
+Rank 0 runs every case on a sharded learner and on a plain one, and writes what it found to ``FOLDER/found.json``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import json
+import os
+import sys
+import weakref
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from atoll.node.data.samples import Batch
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.training import fitting, sharded_learner, sharding
+from atoll.node.training.collectives import Ranks
+from atoll.node.training.fallbacks import Fallbacks
+from atoll.node.training.learner import Learner
+from atoll.node.training.sharded_learner import ShardedLearner
+
+STEPS = 4
+
+
+class Samples:
+    def __init__(self, context, is_masked):
+        self.context, self.is_masked = context, is_masked
+
+    def batch(self, units):
+        chance = np.random.default_rng(units[0])
+        tokens = chance.integers(0, 40, (len(units), self.context + 1))
+        if not self.is_masked:
+            return Batch(tokens)
+        mask = chance.random((len(units), self.context)) < 0.5
+        mask[1] = False  # With three sequences on two ranks, rank 1 has nothing that counts.
+        return Batch(tokens, mask)
+
+
+class Cancelled(Exception):
+    pass
+
+
+def exercise(learner, host):
+    """Train as the trainer child does, with a snapshot and moves in the middle of a step, and a cancelled step."""
+    batch, size = learner.inner.batch, len(host)
+    frozen = torch.zeros(size)
+    shift = torch.from_numpy(np.random.default_rng(0).normal(0, 1e-3, size).astype(np.float32))
+
+    def exchange():
+        learner.snapshot(frozen, 5, size // 2)
+        learner.move(shift, 7, size - 3, 0.99)
+
+    def cancel():
+        raise Cancelled
+
+    learner.load()
+    losses = []
+    for step in range(STEPS):
+        losses.append(learner.step(np.arange(batch) + step * batch, 0, step))
+        if step == 1:
+            exchange()
+            with mock.patch.object(Learner, "_uninterrupted", return_value=1), contextlib.suppress(Cancelled):
+                if batch > 3:
+                    learner.step(np.arange(batch), 0, step, cancel)
+    learner.store()
+    return losses, frozen.numpy()
+
+
+def run_case(ranks, case):
+    model, inner = read_model_table(case["model"]), InnerConfig.from_table({"warmup": 0.0} | case["inner"])
+    samples, originals = Samples(model.context, case.get("masked", False)), []
+    precision = getattr(torch, case.get("precision", "float32"))
+    build = sharding.ShardedNetwork.__init__
+
+    def watched(self, network, *more):
+        originals.extend(weakref.ref(parameter) for parameter in network.named.values())
+        build(self, network, *more)
+
+    start = spec_of(model).initial()
+    host = start.copy()
+    with (
+        mock.patch.object(fitting, "training_precision", return_value=precision),
+        mock.patch.object(sharding.ShardedNetwork, "__init__", watched),
+    ):
+        learner = ShardedLearner(
+            ranks, model, inner, 100, 1, *((samples, host) if ranks.is_leader else (None, None)),
+            micro_batch=case.get("micro_batch"), fallbacks=Fallbacks(checkpointing=case.get("checkpointing", False)),
+            host_memory=1,
+        )  # fmt: skip
+        if not ranks.is_leader:
+            learner._obey()
+            ranks.add_up(learner.loss_scale.value if learner.loss_scale else 0)
+            return None
+        losses, frozen = exercise(learner, host)
+        ranks.tell(sharded_learner._Proceed(False))
+        scale = learner.loss_scale.value if learner.loss_scale else 0
+        scales = ranks.add_up(scale)
+        expected = start.copy()
+        expected_losses, expected_frozen = exercise(
+            Learner(model, inner, 100, 1, samples, expected, device="cpu"), expected
+        )
+    gc.collect()
+    change = np.linalg.norm(expected - start)
+    return {
+        "losses": [losses, expected_losses],
+        "weights": float(np.linalg.norm(host - expected) / change),
+        "snapshot": float(np.linalg.norm(frozen - expected_frozen) / change),
+        "share": sum(shard.numel() for shard in learner.model.named.values()) / len(host),
+        "whole": sum(reference() is not None for reference in originals),
+        "scale": [scale, scales / ranks.size],
+    }
+
+
+def main(folder, rank, size):
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"
+    dist.distributed_c10d._unpickler = None  # Every collective on objects would fail.
+    sharding.CHUNK = 1000
+    ranks = Ranks(dist.FileStore(str(folder / "store"), size), rank, size, torch.device("cpu"), rank, size)
+    found = {name: run_case(ranks, case) for name, case in json.loads((folder / "cases.json").read_text()).items()}
+    if ranks.is_leader:
+        (folder / "found.json").write_text(json.dumps(found))
+    ranks.add_up(0)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))

@@ -1,0 +1,188 @@
+"""The options, the choice of GPUs and the rendezvous of an island with several ranks. No rank is started here."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from atoll.node.islands import local_ranks, member, rank
+from atoll.node.islands.local_ranks import local_devices
+from atoll.node.islands.member import Member
+from atoll.node.islands.rendezvous import MAX_LINE
+from atoll.node.islands.world import open_world
+from atoll.node.islands.world_options import Endpoint, WorldOptions
+from atoll.node.models import files
+from atoll.node.models.config import ModelConfig
+from atoll.node.training import device
+from atoll.protocol.base.errors import DataError, NetworkError, ResourceError, UsageError
+
+RUN = "ab" * 32
+MODEL = ModelConfig().to_table()
+SOMEWHERE = Endpoint("127.0.0.1", 1)
+
+
+def ignore(event, fields):
+    pass
+
+
+@pytest.fixture
+def head():
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return WorldOptions(machines=2, machine=0, endpoint=Endpoint(*free.getsockname()), timeout=60)
+
+
+def join(options, run=RUN, devices=("cpu",), **changes):
+    return asyncio.create_task(Member(replace(options, **{"machine": 1} | changes), run, devices, None, ignore).run())
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [("gpu-1.lab", ("gpu-1.lab", 29400)), ("10.0.0.5:80", ("10.0.0.5", 80)), ("[fd00::1]:9", ("fd00::1", 9))],
+)
+def test_an_endpoint_is_written_as_for_torchrun(text, expected):
+    assert Endpoint.parse(text) == expected
+    assert Endpoint.parse(str(Endpoint.parse(text))) == expected
+
+
+@pytest.mark.parametrize("text", ["", ":80", "host:0", "host:65536", "fd00::1", "tcp://host:1", "a..b", "a" * 64, "é"])
+def test_another_endpoint_is_refused(text):
+    with pytest.raises(UsageError, match="HOST:PORT"):
+        Endpoint.parse(text)
+
+
+@pytest.mark.parametrize(
+    ("options", "on", "encode", "words"),
+    [
+        (WorldOptions(processes=2), "auto", "auto", "needs --device cpu"),
+        (WorldOptions(gpus=2), "cpu", "auto", "use --processes"),
+        (WorldOptions(gpus=2), "cuda:1", "auto", "CUDA_VISIBLE_DEVICES"),
+        (WorldOptions(gpus=2), "auto", "device", "--encode device"),
+        (WorldOptions(machine=1), "auto", "auto", "with --nnodes"),
+        (WorldOptions(machines=2, endpoint=SOMEWHERE), "auto", "auto", "needs --node-rank, from 0 to 1"),
+        (WorldOptions(machines=2, machine=2, endpoint=SOMEWHERE), "auto", "auto", "must be below --nnodes 2"),
+        (WorldOptions(machines=2, machine=0, endpoint=SOMEWHERE, timeout=float("nan")), "auto", "auto", "seconds"),
+    ],
+)
+def test_contradictory_options_are_refused(options, on, encode, words):
+    with pytest.raises(UsageError, match=words):
+        options.check(on, encode)
+
+
+def test_the_gpus_of_a_node(monkeypatch, capsys):
+    cards = [(20, "bfloat16"), (24, "bfloat16"), (4, "bfloat16"), (16, "float16"), (0, "bfloat16")]
+    gpus = tuple(device.Gpu(f"cuda:{i}", "card", 24 << 30, free << 30, kind) for i, (free, kind) in enumerate(cards))
+    monkeypatch.setattr(device, "describe_devices", lambda: device.Devices("2", "CUDA", "580", gpus))
+
+    async def search():
+        rank.print_gpus()
+        return json.loads(capsys.readouterr().out)
+
+    monkeypatch.setattr(local_ranks, "_suitable_gpus", search)
+    monkeypatch.setattr(local_ranks, "_may_have_several_gpus", lambda: True)
+
+    def chosen(name="auto", is_single=False, **options):
+        return asyncio.run(local_devices(name, WorldOptions(**options), is_single=is_single))
+
+    assert chosen() == chosen("cuda") == ["cuda:0", "cuda:1"]
+    assert chosen(gpus=3) == ["cuda:0", "cuda:1", "cuda:3"]
+    assert chosen(gpus=1) == ["cuda"]
+    assert chosen(gpus=1, machines=2) == ["cuda:1"]
+    assert chosen(is_single=True) == ["auto"]
+    assert chosen("cuda:2") == ["cuda:2"]
+    assert chosen("cpu", processes=2) == ["cpu", "cpu"]
+    with pytest.raises(ResourceError, match=r"--gpus 5 was given, but this machine has 4 usable GPUs \(1 more"):
+        chosen(gpus=5)
+
+
+def test_machine_0_names_the_machines_that_never_come(head):
+    async def body():
+        async with open_world(replace(head, machines=4, timeout=0.2), RUN, ["cpu"]) as world:
+            await world.rendezvous.gather(MODEL, ignore)
+
+    with pytest.raises(NetworkError, match=r"within 0.2 s: 1 of 4 machines are ready, and --node-rank 1, 2, 3 are"):
+        asyncio.run(body())
+
+
+def test_another_machine_gives_up_without_machine_0(head, monkeypatch):
+    async def body():
+        await join(head, timeout=0.1)
+
+    monkeypatch.setattr(member, "RETRY_DELAY", 0.05)
+    with pytest.raises(NetworkError, match=r"within 0.1 s: machine 1 of 2 could not join machine 0 \(nothing listens"):
+        asyncio.run(body())
+
+
+def test_a_taken_endpoint_is_reported(head):
+    async def body():
+        async with open_world(head, RUN, ["cpu"]), open_world(head, RUN, ["cpu"]):
+            pass
+
+    with pytest.raises(ResourceError, match=f"cannot listen at --rdzv-endpoint {head.endpoint}: Address already in use"):
+        asyncio.run(body())
+
+
+@pytest.mark.parametrize(
+    ("difference", "words"),
+    [
+        ({"id": "other"}, "--rdzv-id differs"),
+        ({"run": "cd" * 32}, "another run"),
+        ({"machines": 3}, "machine 1 of 3, but machine 0 has --nnodes 2"),
+        ({"devices": ["cuda:0"]}, "trains on cuda, but machine 0 trains on cpu"),
+    ],
+)
+def test_a_machine_of_another_island_is_refused(head, difference, words):
+    async def body():
+        async with open_world(head, RUN, ["cpu"]):
+            await join(head, **difference)
+
+    with pytest.raises(UsageError, match=words):
+        asyncio.run(body())
+
+
+def test_stray_connections_do_no_harm_and_members_learn_why_machine_0_failed(head):
+    async def body():
+        with contextlib.suppress(DataError):
+            async with open_world(head, RUN, ["cpu"]) as world:
+                for data in (b"GET / HTTP/1.1\r\n\r\n", b'{"type":"prepared"}\n', b"[" * (MAX_LINE + 1), b"\xff\n"):
+                    reader, writer = await asyncio.open_connection(*head.endpoint)
+                    writer.write(data)
+                    with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+                        assert await reader.read() == b""
+                joined = join(head, devices=["cpu"] * 3)
+                await world.rendezvous.gather(MODEL, ignore)
+                assert world.rendezvous.ranks == 3
+                raise DataError("the text is gone")
+        await joined
+
+    with pytest.raises(DataError, match="the node on machine 0 has failed: the text is gone"):
+        asyncio.run(body())
+
+
+def test_a_member_copies_the_model_from_machine_0(head, tmp_path, monkeypatch):
+    from atoll.node.islands import rendezvous
+
+    weights = bytes(range(256)) * 5000
+    (tmp_path / "weights").write_bytes(weights)
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "first"))
+    pin = files.Pin("weights", files.add_part({"model.safetensors": tmp_path / "weights"}), "some/repository", "main")
+    listed = files.listing(pin)
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "second"))
+    monkeypatch.setattr(rendezvous, "listing", lambda _: listed)
+    monkeypatch.setattr(rendezvous, "stored", lambda digest: tmp_path / "first" / "files" / digest)
+    for module in (rendezvous, member):
+        monkeypatch.setattr(module, "read_model_table", lambda _: SimpleNamespace(pins=lambda: {"weights": pin}))
+
+    async def body():
+        async with open_world(head, RUN, ["cpu"]) as world:
+            joined = join(head)
+            await world.rendezvous.gather({}, ignore)
+        await joined
+
+    asyncio.run(body())
+    assert (files.folder_of(pin) / "model.safetensors").read_bytes() == weights
