@@ -18,7 +18,7 @@ def _option(name: str, metavar: str, help: str, **more: Any) -> Any:
 GpusOption = Annotated[
     int | None,
     _option(
-        "gpus", "N", "The number of this machine's GPUs over which the model is sharded. \\[default: every suitable one]",
+        "gpus", "N", "The number of this machine's GPUs to shard the model over. \\[default: every suitable one]",
         min=1, max=MAX_PROCESSES, show_default=False,
     ),
 ]  # fmt: skip

@@ -10,6 +10,7 @@ from typing import Any, Literal
 import msgspec
 
 from atoll.node.training.fallbacks import Fallbacks
+from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base import errors
 from atoll.protocol.base.errors import AtollError, ResourceError
 
@@ -42,6 +43,8 @@ class Rank(msgspec.Struct, frozen=True):
     interface: str
     """The network interface that leads to the other ranks, or empty if it is unknown."""
     fallbacks: Fallbacks = Fallbacks()
+    has_trained: bool = False
+    """Whether an earlier world made steps."""
     listener: int | None = None
     """For rank 0, the file descriptor that listens on ``port``."""
 
@@ -73,6 +76,7 @@ class Setup(msgspec.Struct, tag="setup", frozen=True):
     """The data cache in the state folder."""
     is_fed: bool = False
     """Whether the daemon puts token files into the cache before it grants their sample units."""
+    options: DeviceOptions = msgspec.field(default_factory=DeviceOptions)
     rank: Rank | None = None
     """The process's place among several ranks, or None if it trains alone."""
 
@@ -222,6 +226,14 @@ class Ready(msgspec.Struct, tag="ready", frozen=True):
     """Why the shared memory could not be page-locked for faster copies."""
     passed_over: str = ""
     """Why the child trains on the CPU although a GPU seems to be present."""
+    fitted: dict[str, Any] = {}
+    """Further fields of the ``trainer`` event, which say how the model was fitted to the device."""
+
+
+class Notice(msgspec.Struct, tag="notice", frozen=True):
+    """Child → parent: a warning for the user."""
+
+    message: str
 
 
 class Frozen(msgspec.Struct, tag="frozen", frozen=True):
@@ -297,7 +309,7 @@ class Failed(msgspec.Struct, tag="failed", frozen=True):
 Service = Encode | Read
 """The requests that the child serves in a second thread while it trains."""
 ToChild = Setup | Grant | Revoke | Freeze | Move | Resume | Commit | Hold | Place | Service
-ToParent = Reading | Ready | Frozen | Moved | Placed | Encoded | Piece | Failed
+ToParent = Reading | Ready | Notice | Frozen | Moved | Placed | Encoded | Piece | Failed
 
 to_child = msgspec.json.Decoder(ToChild)
 to_parent = msgspec.json.Decoder(ToParent)

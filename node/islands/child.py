@@ -39,6 +39,7 @@ from .channel import (
     Hold,
     Move,
     Moved,
+    Notice,
     Piece,
     Place,
     Placed,
@@ -54,6 +55,7 @@ from .channel import (
     line,
     to_child,
 )
+from .rank import GRACE, follow, sharded_learner
 
 if TYPE_CHECKING:
     import torch
@@ -80,9 +82,12 @@ def main() -> None:
     services: queue.SimpleQueue[Service] = queue.SimpleQueue()
     threading.Thread(target=_listen, args=(control, inbox, services), daemon=True).start()
     worker: Worker | None = None
+    setup: ToChild | None = None
     try:
         setup = inbox.get()
         assert isinstance(setup, Setup)
+        if setup.rank is not None and setup.rank.number:
+            follow(setup, open_device(setup)[0])
         worker = Worker(setup, control, inbox)
         if worker.replica is not None:
             threading.Thread(target=worker.serve, args=(services,), daemon=True).start()
@@ -96,6 +101,8 @@ def main() -> None:
         _send(control, Failed("ResourceError", "the machine's memory ran out while training", True))
     except RuntimeError as error:
         memory = out_of_memory(error)
+        if isinstance(setup, Setup) and setup.rank is not None and not memory:
+            time.sleep(GRACE)
         crowded = memory and worker is not None and worker.replica is not None
         _send(control, Failed("ResourceError" if memory else "RuntimeError", str(error), memory, crowded))
         if not memory:
@@ -116,24 +123,21 @@ class Worker:
         from atoll.node.data.loader import open_samples
         from atoll.node.models.catalog import spec_of
         from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
-        from atoll.node.training.learner import Learner, choose_device, default_threads, unusable_gpu
+        from atoll.node.training.device import device_name, unusable_gpu
+        from atoll.node.training.learner import Learner
         from atoll.node.training.optim import rate
         from atoll.protocol.diloco.fragments import make_layout
 
         from . import codecs_torch
         from . import pinned_memory as pinned
         from .device_replica import DeviceReplica, side_stream
+        from .fitted import fit_trainer
         from .shared_memory import SharedMemory
 
         self.rate = rate
         model = read_model_table(setup.model)
         spec = spec_of(model)
-        threads = setup.threads or default_threads(spec.total_parameters)
-        torch.set_num_threads(threads)
-        place = choose_device(setup.device)
-        use(place)
-        if place.type == "cpu":
-            be_nice()  # This must come first, because torch's threads inherit the niceness.
+        place, threads = open_device(setup)
         source = DataConfig.from_table(setup.data)
         _send(control, Reading(size := data.size(source)))
         self.memory = SharedMemory(setup.fd, setup.parameters, frozen=setup.frozen, encoded=setup.encoded)
@@ -148,8 +152,15 @@ class Worker:
         self.loaded = False
         """Whether the weights have been loaded from the shared memory."""
         self.stepped = False
+        has_trained = self.memory.read().stepping > 0
+        fit, no_room = fit_trainer(setup, spec, place, has_trained=has_trained) if setup.rank is None else (None, "")
+
+        def on_notice(message: str) -> None:
+            _send(control, Notice(message))
 
         def learner(apart: bool) -> Learner:
+            if setup.rank is not None:
+                return sharded_learner(setup, place, samples, self.memory.array, on_notice)
             return Learner(
                 model,
                 InnerConfig.from_table(setup.inner),
@@ -162,11 +173,14 @@ class Worker:
                 patience=setup.patience,
                 fragments=setup.fragments,
                 apart=apart,
+                options=setup.options,
+                fit=fit,
+                on_notice=on_notice,
             )
 
         coding, note = setup.coding, ""
         wanted = coding is not None and (coding.must or place.type == "cuda")
-        if coding is not None and wanted and not (note := codecs_torch.defect(coding.codec, place)):
+        if coding is not None and wanted and not (note := no_room or codecs_torch.defect(coding.codec, place)):
             layout = make_layout(setup.parameters, coding.chunk, coding.layers, setup.fragments, coding.packing)
             memory: list[torch.Tensor] = []
             try:
@@ -198,8 +212,8 @@ class Worker:
         self.told = False
         """Whether an order has arrived. Until then, only the parent may write the counters."""
         device = self.learner.device
-        name = torch.cuda.get_device_name(device) if device.type == "cuda" else "CPU"
-        precision = "bfloat16" if self.learner.dtype is torch.bfloat16 else "float32"
+        name = device_name(device)
+        precision = self.learner.settings.precision
         self.beside = side_stream(device)
         encodes = self.replica is not None
         pageable = pinned.lock([self.memory.array], device)
@@ -207,7 +221,8 @@ class Worker:
         _send(
             control,
             Ready(
-                str(device), name, threads, precision, self.learner.micro_batch, encodes, note, pageable, passed_over
+                str(device), name, threads, precision, self.learner.micro_batch, encodes, note, pageable, passed_over,
+                self.learner.describe(),
             ),
         )  # fmt: skip
 
@@ -537,6 +552,25 @@ def _send(control: socket.socket, message: ToParent) -> None:
             control.sendall(line(message))
     except OSError:
         os._exit(0)
+
+
+def open_device(setup: Setup) -> tuple[torch.device, int]:
+    """Set this process's device, priority and number of CPU threads, and return the device and that number."""
+    import torch
+
+    from atoll.node.models.catalog import spec_of
+    from atoll.node.models.config import read_model_table
+    from atoll.node.training.device import choose_device
+    from atoll.node.training.learner import default_threads
+
+    threads = default_threads(spec_of(read_model_table(setup.model)).total_parameters)
+    threads = setup.threads or max(threads // (setup.rank.local_size if setup.rank is not None else 1), 1)
+    torch.set_num_threads(threads)
+    place = choose_device(setup.device, had_gpu=setup.options.had_gpu)
+    use(place)
+    if place.type == "cpu":
+        be_nice()  # This must come first, because torch's threads inherit the niceness.
+    return place, threads
 
 
 def use(device: torch.device) -> None:

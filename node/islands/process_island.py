@@ -19,6 +19,7 @@ from atoll.node.data.cache import FOLDER
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig
 from atoll.node.training.microbatch import FIRST_TRY
+from atoll.node.training.options import DeviceOptions
 from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
 from atoll.protocol.base.errors import AtollError, ResourceError
 from atoll.protocol.diloco.overlap import move
@@ -76,6 +77,7 @@ class TrainerProcess(Island):
         folder: Path | None = None,
         log: Log | None = None,
         feed: Feed | None = None,
+        options: DeviceOptions | None = None,
         world: World | None = None,
     ) -> None:
         """Allocate the shared memory. Use :meth:`start`, which also starts the child."""
@@ -110,6 +112,7 @@ class TrainerProcess(Island):
             encoded=encoded,
             cache=str(folder / FOLDER) if folder is not None else None,
             is_fed=feed is not None,
+            options=options or DeviceOptions(),
         )
         self._batch = inner.batch
         self._several = several
@@ -153,6 +156,7 @@ class TrainerProcess(Island):
         folder: Path | None = None,
         log: Log | None = None,
         feed: Feed | None = None,
+        options: DeviceOptions | None = None,
         world: World | None = None,
     ) -> TrainerProcess:
         """Start a child and wait until it is ready, which takes 2 to 10 seconds because it imports torch.
@@ -163,7 +167,7 @@ class TrainerProcess(Island):
             inner: The ``[inner]`` table.
             inner_steps: The number of inner steps between two rounds of one fragment.
             rounds: The number of rounds of each fragment in the whole run, for the learning-rate schedule.
-            device: ``auto``, ``cpu``, ``cuda`` or ``cuda:N``.
+            device: ``auto``, ``cpu``, ``mps``, ``cuda`` or ``cuda:N``.
             threads: The number of torch's CPU threads. None chooses by the size of the model.
             micro_batch: The number of sequences in a forward pass to start with. None means the whole batch.
             overlap: Whether snapshots will be taken. They need four more bytes per parameter.
@@ -174,6 +178,7 @@ class TrainerProcess(Island):
                 None, that file goes into the system's temporary folder.
             log: Called with an event's name (``warning``, ``reading``, ``trainer`` or ``ended``) and fields.
             feed: Prepares sharded data in the background. Without it, the child reads the data itself.
+            options: Whether to compile, and how much device memory to plan for.
             world: The devices and machines over which the model is sharded. It overrides ``device`` and ``coding``.
 
         Raises:
@@ -197,6 +202,7 @@ class TrainerProcess(Island):
             folder=folder,
             log=log,
             feed=feed,
+            options=options,
             world=world,
         )
         try:

@@ -10,16 +10,23 @@ import json
 import os
 import sys
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
+
+import msgspec
 
 from atoll.protocol.base.errors import ResourceError
 
 from .channel import Rank, Setup
 
 if TYPE_CHECKING:
+    import numpy as np
     import torch
+    from numpy.typing import NDArray
 
+    from atoll.node.data.samples import Samples
     from atoll.node.training.collectives import Ranks
+    from atoll.node.training.sharded_learner import ShardedLearner
 
 LEAST_SHARE = 0.5
 """The share of the best card's free memory that another card needs to be used by default. Shards are equal, so a card
@@ -48,19 +55,43 @@ def join(rank: Rank, device: torch.device) -> Ranks:
     except RuntimeError as error:
         time.sleep(GRACE)
         fix = "use one device" if is_local else "open all TCP ports between the machines, or set GLOO_SOCKET_IFNAME"
-        raise ResourceError(f"the {rank.size} ranks cannot connect: {str(error).splitlines()[0][:300]}; {fix}") from None
+        raise ResourceError(
+            f"the {rank.size} ranks cannot connect: {str(error).splitlines()[0][:300]}; {fix}"
+        ) from None
 
 
-def follow(setup: Setup) -> None:
-    """Open the device, build this rank's part of the model, and follow rank 0. This never returns."""
+def sharded_learner(
+    setup: Setup,
+    device: torch.device,
+    samples: Samples | None = None,
+    host: NDArray[np.float32] | None = None,
+    on_notice: Callable[[str], None] = lambda _: None,
+) -> ShardedLearner:
+    """Join the world, and return this rank's part of the learner. Only rank 0 gives the last three arguments."""
+    from atoll.node.models.catalog import spec_of
+    from atoll.node.models.config import InnerConfig, read_model_table
     from atoll.node.training.sharded_learner import ShardedLearner
 
-    from .child import make_learner, open_device
+    from .fitted import fit_trainer
+    from .shared_memory import available
 
-    device, _ = open_device(setup)
-    learner = make_learner(setup, device, None, None)
-    assert isinstance(learner, ShardedLearner)
-    learner.follow()
+    rank, model, inner = setup.rank, read_model_table(setup.model), InnerConfig.from_table(setup.inner)
+    assert rank is not None
+    ranks = join(rank, device)
+    own = msgspec.structs.replace(
+        setup, micro_batch=min(setup.micro_batch or inner.batch, -(-inner.batch // rank.size))
+    )
+    fit, _ = fit_trainer(own, spec_of(model), device, has_trained=rank.has_trained, shards=rank.size)
+    return ShardedLearner(
+        ranks, model, inner, setup.inner_steps, setup.rounds, samples, host, fit=fit, fallbacks=rank.fallbacks,
+        host_memory=available(), patience=setup.patience, fragments=setup.fragments, options=setup.options,
+        on_notice=on_notice,
+    )  # fmt: skip
+
+
+def follow(setup: Setup, device: torch.device) -> None:
+    """Build this rank's part of the model, and follow rank 0. This never returns."""
+    sharded_learner(setup, device).follow()
 
 
 def print_gpus() -> None:
@@ -75,7 +106,9 @@ def print_gpus() -> None:
         if gpu.precision == best[0].precision and gpu.free >= LEAST_SHARE * best[0].free
     ]  # fmt: skip
     others = len(cards) - len(found) - ("mps" in cards)
-    why = f"{devices.problem}; {devices.fix}" if devices.problem else f"{others} more are full or unusable" * bool(others)
+    why = (
+        f"{devices.problem}; {devices.fix}" if devices.problem else f"{others} more are full or unusable" * bool(others)
+    )
     print(json.dumps([found, alike, why]))
 
 

@@ -13,7 +13,6 @@ import hmac
 import importlib.metadata
 import ipaddress
 import socket
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 

@@ -17,8 +17,11 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW
 from atoll.node.training.microbatch import FIRST_TRY, NEVER, longer
+from atoll.node.training.options import COMPILE_TIMEOUT
 from atoll.protocol.base.errors import AtollError, ResourceError
 
 from .channel import (
@@ -29,6 +32,7 @@ from .channel import (
     Frozen,
     Move,
     Moved,
+    Notice,
     Piece,
     Place,
     Placed,
@@ -120,7 +124,8 @@ class Supervisor:
         self._memory, self._leases, self._tally, self._orders = memory, leases, tally, orders
         self._hooks, self._batch, self._total_parameters, self._log = hooks, batch, total_parameters, log
         self._load_time = 4 * total_parameters / SLOWEST_READ if is_pretrained else 0.0
-        """Seconds that a child may take to verify and load pretrained weights."""
+        """Seconds that a child may take to verify and load pretrained weights, and to compile the model."""
+        self._load_time += COMPILE_TIMEOUT if setup.options.compile else 0.0
         self._device = setup.device
         self.restarts = 0
         self.failure: AtollError | None = None
@@ -509,6 +514,8 @@ class Supervisor:
                             break
                         async with self.write_lock:
                             self._begin(message, writer)
+                    elif isinstance(message, Notice):
+                        self._log("warning", {"message": message.message})
                     elif isinstance(message, Encoded | Piece):
                         self._hooks.on_reply(message)
                     elif isinstance(message, Frozen | Moved | Placed):
@@ -550,6 +557,7 @@ class Supervisor:
     def _begin(self, ready: Ready, writer: asyncio.StreamWriter) -> None:
         """Send the current state to a child that has become ready, and resume training if it was running."""
         self._device = ready.device
+        self._change(options=replace(self.setup.options, had_gpu=not ready.device.startswith("cpu")))
         self.ready_since = self.ready_since or time.monotonic()
         self._hooks.on_ready(ready)
         if not ready.encodes and self.setup.coding is not None:
@@ -591,6 +599,7 @@ class Supervisor:
             "precision": ready.precision,
             "micro_batch": ready.micro_batch,
             "encode": "device" if ready.encodes else "host",
+            **ready.fitted,
         }
 
     def _encode_on_host(self, why: str) -> None:

@@ -1,12 +1,11 @@
 """Keeps a trainer running that consists of several ranks, on one machine or several.
 
 Rank 0 is the ordinary trainer child, so it alone receives orders and touches the shared memory. The other ranks (see
-:mod:`.rank`) follow it. A world cannot lose a rank, so every failure ends all ranks, and the supervisor starts new ones.
+:mod:`.rank`) follow it. A world cannot lose a rank, so every failure ends all ranks, and new ones are started.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
@@ -94,8 +93,8 @@ class WorldSupervisor(Supervisor):
         with listen(rendezvous.host if rendezvous is not None else LOOPBACK) as store:
             address = rendezvous.own_address if rendezvous is not None else LOOPBACK
             size = len(devices) + (rendezvous.ranks if rendezvous is not None else 0)
-            port = store.getsockname()[1]
-            first = Rank(0, size, 0, len(devices), address, port, interface_of(address), self._fallbacks)
+            port, has_trained = store.getsockname()[1], self._memory.read().stepping > 0
+            first = Rank(0, size, 0, len(devices), address, port, interface_of(address), self._fallbacks, has_trained)
             self._change(device=devices[0], rank=msgspec.structs.replace(first, listener=store.fileno()))
             # The other ranks get their samples from rank 0, and need no paths of this machine.
             setup = msgspec.structs.replace(self.setup, fd=-1, data={}, cache=None)

@@ -1,4 +1,4 @@
-"""Communication between the ranks of a sharded trainer. It carries only tensors and typed MessagePack, never pickles."""
+"""Communication between the ranks of a sharded trainer. It carries only tensors and typed MessagePack."""
 
 from __future__ import annotations
 

@@ -27,9 +27,7 @@ from atoll.protocol.base.errors import ResourceError
 
 from .collectives import Ranks
 from .fallbacks import OVERFLOWS, Fallbacks
-from .fitting import fit_device
 from .learner import Learner, is_retryable
-from .options import DeviceOptions
 from .sharded_optim import ShardedOptimizer
 from .sharding import ShardedNetwork
 
@@ -100,6 +98,7 @@ class ShardedLearner(Learner):
         ranks: The world, whose device is used.
         text: The run's samples on rank 0, and None on the others.
         host: The trained weights on rank 0, and None on the others.
+        fit: The settings that fit this rank's device. All ranks use those of the weakest one.
         fallbacks: Settings to use whatever the memory and the device allow.
         host_memory: The bytes of free host memory, which limit how many ranks load a pretrained model at once.
 
@@ -116,8 +115,7 @@ class ShardedLearner(Learner):
         text: Samples | None,
         host: NDArray[np.float32] | None,
         *,
-        micro_batch: int | None = None,
-        options: DeviceOptions | None = None,
+        fit: Fit,
         fallbacks: Fallbacks | None = None,
         host_memory: float = math.inf,
         **more: Any,
@@ -125,14 +123,11 @@ class ShardedLearner(Learner):
         self.ranks, self._host_memory = ranks, host_memory
         self._sequences = -(-inner.batch // ranks.size)
         """The number of sequences that each rank computes in a step."""
-        spec, options = spec_of(model), options or DeviceOptions()
-        self._parameters = spec.parameters
-        most = min(micro_batch or self._sequences, self._sequences)
-        own = fit_device(spec, inner, ranks.device, micro_batch=most, limit=options.memory, shards=ranks.size)
+        self._parameters = spec_of(model).parameters
         super().__init__(
             model, inner, inner_steps, rounds, cast(Samples, _SharedSamples(text, ranks)),
-            np.zeros(0, np.float32) if host is None else host, device=ranks.device, options=options,
-            fit=self._common(own, fallbacks or Fallbacks()), **more,
+            np.zeros(0, np.float32) if host is None else host, device=ranks.device,
+            fit=self._common(fit, fallbacks or Fallbacks()), **more,
         )  # fmt: skip
 
     def _common(self, own: Fit, fallbacks: Fallbacks) -> Fit:
@@ -152,9 +147,8 @@ class ShardedLearner(Learner):
         # 4 bits is built on the device, which quantizes it and keeps all of it.
         place = self.device if getattr(spec.config, "base_dtype", None) == "nf4" else torch.device("cpu")
         with self._turn(LOADING_BYTES * spec.total_parameters if "weights" in spec.config.pins() else 1):
-            network = spec.build(torch.empty(spec.parameters, device=place), self.dtype)
+            network = self._equip(spec.build(torch.empty(spec.parameters, device=place), self.dtype))
             self._sharded = ShardedNetwork(network, self.ranks, self.dtype)
-            del network
         return cast(Network, self._sharded)
 
     @contextlib.contextmanager

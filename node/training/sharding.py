@@ -63,14 +63,6 @@ class ShardedNetwork(nn.Module):
         self.named = {name: nn.Parameter(_local(parameter).zero_()) for name, parameter in self._sharded.items()}
         """This rank's rows of each trained tensor, as plain parameters that share the memory of FSDP2's."""
 
-    @property
-    def logits_at_once(self) -> int | None:
-        return self.network.logits_at_once
-
-    @logits_at_once.setter
-    def logits_at_once(self, count: int | None) -> None:
-        self.network.logits_at_once = count
-
     def forward(self, tokens: Tensor, reduction: str, mask: Tensor | None) -> Tensor:
         return self.network.loss(tokens, reduction, mask) * self.weight
 

@@ -49,7 +49,7 @@ class Cancelled(Exception):
 
 
 def exercise(learner, host):
-    """Train as the trainer child does, with a snapshot and moves in the middle of a step, and a cancelled step."""
+    """Train as the trainer child does, with orders between steps and within one, and a cancelled step."""
     batch, size = learner.inner.batch, len(host)
     frozen = torch.zeros(size)
     shift = torch.from_numpy(np.random.default_rng(0).normal(0, 1e-3, size).astype(np.float32))
@@ -58,17 +58,22 @@ def exercise(learner, host):
         learner.snapshot(frozen, 5, size // 2)
         learner.move(shift, 7, size - 3, 0.99)
 
+    def within():
+        learner.store()
+        learner.load()
+
     def cancel():
         raise Cancelled
 
     learner.load()
     losses = []
     for step in range(STEPS):
-        losses.append(learner.step(np.arange(batch) + step * batch, 0, step))
-        if step == 1:
-            exchange()
-            with mock.patch.object(Learner, "_uninterrupted", return_value=1), contextlib.suppress(Cancelled):
-                if batch > 3:
+        with mock.patch.object(Learner, "_uninterrupted", return_value=1):
+            losses.append(learner.step(np.arange(batch) + step * batch, 0, step, within if step == 2 else None))
+            if step == 1:
+                exchange()
+            if step == 1 and batch > 3:
+                with contextlib.suppress(Cancelled):
                     learner.step(np.arange(batch), 0, step, cancel)
     learner.store()
     return losses, frozen.numpy()
@@ -90,10 +95,12 @@ def run_case(ranks, case):
         mock.patch.object(fitting, "training_precision", return_value=precision),
         mock.patch.object(sharding.ShardedNetwork, "__init__", watched),
     ):
+        # The devices differ, and the last one's micro-batch has to prevail.
+        size, limit = (case.get("micro_batch"), 1 << 40) if ranks.rank == ranks.size - 1 else (None, 1 << 41)
+        fit = fitting.fit_device(spec_of(model), inner, ranks.device, micro_batch=size, limit=limit, shards=ranks.size)
         learner = ShardedLearner(
             ranks, model, inner, 100, 1, *((samples, host) if ranks.is_leader else (None, None)),
-            micro_batch=case.get("micro_batch"), fallbacks=Fallbacks(checkpointing=case.get("checkpointing", False)),
-            host_memory=1,
+            fit=fit, fallbacks=Fallbacks(checkpointing=case.get("checkpointing", False)), host_memory=1,
         )  # fmt: skip
         if not ranks.is_leader:
             learner._obey()

@@ -25,7 +25,18 @@ from atoll.protocol.wire.messages import Span
 
 from ..stopping import stop
 from . import leaks
-from .harness import LEAVE, MODEL, START, Process, Swarm, common_round, disagreements, place, small_manifest, text_folder
+from .harness import (
+    LEAVE,
+    MODEL,
+    START,
+    Process,
+    Swarm,
+    common_round,
+    disagreements,
+    place,
+    small_manifest,
+    text_folder,
+)
 from .harness import until as wait_until
 from .test_hung_trainer import together
 from .test_trainer import Events, until

@@ -23,7 +23,7 @@ from atoll.node.training import device
 from atoll.protocol.base.errors import DataError, NetworkError, ResourceError, UsageError
 
 RUN = "ab" * 32
-MODEL = ModelConfig().to_table()
+MODEL = ModelConfig.from_table({}).to_table()
 SOMEWHERE = Endpoint("127.0.0.1", 1)
 
 
@@ -123,7 +123,9 @@ def test_a_taken_endpoint_is_reported(head):
         async with open_world(head, RUN, ["cpu"]), open_world(head, RUN, ["cpu"]):
             pass
 
-    with pytest.raises(ResourceError, match=f"cannot listen at --rdzv-endpoint {head.endpoint}: Address already in use"):
+    with pytest.raises(
+        ResourceError, match=f"cannot listen at --rdzv-endpoint {head.endpoint}: Address already in use"
+    ):
         asyncio.run(body())
 
 
