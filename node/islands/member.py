@@ -80,13 +80,14 @@ class Member:
                 bye = await self._follow(connection)
             except OSError as error:
                 self._log("warning", {"message": f"machine 0 was lost ({_words(error)}), so the ranks are stopped"})
-                continue
+            else:
+                if bye.kind:
+                    raise error_named(bye.kind, f"the node on machine 0 has failed: {printable(bye.message)}")
+                return
             finally:
                 connection.writer.close()
                 await self._ranks.stop()
-            if bye.kind:
-                raise error_named(bye.kind, f"the node on machine 0 has failed: {printable(bye.message)}")
-            return
+            await asyncio.sleep(RETRY_DELAY)
 
     async def _connect(self) -> Connection:
         now = asyncio.get_running_loop().time

@@ -69,8 +69,9 @@ class WorldOptions:
         if self.processes > 1 and device != "cpu":
             raise UsageError(f"--processes {self.processes} needs --device cpu; for GPUs use --gpus {self.processes}")
         if self.gpus is not None and device not in ("auto", "cuda") and not (self.gpus == 1 and "cuda" in device):
-            fix = "use --processes" if device == "cpu" else "choose the cards with CUDA_VISIBLE_DEVICES"
-            raise UsageError(f"--gpus {self.gpus} contradicts --device {device}; leave one out, or {fix}")
+            fixes = {"cpu": ", or use --processes", "cuda": ", or choose the cards with CUDA_VISIBLE_DEVICES"}
+            fix = fixes.get(device.partition(":")[0], "")
+            raise UsageError(f"--gpus {self.gpus} contradicts --device {device}; leave one out{fix}")
         if encode == "device" and max(self.gpus or 1, self.processes, self.machines) > 1:
             raise UsageError("--encode device needs the whole model on one device; leave it out, or use one device")
         if self.machines == 1:
@@ -83,6 +84,8 @@ class WorldOptions:
                 f"--nnodes {self.machines} needs --node-rank, from 0 to {self.machines - 1}, and --rdzv-endpoint, the "
                 "address of the machine with --node-rank 0"
             )
+        if device == "mps":
+            raise UsageError(f"--nnodes {self.machines} cannot use --device mps; run a separate node on each Mac")
         if self.machine >= self.machines:
             raise UsageError(f"--node-rank {self.machine} must be below --nnodes {self.machines}; it counts from 0")
         if len(self.id) > MAX_ID or not self.id.isprintable():

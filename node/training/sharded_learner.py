@@ -234,7 +234,9 @@ class ShardedLearner(Learner):
             assert between is not None
             try:
                 between()
-            except BaseException:
+            except (RuntimeError, MemoryError):
+                raise  # An order has failed halfway, so the other ranks are not listening.
+            except Exception:
                 self._order(_Proceed(True))
                 raise
             self._order(_Proceed(False))

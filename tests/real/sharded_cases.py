@@ -11,6 +11,7 @@ import json
 import os
 import sys
 import weakref
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
@@ -21,13 +22,15 @@ import torch.distributed as dist
 from atoll.node.data.samples import Batch
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
-from atoll.node.training import fitting, sharded_learner, sharding
+from atoll.node.training import fitting, loss_scale, sharded_learner, sharding
 from atoll.node.training.collectives import Ranks
 from atoll.node.training.fallbacks import Fallbacks
 from atoll.node.training.learner import Learner
+from atoll.node.training.options import DeviceOptions
 from atoll.node.training.sharded_learner import ShardedLearner
 
 STEPS = 4
+OVERFLOWING = 2.0**24
 
 
 class Samples:
@@ -81,7 +84,7 @@ def exercise(learner, host):
 
 def run_case(ranks, case):
     model, inner = read_model_table(case["model"]), InnerConfig.from_table({"warmup": 0.0} | case["inner"])
-    samples, originals = Samples(model.context, case.get("masked", False)), []
+    samples, originals, notices = Samples(model.context, case.get("masked", False)), [], []
     precision = getattr(torch, case.get("precision", "float32"))
     build = sharding.ShardedNetwork.__init__
 
@@ -98,9 +101,11 @@ def run_case(ranks, case):
         # The devices differ, and the last one's micro-batch has to prevail.
         size, limit = (case.get("micro_batch"), 1 << 40) if ranks.rank == ranks.size - 1 else (None, 1 << 41)
         fit = fitting.fit_device(spec_of(model), inner, ranks.device, micro_batch=size, limit=limit, shards=ranks.size)
+        fit = replace(fit, settings=replace(fit.settings, optimizer_bits=case.get("bits", 32)))
         learner = ShardedLearner(
             ranks, model, inner, 100, 1, *((samples, host) if ranks.is_leader else (None, None)),
             fit=fit, fallbacks=Fallbacks(checkpointing=case.get("checkpointing", False)), host_memory=1,
+            options=DeviceOptions(compile=case.get("compile", False)), on_notice=notices.append,
         )  # fmt: skip
         if not ranks.is_leader:
             learner._obey()
@@ -122,6 +127,7 @@ def run_case(ranks, case):
         "snapshot": float(np.linalg.norm(frozen - expected_frozen) / change),
         "share": sum(shard.numel() for shard in learner.model.named.values()) / len(host),
         "whole": sum(reference() is not None for reference in originals),
+        "notices": notices,
         "scale": [scale, scales / ranks.size],
     }
 
@@ -129,7 +135,9 @@ def run_case(ranks, case):
 def main(folder, rank, size):
     os.environ["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"
     dist.distributed_c10d._unpickler = None  # Every collective on objects would fail.
-    sharding.CHUNK = 1000
+    sharding.CHUNK, loss_scale.INITIAL = 1000, OVERFLOWING
+    # Only rank 0 has a compiler.
+    torch.compile = lambda function, **_: function if rank == 0 else mock.Mock(side_effect=RuntimeError("no compiler"))
     ranks = Ranks(dist.FileStore(str(folder / "store"), size), rank, size, torch.device("cpu"), rank, size)
     found = {name: run_case(ranks, case) for name, case in json.loads((folder / "cases.json").read_text()).items()}
     if ranks.is_leader:

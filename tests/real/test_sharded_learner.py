@@ -13,6 +13,7 @@ from atoll.node.organiser.model_pins import pin_model
 from tests import tiny_models
 
 from .harness import MODEL, until
+from .sharded_cases import OVERFLOWING
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +22,8 @@ ODD = MODEL | {"ffn": 51, "kv_heads": 1, "layers": 2, "tied": True}
 CASES = {
     "muon": {"model": ODD, "inner": {"batch": 6, "weight_decay": 0.1, "grad_clip": 0.05}, "micro_batch": 2},
     "masked": {"model": ODD, "inner": {"batch": 3, "optimizer": "adamw"}, "masked": True, "checkpointing": True},
-    "one sequence": {"model": MODEL, "inner": {"batch": 1}},
+    "one sequence": {"model": MODEL, "inner": {"batch": 1}, "compile": True},
+    "8 bits": {"model": ODD, "inner": {"batch": 2}, "bits": 8, "tolerance": 0.1},
     "float16": {"model": MODEL, "inner": {"batch": 2}, "precision": "float16", "tolerance": 0.1},
     "experts": {"family": "qwen3_moe", "model": {}, "inner": {"batch": 2}},
     "lora": {"family": "llama", "model": {"lora_rank": 1}, "inner": {"batch": 3}},
@@ -69,4 +71,9 @@ def test_shards_train_like_the_whole_model(found, name):
 
 def test_all_ranks_have_one_loss_scale(found):
     own, mean = found["float16"]["scale"]
-    assert own == mean >= 1
+    assert 1 <= own == mean < OVERFLOWING
+
+
+def test_no_rank_compiles_unless_all_can(found):
+    (notice,) = found["one sequence"]["notices"]
+    assert "another rank has no working compiler" in notice

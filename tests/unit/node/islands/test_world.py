@@ -11,15 +11,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from atoll.node.islands import local_ranks, member, rank
+from atoll.node.islands import local_ranks, member, rank, rendezvous, supervisor
+from atoll.node.islands.channel import Failed
 from atoll.node.islands.local_ranks import local_devices
 from atoll.node.islands.member import Member
+from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.rendezvous import MAX_LINE
-from atoll.node.islands.world import open_world
+from atoll.node.islands.world import World, open_world
 from atoll.node.islands.world_options import Endpoint, WorldOptions
 from atoll.node.models import files
-from atoll.node.models.config import ModelConfig
+from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
 from atoll.node.training import device
+from atoll.node.training.fallbacks import OVERFLOWS
 from atoll.protocol.base.errors import DataError, NetworkError, ResourceError, UsageError
 
 RUN = "ab" * 32
@@ -100,6 +103,39 @@ def test_the_gpus_of_a_node(monkeypatch, capsys):
         chosen(gpus=5)
 
 
+def test_each_new_world_is_more_frugal_than_one_that_failed(monkeypatch):
+    full = Failed("ResourceError", "rank 1 of 2 on cpu failed: out of memory", True)
+    failures, seen = [full, full, Failed("ResourceError", OVERFLOWS), Failed("DataError", "the end")], []
+
+    async def start(self, setups, on_failure):
+        (setup,) = setups
+        seen.append((setup.micro_batch, setup.rank.fallbacks.checkpointing, setup.rank.fallbacks.float32))
+        on_failure(failures.pop(0))
+
+    async def run_child(self):
+        counters = self._memory.read()
+        counters.begun, counters.micro_batch = 1.0, self.setup.micro_batch or 2
+        self._memory.write(counters)
+        if not self._ready.done():
+            self._ready.set_result(None)
+        return self._ended_here, False
+
+    async def body():
+        model, inner = ModelConfig.from_table({}), InnerConfig.from_table({"batch": 4})
+        island = await TrainerProcess.start(model, DataConfig(), inner, 10, 10, world=World(["cpu", "cpu"]))
+        try:
+            await island.watch()
+        finally:
+            await island.close()
+
+    monkeypatch.setattr(local_ranks.LocalRanks, "start", start)
+    monkeypatch.setattr(supervisor.Supervisor, "_run_child", run_child)
+    monkeypatch.setattr(supervisor, "RESTART_DELAY", 0.0)
+    with pytest.raises(DataError, match="the end"):
+        asyncio.run(body())
+    assert seen == [(None, False, False), (1, False, False), (1, True, False), (1, True, True)]
+
+
 def test_machine_0_names_the_machines_that_never_come(head):
     async def body():
         async with open_world(replace(head, machines=4, timeout=0.2), RUN, ["cpu"]) as world:
@@ -167,8 +203,6 @@ def test_stray_connections_do_no_harm_and_members_learn_why_machine_0_failed(hea
 
 
 def test_a_member_copies_the_model_from_machine_0(head, tmp_path, monkeypatch):
-    from atoll.node.islands import rendezvous
-
     weights = bytes(range(256)) * 5000
     (tmp_path / "weights").write_bytes(weights)
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "first"))
