@@ -38,7 +38,7 @@ died, and the delay lets the supervisor hear of that cause first."""
 
 def join(rank: Rank, device: torch.device) -> Ranks:
     """Connect to the other ranks of the world. Raises :class:`ResourceError` if that fails."""
-    import torch.distributed as dist
+    from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
     from atoll.node.training.collectives import FOREVER, Ranks
 
@@ -48,7 +48,7 @@ def join(rank: Rank, device: torch.device) -> Ranks:
         if rank.interface and (is_local or not os.environ.get(name)):
             os.environ[name] = "=" * name.startswith("NCCL") + rank.interface
     try:
-        store = dist.TCPStore(
+        store = TCPStore(
             rank.host, rank.port, rank.size, rank.number == 0, FOREVER, master_listen_fd=rank.listener
         )  # fmt: skip
         return Ranks(store, rank.number, rank.size, device, rank.local, rank.local_size)

@@ -31,7 +31,7 @@ class Ranks:
     """
 
     def __init__(
-        self, store: dist.Store, rank: int, size: int, device: torch.device, local: int, local_size: int
+        self, store: Any, rank: int, size: int, device: torch.device, local: int, local_size: int
     ) -> None:  # fmt: skip
         self.rank, self.size, self.device, self.local, self.local_size = rank, size, device, local, local_size
         is_gpu = device.type == "cuda"
