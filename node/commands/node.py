@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from atoll.node.islands.world_options import DEFAULT_TIMEOUT, Endpoint, WorldOptions
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.options import Encode, Finish, NodeOptions
 from atoll.protocol.base.errors import UsageError
@@ -29,6 +30,15 @@ from .arguments import (
 )
 from .data import ValDataOption
 from .watch_options import HttpOption, TensorboardOption, WandbOption
+from .world_options import (
+    GpusOption,
+    NnodesOption,
+    NodeRankOption,
+    ProcessesOption,
+    RdzvEndpointOption,
+    RdzvIdOption,
+    RdzvTimeoutOption,
+)
 
 
 def node(
@@ -101,6 +111,13 @@ def node(
     http: HttpOption = None,
     tensorboard: TensorboardOption = None,
     wandb: WandbOption = None,
+    gpus: GpusOption = None,
+    processes: ProcessesOption = 1,
+    nnodes: NnodesOption = 1,
+    node_rank: NodeRankOption = None,
+    rdzv_endpoint: RdzvEndpointOption = None,
+    rdzv_id: RdzvIdOption = "",
+    rdzv_timeout: RdzvTimeoutOption = DEFAULT_TIMEOUT,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -117,6 +134,9 @@ def node(
       ATOLL_ADDRESS=@/run/atoll/address atoll node          (containers: every option has an ATOLL_ variable)
     """
     address = read_address(address)
+    endpoint = Endpoint.parse(rdzv_endpoint) if rdzv_endpoint is not None else None
+    world = WorldOptions(gpus, processes, nnodes, node_rank, endpoint, rdzv_id, rdzv_timeout)
+    world.check(device, encode)
     for option, given in (("--listen", listen), ("--announce", announce)):
         if client and given:
             raise UsageError(
@@ -127,8 +147,9 @@ def node(
         from atoll.protocol.wire.peer_records import check_name
 
         name = check_name(name)
-    folder = run_state(address, state, data=data)
-    ctx.obj["state"] = folder
+    folder = None
+    if not world.is_member:
+        folder = ctx.obj["state"] = run_state(address, state, data=data)
     options = NodeOptions(
         address=address,
         state=folder,
@@ -149,6 +170,7 @@ def node(
         keep_contributions=keep_contributions,
         log=log,
         watch=WatchOptions(http, tensorboard, wandb),
+        world=world,
     )
     from atoll.node.runtime.daemon import run_node
 

@@ -95,6 +95,8 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return f"checking the data: {human_bytes(event.get('done') or 0)} of {human_bytes(event.get('total') or 0)}"
     if kind == "reading":
         return f"the trainer is reading {_number(event, 'bytes', '.3g')} bytes of text before it starts"
+    if kind == "island":
+        return str(event.get("message"))
     if kind == "ended":
         return (
             f"the trainer {'hung' if event.get('hung') else 'exited'} and is being restarted; lost: "

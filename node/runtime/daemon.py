@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,8 @@ from numpy.typing import NDArray
 import atoll
 from atoll.node.data.cache import FOLDER as DATA_FOLDER
 from atoll.node.data.loader import open_samples
+from atoll.node.islands.local_ranks import local_devices
+from atoll.node.islands.world import World, open_world
 from atoll.node.models import export as checkpoint
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho
@@ -33,6 +36,7 @@ from atoll.protocol.wire.transport import PeerId
 from .contribution_log import FOLDER, Contributions
 from .contributors import contributors_of, names_of
 from .data_feed import DataFeed, open_feed
+from .member import run_member
 from .names import public_name
 from .options import Finish, NodeOptions, ObserverOptions
 from .preflight import has_to_compile, prepare
@@ -65,15 +69,19 @@ async def run_node(options: NodeOptions) -> int:
     """Take part in a run until it ends or a signal arrives, and return the exit code. Raises AtollError."""
     echo = ConsoleEcho(options.log)
     try:
+        devices = await local_devices(options.device, options.world, is_single=options.encode == "device")
+        if options.world.is_member:
+            return await run_member(options, devices, echo)
+        options, run = replace(options, device=devices[0]), RunAddress.parse(options.address).run_id.hex()
         watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None)
-        async with watch, open_session(
+        async with open_world(options.world, run, devices) as world, watch, open_session(
             address=options.address, state=options.state, prefix="", listen=options.listen,
             announce=options.announce, client_mode=options.client_mode, seed=options.seed, timeout=options.timeout,
             data=options.data, val_data=options.val_data, echo=watch.on_event,
         ) as session:  # fmt: skip
             name = options.name if options.name is not None else public_name(session.signer.peer_id)
             work = watch.during(
-                _train(session, options, name), session, options.address, reachable=not options.client_mode
+                _train(session, options, name, world), session, options.address, reachable=not options.client_mode
             )
             return await _logged(session, work)
     finally:
@@ -103,25 +111,27 @@ async def _logged(session: Session, work: Coroutine[Any, Any, None]) -> int:
     return ending().code
 
 
-async def _train(session: Session, options: NodeOptions, name: str) -> None:
+async def _train(session: Session, options: NodeOptions, name: str, world: World | None) -> None:
     async with open_feed(session, RunAddress.parse(options.address).peer_ids, options.data_cache) as feed:
-        await _train_on(feed, session, options, name)
+        await _train_on(feed, session, options, name, world)
 
 
-async def _train_on(feed: DataFeed | None, session: Session, options: NodeOptions, name: str) -> None:
+async def _train_on(
+    feed: DataFeed | None, session: Session, options: NodeOptions, name: str, world: World | None
+) -> None:
     from atoll.node.islands.device_encoder import coding_of
     from atoll.node.islands.process_island import TrainerProcess
 
     manifest = session.manifest
     compiling = {"reason": "compiling kernels, which happens once per machine"} if await aside(has_to_compile) else {}
     session.event("state", state="starting", **compiling)
-    coding, why = coding_of(manifest, options.encode, options.device)
+    coding, why = coding_of(manifest, options.encode if world is None else "host", options.device)
     if why:
         session.event("warning", message=f"contributions are encoded on the host: {why}")
     prepared = asyncio.create_task(aside(prepare))
     try:
         island = await TrainerProcess.start(
-            session.model, session.data, session.inner, manifest.round.inner_steps, manifest.budget.rounds,
+            session.model, session.data, session.inner, manifest.round.inner_steps, manifest.budget.rounds, world=world,
             device=options.device, threads=options.threads or None, overlap=manifest.round.overlap > 0,
             fragments=manifest.round.fragments, coding=coding, several=manifest.round.in_flight > 1,
             folder=session.folder, log=lambda event, fields: session.event(event, **fields), feed=feed,

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
+from atoll.node.islands.world_options import WorldOptions
 from atoll.node.monitor.console import LogStyle
 from atoll.protocol.libp2p.ports import ALL_INTERFACES
 from atoll.protocol.watch.options import WatchOptions
@@ -71,6 +72,8 @@ class NodeOptions:
     """The size of the cache of shards in bytes, or None for the default."""
     watch: WatchOptions = field(default_factory=WatchOptions)
     """The web page, TensorBoard and Weights & Biases."""
+    world: WorldOptions = field(default_factory=WorldOptions)
+    """The GPUs, processes and machines that train together."""
 
 
 @dataclass(frozen=True)

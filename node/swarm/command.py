@@ -77,6 +77,8 @@ class _Run:
     announced: set[str] = field(default_factory=set)
     max_tokens: int | None = None
     """The number of held-out tokens that the observer has time to score. None means all."""
+    has_gpu: bool = False
+    """Whether the nodes train on CUDA."""
 
     def say(self, text: str, style: str | None = None) -> None:
         self.console.print(text, style=style, markup=False, highlight=False, soft_wrap=True)
@@ -296,6 +298,7 @@ def _measure(run: _Run, draft: Path) -> Costs:
         steps.append(found["step"])
         evaluation, imports = max(evaluation, found.get("evaluation", 0.0)), max(imports, found["imports"])
         run.bars.update(found.get("ngram", {}))
+        run.has_gpu = found.get("device") == "cuda"
         run.max_tokens = found.get("max_tokens", run.max_tokens)
     # The observer may be some evaluations behind when the last round ends.
     finish = 12.0 + 2 * evaluation
@@ -311,7 +314,8 @@ def _start_nodes(run: _Run, env: dict[str, str], address: str, threads: int) -> 
         return [] if options.seed is None else ["--seed", str(options.seed + index)]
 
     for index in range(options.nodes):
-        start_node(run.family, run.out, index, address, env, ["--threads", str(threads), *common, *seed(index)])
+        own = ["--threads", str(threads), *(["--gpus", "1"] if run.has_gpu else [])]  # The nodes share the GPUs.
+        start_node(run.family, run.out, index, address, env, [*own, *common, *seed(index)])
     arguments = ["atoll", "observe", address, "--state", str(run.out / "observer"), "--threads", "1", *LISTEN]
     arguments += ["--log", "plain", *common, *seed(options.nodes), *logger_arguments(options.watch)]
     if run.max_tokens is not None:

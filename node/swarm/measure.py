@@ -58,7 +58,7 @@ def measure(
     while (elapsed := time.monotonic() - started) < seconds:
         learner.step(units + (steps + 3) * inner.batch, 0, steps)
         steps += 1
-    found: dict[str, object] = {"step": elapsed / steps, "imports": imports}
+    found: dict[str, object] = {"step": elapsed / steps, "imports": imports, "device": learner.device.type}
     if evaluate:
         from atoll.node.training.evaluate import Evaluator
 

@@ -217,10 +217,10 @@ NAMES: dict[str, dict[str, str]] = {
             "HEALTHY",
             "RESTART_DELAY",
             "LONGEST_DELAY",
-            "STDERR_TAIL",
         ),
         "node.islands.supervisor",
-    ),
+    )
+    | {"STDERR_TAIL": "node.islands.exits"},
     "protocol.fragments": {"Accounts": "protocol.averaging.accounts", "early": "protocol.averaging.accounts"},
     "protocol.simlink": dict.fromkeys(("Nic", "Pipe", "SimStream", "Wire", "WireObserver"), "protocol.sim.stream"),
     "protocol.simulation": dict.fromkeys(("P", "R", "SimDht"), "protocol.sim.host"),
