@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from atoll.node.training.fallbacks import Fallbacks
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base import errors
 from atoll.protocol.base.errors import AtollError, ResourceError
@@ -25,6 +26,27 @@ class Coding(msgspec.Struct, frozen=True):
     chunk: int
     layers: list[list[int]]
     packing: Literal["balanced", "strided"]
+
+
+class Rank(msgspec.Struct, frozen=True):
+    """The place of one process in a trainer that consists of several (see :mod:`.world`)."""
+
+    number: int
+    size: int
+    """The number of ranks on all machines."""
+    local: int
+    """The process's number among the ranks of its machine."""
+    local_size: int
+    host: str
+    port: int
+    """Where rank 0 serves the store through which the ranks find each other."""
+    interface: str
+    """The network interface that leads to the other ranks, or empty if it is unknown."""
+    fallbacks: Fallbacks = Fallbacks()
+    has_trained: bool = False
+    """Whether an earlier world made steps."""
+    listener: int | None = None
+    """For rank 0, the file descriptor that listens on ``port``."""
 
 
 class Setup(msgspec.Struct, tag="setup", frozen=True):
@@ -55,6 +77,8 @@ class Setup(msgspec.Struct, tag="setup", frozen=True):
     is_fed: bool = False
     """Whether the daemon puts token files into the cache before it grants their sample units."""
     options: DeviceOptions = msgspec.field(default_factory=DeviceOptions)
+    rank: Rank | None = None
+    """The process's place among several ranks, or None if it trains alone."""
 
 
 class Grant(msgspec.Struct, tag="lease", frozen=True):

@@ -55,6 +55,7 @@ from .channel import (
     line,
     to_child,
 )
+from .rank import GRACE, follow, sharded_learner
 
 if TYPE_CHECKING:
     import torch
@@ -81,9 +82,12 @@ def main() -> None:
     services: queue.SimpleQueue[Service] = queue.SimpleQueue()
     threading.Thread(target=_listen, args=(control, inbox, services), daemon=True).start()
     worker: Worker | None = None
+    setup: ToChild | None = None
     try:
         setup = inbox.get()
         assert isinstance(setup, Setup)
+        if setup.rank is not None and setup.rank.number:
+            follow(setup, open_device(setup)[0])
         worker = Worker(setup, control, inbox)
         if worker.replica is not None:
             threading.Thread(target=worker.serve, args=(services,), daemon=True).start()
@@ -97,6 +101,8 @@ def main() -> None:
         _send(control, Failed("ResourceError", "the machine's memory ran out while training", True))
     except RuntimeError as error:
         memory = out_of_memory(error)
+        if isinstance(setup, Setup) and setup.rank is not None and not memory:
+            time.sleep(GRACE)
         crowded = memory and worker is not None and worker.replica is not None
         _send(control, Failed("ResourceError" if memory else "RuntimeError", str(error), memory, crowded))
         if not memory:
@@ -117,8 +123,8 @@ class Worker:
         from atoll.node.data.loader import open_samples
         from atoll.node.models.catalog import spec_of
         from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
-        from atoll.node.training.device import choose_device, device_name, unusable_gpu
-        from atoll.node.training.learner import Learner, default_threads
+        from atoll.node.training.device import device_name, unusable_gpu
+        from atoll.node.training.learner import Learner
         from atoll.node.training.optim import rate
         from atoll.protocol.diloco.fragments import make_layout
 
@@ -131,12 +137,7 @@ class Worker:
         self.rate = rate
         model = read_model_table(setup.model)
         spec = spec_of(model)
-        threads = setup.threads or default_threads(spec.total_parameters)
-        torch.set_num_threads(threads)
-        place = choose_device(setup.device, had_gpu=setup.options.had_gpu)
-        use(place)
-        if place.type == "cpu":
-            be_nice()  # This must come first, because torch's threads inherit the niceness.
+        place, threads = open_device(setup)
         source = DataConfig.from_table(setup.data)
         _send(control, Reading(size := data.size(source)))
         self.memory = SharedMemory(setup.fd, setup.parameters, frozen=setup.frozen, encoded=setup.encoded)
@@ -151,9 +152,15 @@ class Worker:
         self.loaded = False
         """Whether the weights have been loaded from the shared memory."""
         self.stepped = False
-        fit, no_room = fit_trainer(setup, spec, place, has_trained=self.memory.read().stepping > 0)
+        has_trained = self.memory.read().stepping > 0
+        fit, no_room = fit_trainer(setup, spec, place, has_trained=has_trained) if setup.rank is None else (None, "")
+
+        def on_notice(message: str) -> None:
+            _send(control, Notice(message))
 
         def learner(apart: bool) -> Learner:
+            if setup.rank is not None:
+                return sharded_learner(setup, place, samples, self.memory.array, on_notice)
             return Learner(
                 model,
                 InnerConfig.from_table(setup.inner),
@@ -168,7 +175,7 @@ class Worker:
                 apart=apart,
                 options=setup.options,
                 fit=fit,
-                on_notice=lambda message: _send(control, Notice(message)),
+                on_notice=on_notice,
             )
 
         coding, note = setup.coding, ""
@@ -545,6 +552,25 @@ def _send(control: socket.socket, message: ToParent) -> None:
             control.sendall(line(message))
     except OSError:
         os._exit(0)
+
+
+def open_device(setup: Setup) -> tuple[torch.device, int]:
+    """Set this process's device, priority and number of CPU threads, and return the device and that number."""
+    import torch
+
+    from atoll.node.models.catalog import spec_of
+    from atoll.node.models.config import read_model_table
+    from atoll.node.training.device import choose_device
+    from atoll.node.training.learner import default_threads
+
+    threads = default_threads(spec_of(read_model_table(setup.model)).total_parameters)
+    threads = setup.threads or max(threads // (setup.rank.local_size if setup.rank is not None else 1), 1)
+    torch.set_num_threads(threads)
+    place = choose_device(setup.device, had_gpu=setup.options.had_gpu)
+    use(place)
+    if place.type == "cpu":
+        be_nice()  # This must come first, because torch's threads inherit the niceness.
+    return place, threads
 
 
 def use(device: torch.device) -> None:

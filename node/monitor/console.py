@@ -112,6 +112,8 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return _fitted(event)
     if kind == "reading":
         return f"the trainer is reading {_number(event, 'bytes', '.3g')} bytes of text before it starts"
+    if kind == "island":
+        return str(event.get("message"))
     if kind == "ended":
         return (
             f"the trainer {'hung' if event.get('hung') else 'exited'} and is being restarted; lost: "

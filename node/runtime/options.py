@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
+from atoll.node.islands.world_options import WorldOptions
 from atoll.node.monitor.console import LogStyle
 from atoll.protocol.libp2p.ports import ALL_INTERFACES
 from atoll.protocol.watch.options import WatchOptions
@@ -75,6 +76,8 @@ class NodeOptions:
     """Whether to compile the model with ``torch.compile``."""
     device_memory: int | None = None
     """The bytes of each device to fit the training into. None means all that is free on a GPU."""
+    world: WorldOptions = field(default_factory=WorldOptions)
+    """The GPUs, processes and machines that train together."""
 
 
 @dataclass(frozen=True)
