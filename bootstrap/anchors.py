@@ -6,6 +6,7 @@ its own peer record, and sends it to peers whose records show an older anchor or
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 from atoll.protocol.base.disk import replace_file
@@ -20,6 +21,8 @@ from atoll.protocol.wire.transport import PeerId, Transport
 
 ANCHOR_FILE = "anchor"
 """The file in the state folder that holds the signed anchor in its wire format."""
+DELEGATED_FILE = "anchor.delegated"
+"""The same for the newest anchor that the owner's delegate signed."""
 LONELY = 45.0
 """Seconds without a valid record from another peer after which a bootstrap peer checks its clock."""
 
@@ -39,25 +42,24 @@ class AnchorKeeper:
             transport, signer, manifest, adopted=self._adopted,
             refused=lambda peer, reason: log.write("refused", reason=reason, fault="hostile", **{"from": peer}),
         )  # fmt: skip
-        self._restore()
+        self._restore(self._path, self.anchors.restore)
+        self._restore(folder / DELEGATED_FILE, self.anchors.restore_delegated)
 
     @property
     def sealed(self) -> bytes:
         """The signed anchor to publish in this peer's record."""
         return self.anchors.sealed
 
-    def _restore(self) -> None:
+    def _restore(self, path: Path, restore: Callable[[bytes], bool]) -> None:
         try:
-            kept = self._path.read_bytes()
+            kept = path.read_bytes()
         except FileNotFoundError:
             return
         except OSError as error:
-            self._log.write("warning", message=f"the anchor in {self._path} cannot be read: {error.strerror}")
+            self._log.write("warning", message=f"the anchor in {path} cannot be read: {error.strerror}")
             return
-        if not self.anchors.restore(kept):
-            self._log.write(
-                "warning", message=f"{self._path} holds no anchor of this run's owner; continuing without it"
-            )
+        if not restore(kept):
+            self._log.write("warning", message=f"{path} holds no anchor of this run's owner; continuing without it")
 
     def _adopted(self, anchor: Anchor, sealed: bytes) -> None:
         head = anchor.head
@@ -66,7 +68,10 @@ class AnchorKeeper:
             height=head.height,
         )  # fmt: skip
         try:
-            replace_file(self._path, sealed)
+            if sealed:
+                replace_file(self._path, sealed)
+            if self.anchors.delegated:
+                replace_file(self._path.with_name(DELEGATED_FILE), self.anchors.delegated)
         except OSError as error:
             # This is not fatal, because the other peers store the anchor too.
             self._log.write("warning", message=f"the anchor could not be saved: {error.strerror}")

@@ -12,6 +12,8 @@ from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.ports import ALL_INTERFACES
 from atoll.protocol.watch.options import WatchOptions
 
+from .archive import ArchiveOptions, parse_size
+
 
 def bootstrap(
     ctx: typer.Context,
@@ -104,6 +106,45 @@ def bootstrap(
             show_default=False,
         ),
     ] = None,
+    archive: Annotated[
+        bool,
+        typer.Option(
+            "--archive",
+            envvar="ATOLL_ARCHIVE",
+            help="Follow the run, and keep its state and history, so that it survives when all nodes leave.",
+        ),
+    ] = False,
+    archive_size: Annotated[
+        str,
+        typer.Option(
+            "--archive-size",
+            envvar="ATOLL_ARCHIVE_SIZE",
+            metavar="SIZE",
+            help="With --archive: the disk space for old checkpoints and averages.",
+        ),
+    ] = "20GB",
+    delegation: Annotated[
+        Path | None,
+        typer.Option(
+            "--delegation",
+            envvar="ATOLL_DELEGATION",
+            metavar="FILE",
+            help="With --archive: anchor heads with the output of `atoll anchor delegate`. \\[default: the file "
+            "`delegation` in the state folder, if it exists]",
+            show_default=False,
+        ),
+    ] = None,
+    anchor_every: Annotated[
+        int,
+        typer.Option(
+            "--anchor-every",
+            envvar="ATOLL_ANCHOR_EVERY",
+            metavar="SECONDS",
+            min=1,
+            max=86400,
+            help="With a delegation: the time between two anchors.",
+        ),
+    ] = 300,
 ) -> int:
     """Start a bootstrap peer, which serves a run's manifest and files, and print the run's address.
 
@@ -115,6 +156,8 @@ def bootstrap(
 
       atoll bootstrap --manifest run.toml --listen /ip4/0.0.0.0/tcp/31337 --share-data
 
+      atoll bootstrap -m run.toml --listen /ip4/0.0.0.0/tcp/31337 --archive --archive-size 100GB
+
       atoll bootstrap -m run.toml --announce /dns4/run.example.org/tcp/31337 --address-file address
     """
     from .entry import BootstrapOptions, load_run, run_bootstrap
@@ -123,6 +166,10 @@ def bootstrap(
         raise UsageError(
             f"unexpected argument {data[0]}; put --manifest before a manifest, or --share-data before data"
         )
+    for name in ("archive_size", "delegation", "anchor_every"):
+        if not archive and getattr(ctx.get_parameter_source(name), "name", "") == "COMMANDLINE":
+            raise UsageError(f"--{name.replace('_', '-')} is a setting of the archive; add --archive")
+    archiving = ArchiveOptions(parse_size(archive_size), anchor_every, delegation) if archive else None
     run = load_run(manifest, state)
     ctx.obj["state"] = run.folder
     options = BootstrapOptions(
@@ -132,6 +179,7 @@ def bootstrap(
         peers=tuple(address.strip() for text in peer or () for address in text.split(",")),
         address_file=address_file,
         as_json=json,
+        archive=archiving,
         share_data=tuple(data or ()) if share_data else None,
         watch=WatchOptions(http),
     )

@@ -1,6 +1,7 @@
 """Runs a bootstrap peer, which serves the manifest, the pinned files and its part of the DHT at a stable address.
 
-A bootstrap peer does not train or vote. The run continues while it is down, and reconnects when it returns.
+A bootstrap peer does not train or vote. The run continues while it is down, and reconnects when it returns. With
+an archive (:mod:`atoll.protocol.archive`), it also follows the run and keeps its state.
 """
 
 from __future__ import annotations
@@ -12,10 +13,11 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import atoll
 from atoll.protocol.base.disk import replace_file
@@ -34,8 +36,10 @@ from atoll.protocol.wire.address import Multiaddr, RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer, load_or_create_identity
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import Record, RecordGate, bucket_of, dht_key, seal_record
+from atoll.protocol.wire.transport import PeerId
 
 from .anchors import AnchorKeeper
+from .archive import ArchiveOptions, archive_events, check_archive, describe_archive, open_archive
 from .sharing import missing_files, shared_data
 from .watch import monitor_events
 
@@ -84,6 +88,8 @@ class BootstrapOptions:
     """Where the data to serve is. An empty tuple means the paths in the manifest, and None serves no data."""
     watch: WatchOptions = field(default_factory=WatchOptions)
     """The web page."""
+    archive: ArchiveOptions | None = None
+    """The archive's settings, or None to keep no state of the run."""
 
 
 def load_run(path: Path, state: Path | None = None) -> Run:
@@ -122,15 +128,18 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         stack.enter_context(StateFolder(run.folder))
         watch = await stack.enter_async_context(Watch(options.watch))
         signer = load_or_create_identity(run.folder / IDENTITY_FILE)
+        if options.archive is not None:
+            check_archive(options.archive, run.manifest, signer)
         log = EventLog(run.folder / EVENT_FILE, signer.peer_id)
         stack.callback(log.close)
         book = PeerBook(run.folder)
         transport = await _open_transport(options, signer, log, book)
         stack.push_async_callback(transport.close)
         stack.enter_context(on_signals(stop.set))
-        from atoll.protocol.membership.clock_skew import ClockWatch
         from atoll.protocol.sync.server import serve_manifest
 
+        # An archive publishes its head first, so that no newcomer gets the manifest and takes the run for a new one.
+        duties, notes = await _take_role(options, transport, signer, log, book, stack)
         await serve_manifest(transport, run.toml)
         files = FileServer(transport, run.manifest.admits)
         for piece in shared:
@@ -138,13 +147,6 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         if run.files is not None:
             files.add_folder(run.files)
         await files.start()
-        keeper = AnchorKeeper(transport, signer, run.manifest, run.folder, log)
-        await keeper.start()
-        clock = ClockWatch(
-            transport, lonely=keeper.lonely, corrected=lambda: None, warn=lambda message: _warn(log, message),
-            admits=run.manifest.admits,
-        )  # fmt: skip
-        await clock.start()
         address = run_address(run, signer, transport.addresses(), options)
         log.write(
             "start",
@@ -158,6 +160,8 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         )
         log.write("state", state="serving")
         _tell(options, address, signer, watch.url)
+        for line in () if options.as_json else notes:
+            _say(line)
         watching = watch.running(
             transport, signer, run.manifest, run.folder, monitor_events(log, _say), address,
             is_data_shared=options.share_data is not None,
@@ -176,10 +180,8 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
                 "publish the new one",
             )
         tasks = [
-            asyncio.create_task(_publish(run, signer, transport, keeper, log)),
+            *(asyncio.create_task(duty()) for duty in duties),
             asyncio.create_task(_progress(transport, log)),
-            asyncio.create_task(clock.run()),
-            asyncio.create_task(_look_at_records(keeper, book)),
             asyncio.create_task(stop.wait()),
         ]
         try:
@@ -193,6 +195,39 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
                 raise result
         log.write("exit", code=ending().code, reason=ending().reason)
         return ending().code
+
+
+async def _take_role(
+    options: BootstrapOptions, transport: HivemindTransport, signer: Ed25519Signer, log: EventLog, book: PeerBook,
+    stack: contextlib.AsyncExitStack,
+) -> tuple[list[Callable[[], Coroutine[Any, Any, None]]], list[str]]:  # fmt: skip
+    """Start the services that keep this peer's record, anchors and clock, which an archive does by itself.
+
+    Returns:
+        The functions to run as tasks, and the lines to tell the organiser.
+    """
+    from atoll.protocol.membership.clock_skew import ClockWatch
+
+    run, settings = options.run, options.archive
+    if settings is None:
+        keeper = AnchorKeeper(transport, signer, run.manifest, run.folder, log)
+        await keeper.start()
+        clock = ClockWatch(
+            transport, lonely=keeper.lonely, corrected=lambda: None, warn=lambda message: _warn(log, message),
+            admits=run.manifest.admits,
+        )  # fmt: skip
+        await clock.start()
+        publish = partial(_publish, run, signer, transport, keeper, log)
+        return [publish, clock.run, partial(_look_at_records, keeper.turn, book)], []
+    events = archive_events(log.write, lambda message: _warn(log, message))
+    archive = open_archive(transport, signer, run.manifest, run.folder, settings, files=run.files, events=events)
+    stack.push_async_callback(archive.close)
+    await archive.start()
+
+    async def records() -> dict[PeerId, Record]:
+        return archive.records
+
+    return [archive.run, partial(_look_at_records, records, book)], [describe_archive(archive, settings, run.folder)]
 
 
 async def _open_transport(
@@ -403,10 +438,10 @@ async def _publish(
         await asyncio.sleep(PUBLISH_EVERY)
 
 
-async def _look_at_records(keeper: AnchorKeeper, book: PeerBook) -> None:
+async def _look_at_records(read: Callable[[], Awaitable[dict[PeerId, Record]]], book: PeerBook) -> None:
     """Exchange anchors and remember reachable peers, in a separate task so that slow peers cannot delay publishing."""
     while True:
-        records = await keeper.turn()
+        records = await read()
         book.note({peer: record.addresses for peer, record in records.items() if record.reachable})
         await asyncio.sleep(PUBLISH_EVERY)
 

@@ -1,4 +1,4 @@
-"""``atoll anchor``: the owner of a run vouches for one of its commits."""
+"""``atoll anchor``: the owner of a run vouches for one of its commits, or lets an archive do so."""
 
 from __future__ import annotations
 
@@ -11,7 +11,15 @@ import typer
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 
-from .arguments import AddressArgument, JsonOption, read_address
+from .arguments import AddressArgument, JsonOption, print_json, read_address
+
+KeyOption = Annotated[
+    Path,
+    typer.Option(
+        "--key", "-k", metavar="KEYFILE", help="The owner's key, with which the manifest was signed.",
+        show_default=False,
+    ),
+]  # fmt: skip
 
 
 def _commit(text: str | None) -> str | None:
@@ -25,13 +33,7 @@ def _commit(text: str | None) -> str | None:
 
 def anchor(
     address: AddressArgument,
-    key: Annotated[
-        Path,
-        typer.Option(
-            "--key", "-k", metavar="KEYFILE", help="The owner's key, with which the manifest was signed.",
-            show_default=False,
-        ),
-    ],
+    key: KeyOption,
     commit: Annotated[
         str | None,
         typer.Option(
@@ -48,6 +50,7 @@ def anchor(
     Peers store it and pass it on, so you only need to repeat the command now and then. The command fetches the
     commit and verifies its signatures before signing, but only you can judge whether it is the right commit. The
     exit code is 2 if no peer has the commit or KEYFILE is not the owner's key, and 4 if no peer answers.
+    To let an archive anchor for you, see `atoll anchor delegate`.
 
     Examples:
 
@@ -63,4 +66,54 @@ def anchor(
         return run_to_end(anchor_run(address, folder, key, commit, as_json=json, timeout=timeout))
 
 
-__all__ = ["anchor"]
+def delegate(
+    address: AddressArgument,
+    key: KeyOption,
+    days: Annotated[
+        float, typer.Option("--days", min=0.001, max=3650, help="The number of days until the delegation expires.")
+    ] = 30.0,
+    to: Annotated[
+        str | None,
+        typer.Option(
+            "--to", metavar="PEER", show_default=False,
+            help="The peer id of the archive. \\[default: the bootstrap peer in the address]",
+        ),
+    ] = None,
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            "--output", "--out", "-o", metavar="FILE", show_default=False,
+            help="Write the delegation to this file. \\[default: standard output]",
+        ),
+    ] = None,
+    json: JsonOption = False,
+) -> int:  # fmt: skip
+    """Let an archive anchor commits for a limited time, so that the owner's key can stay offline.
+
+    The command needs no network, and the run id does not change. Copy its output to the file `delegation` in the
+    archive's state folder, where a running archive finds it. The delegation is no secret, because only the archive's
+    key can use it. A new delegation replaces all older ones as soon as an anchor is signed with it.
+
+    Examples:
+
+      atoll anchor delegate @address --key owner.key --days 30 -o delegation
+    """
+    from atoll.node.organiser.anchor import delegate_anchoring, save_delegation
+
+    made = delegate_anchoring(read_address(address), key, days, to)
+    if output is not None:
+        save_delegation(output, made["delegation"])
+    if json:
+        print_json(made)
+        return 0
+    if output is None:
+        typer.echo(made["delegation"])
+    typer.echo(
+        f"{made['delegate']} may anchor run {made['run_id'][:12]} until {made['until']}; copy "
+        f"{output or 'this line'} to the file `delegation` in its state folder",
+        err=True,
+    )
+    return 0
+
+
+__all__ = ["anchor", "delegate"]

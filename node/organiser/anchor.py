@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
+import os
+import time
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from atoll.node.monitor.run_client import RunClient, Snapshot
-from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError, UsageError
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import NetworkError, ResourceError, TransportError, UsageError
 from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.anchor import Anchor, newer, next_number, open_anchor, seal_anchor
-from atoll.protocol.wire.identity import Signer, load_identity
+from atoll.protocol.wire.anchor import Anchor, next_number, seal_anchor
+from atoll.protocol.wire.delegation import PREFIX, Delegation, grant, grant_to_text
+from atoll.protocol.wire.identity import Signer, is_peer_id, load_identity
 from atoll.protocol.wire.messages import Head, better
 from atoll.protocol.wire.transport import PeerId
 
@@ -55,6 +60,8 @@ async def anchor_run(text: str, folder: Path, key: Path, commit: str | None, *, 
         StateError: The key file is unusable.
         NetworkError: No peer answers or accepts the anchor.
     """
+    from atoll.protocol.sync.anchor_gossip import newest_anchor
+
     address = RunAddress.parse(text)
     owner = load_identity(key)
     client = await RunClient.open(address, folder, timeout, quiet=as_json)
@@ -70,7 +77,7 @@ async def anchor_run(text: str, folder: Path, key: Path, commit: str | None, *, 
             client.transport.learn(PeerId(record.peer), list(record.addresses))
         found = await find(client.transport, manifest, owner, snapshot, commit, timeout)
         everyone = list(dict.fromkeys([*address.peer_ids, *(PeerId(r.peer) for r in snapshot.records)]))
-        known = await _newest_of(client.transport, manifest, owner, snapshot, address)
+        known = await newest_anchor(client.transport, owner, manifest, address.peer_ids, snapshot.anchor)
         anchor = Anchor(manifest.run_id, next_number(known, client.wall()), found.head)
         given = await bring(client.transport, seal_anchor(anchor, owner), everyone, timeout)
     finally:
@@ -99,7 +106,8 @@ async def find(
     from atoll.protocol.sync.fetcher import Fetcher
     from atoll.protocol.sync.server import GetHeads, Heads, ask
 
-    records = [record for record in snapshot.records if record.state != "serving" and manifest.admits(record.peer)]
+    # A bootstrap peer has a head only if it is an archive.
+    records = [r for r in snapshot.records if (r.state != "serving" or r.head.height) and manifest.admits(r.peer)]
     if not manifest.admits(transport.peer_id):
         heads = Counter(record.head for record in records if record.head.height)
         if not heads:
@@ -164,24 +172,6 @@ def _only(fits: list[Head], reported: Counter[Head], wanted: str, otherwise: str
     return Found(fits[0], reported[fits[0]], reported.total())
 
 
-async def _newest_of(
-    transport: Transport, manifest: Manifest, signer: Signer, snapshot: Snapshot, address: RunAddress
-) -> Anchor | None:
-    """Return the newest anchor in peer records or at bootstrap peers. A new anchor needs a higher number."""
-    from atoll.protocol.sync.anchor_gossip import exchange
-
-    newest = snapshot.anchor
-    for peer in address.peer_ids:
-        try:
-            sealed = await exchange(transport, peer, b"")
-            anchor = open_anchor(sealed, signer, manifest.run_id, manifest.owner) if sealed else None
-        except (TransportError, PeerMisbehaved):
-            continue
-        if anchor is not None and newer(anchor, newest):
-            newest = anchor
-    return newest
-
-
 async def bring(transport: Transport, sealed: bytes, peers: list[PeerId], timeout: float) -> int:
     """Send a signed anchor to ``peers``, and return how many of them hold it afterwards."""
     from atoll.protocol.sync.anchor_gossip import exchange
@@ -218,4 +208,48 @@ def _tell(anchor: Anchor, found: Found, given: int, snapshot: Snapshot, peers: i
         print(f"note: a peer reports a head of outer step {best.outer_step}; this commit is older", flush=True)
 
 
-__all__ = ["anchor_run"]
+def delegate_anchoring(text: str, key: Path, days: float, to: str | None) -> dict[str, Any]:
+    """Sign a delegation without contacting the run, and return the fields that ``--json`` prints.
+
+    Args:
+        text: The run address.
+        key: The owner's key file.
+        days: How long the delegation lasts.
+        to: The archive's peer id, or None for the only peer in the address.
+
+    Raises:
+        UsageError: The archive's peer id is invalid or ambiguous.
+        StateError: The key file is unusable.
+    """
+    address = RunAddress.parse(text)
+    peers = list(dict.fromkeys(address.peer_ids)) if to is None else [to.strip()]
+    if len(peers) != 1:
+        raise UsageError(f"the address names {len(peers)} peers; choose the archive with --to: {', '.join(peers)}")
+    if not is_peer_id(peers[0]):
+        raise UsageError(f"{peers[0][:80]!r} is not a peer id; it follows /p2p/ in the address that the archive prints")
+    if not math.isfinite(days):
+        raise UsageError("--days expects a number of days, such as 30")
+    owner, now = load_identity(key), int(time.time())
+    if owner.peer_id == peers[0]:
+        raise UsageError(f"{key} is the archive's own key; give the key with which the manifest was signed")
+    delegation = Delegation(address.run_id, peers[0], now, now + round(days * 86400))
+    return {
+        "delegation": grant_to_text(grant(delegation, owner)), "run_id": address.run_id.hex(), "owner": owner.peer_id,
+        "delegate": delegation.delegate, "issued": now, "expires": delegation.expires,
+        "until": time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(delegation.expires)),
+    }  # fmt: skip
+
+
+def save_delegation(path: Path, text: str) -> None:
+    """Write a delegation to a file. Only an older delegation is replaced, because a typo could name a key file."""
+    try:
+        if os.path.lexists(path):
+            with path.open("rb") as file:
+                if file.read(len(PREFIX)) not in (b"", PREFIX.encode()):
+                    raise UsageError(f"{path} exists and holds no delegation; name another file with -o")
+        replace_file(path, f"{text}\n".encode())
+    except OSError as error:
+        raise ResourceError(f"cannot write {path}: {error.strerror}; name another file with -o") from None
+
+
+__all__ = ["anchor_run", "delegate_anchoring", "save_delegation"]

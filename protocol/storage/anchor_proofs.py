@@ -4,7 +4,7 @@ A commit's id is the hash of its body, and each body names its parent. The chain
 therefore proves descent without trusting anyone. The commit log holds only recent commits, so the bodies between the
 anchor and the log are kept in a separate folder, without their averages, and are served to new peers.
 
-The file ``anchor`` holds the signed anchor, the ids in :attr:`Lineage._roots` and a BLAKE3 hash. Each
+The file ``anchor`` holds the owner's anchor, the ids in :attr:`Lineage._roots`, any delegated anchor and a hash. Each
 ``lineage/<height>-<id>.body`` holds one body as it was signed, named by its hash. Methods may be called from any
 thread.
 """
@@ -21,7 +21,8 @@ from blake3 import blake3
 
 from atoll.protocol.base.disk import Disk
 from atoll.protocol.base.errors import AtollError, PeerMisbehaved
-from atoll.protocol.wire.anchor import Anchor, SealedAnchor, peek
+from atoll.protocol.wire.anchor import Anchor, SealedAnchor, newer, peek
+from atoll.protocol.wire.delegation import SealedDelegated, peek_delegated
 from atoll.protocol.wire.messages import Body, Digest, decode
 
 from .commit_log import LogEntry, set_aside
@@ -39,6 +40,7 @@ _HASH = 32
 class _Kept(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     sealed: SealedAnchor
     roots: Annotated[list[Digest], msgspec.Meta(max_length=MAX_ROOTS)]
+    delegated: SealedDelegated = b""
 
 
 class _Link(NamedTuple):
@@ -65,7 +67,11 @@ class Lineage:
         self._warn = warn
         self._guard = threading.RLock()
         self.anchor: Anchor | None = None
+        """The newer of the owner's anchor and the delegated one."""
         self.sealed = b""
+        """The owner's newest anchor in wire format."""
+        self.delegated = b""
+        """The newest delegated anchor in wire format."""
         self._roots: list[bytes] = []
         """One commit per chain that was known to descend from the anchor when the bodies below it were removed."""
         self._bodies: dict[bytes, _Link] = {}
@@ -84,7 +90,10 @@ class Lineage:
                 if blake3(data[:-_HASH]).digest() != data[-_HASH:]:
                     raise PeerMisbehaved("the hash does not match")
                 kept = decode(data[:-_HASH], _Kept)
-                self.anchor, self.sealed, self._roots = peek(kept.sealed), kept.sealed, kept.roots
+                anchor = peek(kept.sealed) if kept.sealed or not kept.delegated else None
+                if kept.delegated and newer(other := peek_delegated(kept.delegated).anchor, anchor):
+                    anchor = other
+                self.anchor, self.sealed, self._roots, self.delegated = anchor, kept.sealed, kept.roots, kept.delegated
             except (OSError, PeerMisbehaved) as error:
                 set_aside(self._disk, ANCHOR_FILE, str(error), self._warn)
         for name in self._disk.names("lineage"):
@@ -101,19 +110,22 @@ class Lineage:
     def save(self) -> None:
         """Write the anchor to disk. Raises one of :data:`~atoll.protocol.base.disk.REFUSED` if the write fails."""
         with self._guard:
-            data = msgspec.msgpack.encode(_Kept(self.sealed, self._roots))
+            # Without a delegated anchor the file has two fields, which every version reads.
+            data = msgspec.msgpack.encode([self.sealed, self._roots, *([self.delegated] if self.delegated else [])])
         self._disk.write(ANCHOR_FILE, [data, blake3(data).digest()])
 
-    def adopt(self, anchor: Anchor, sealed: bytes) -> None:
-        """Make this the current anchor. Call :meth:`save` to persist it."""
+    def adopt(self, anchor: Anchor, sealed: bytes, delegated: bytes = b"") -> None:
+        """Make ``anchor``, the newer of two signed ones, the current anchor. Call :meth:`save` to persist it."""
         with self._guard:
-            self.anchor, self.sealed, self._roots, self._told = anchor, sealed, [], False
+            if anchor != self.anchor:
+                self._roots, self._told = [], False
+            self.anchor, self.sealed, self.delegated = anchor, sealed, delegated
             self.rebuild()
 
     def forget(self) -> None:
         """Discard the stored anchor, because it was not signed by the run's owner."""
         with self._guard:
-            self.anchor, self.sealed, self._roots = None, b"", []
+            self.anchor, self.sealed, self._roots, self.delegated = None, b"", [], b""
             self._above = set()
             with contextlib.suppress(AtollError):  # if this fails, the next start rejects the anchor again
                 self._disk.remove(ANCHOR_FILE)

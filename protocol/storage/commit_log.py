@@ -87,34 +87,11 @@ class CommitLog:
         self._guard = threading.RLock()
         for name in disk.names("log"):
             try:
-                entry = self._scan(name)
+                entry = read_entry(disk, name, run_id)
             except (OSError, CheckpointError) as error:
                 self._set_aside(name, str(error))
             else:
                 self._entries[entry.id] = entry
-
-    def _scan(self, name: str) -> LogEntry:
-        size = self._disk.size(name)
-        magic, commit_size, count = _unpack_sizes(self._disk.read(name, 0, _SIZES.size))
-        if magic != MAGIC or count > MAX_CHUNKS or commit_size > MAX_COMMIT:
-            raise CheckpointError("not a commit file of this version")
-        commit_at = _SIZES.size + 4 * count
-        front = self._disk.read(name, 0, commit_at + commit_size)
-        if len(front) != commit_at + commit_size:
-            raise CheckpointError(f"truncated at {size} bytes")
-        lengths = struct.unpack_from(f">{count}I", front, _SIZES.size)
-        offsets = tuple(accumulate(lengths, initial=len(front)))
-        if size != offsets[-1] + _HASH:
-            raise CheckpointError(f"{size} bytes instead of {offsets[-1] + _HASH}")
-        if self._disk.read(name, offsets[-1], _HASH) != blake3(front).digest():
-            raise CheckpointError("the hash does not match")
-        commit = _decode(front[commit_at:])
-        if commit.body.run != self._run:
-            raise CheckpointError(f"a commit of run {commit.body.run.hex()[:12]}, this is {self._run.hex()[:12]}")
-        entry = _entry_of(commit, name, front[commit_at:], commit_at, offsets)
-        if name != _name_of(entry.head):
-            raise CheckpointError(f"holds commit {entry.id.hex()[:16]} of height {entry.head.height}")
-        return entry
 
     def _set_aside(self, name: str, reason: str) -> None:
         set_aside(self._disk, name, reason, self._warn)
@@ -129,22 +106,11 @@ class CommitLog:
         body = commit.body
         if len(chunks) != len(body.chunks) or body.run != self._run:
             raise ValueError(f"{len(chunks)} chunks for a commit of {len(body.chunks)}, or another run's commit")
-        data = encode(commit)
         with self._guard:
             known = self._entries.get(hash_of(body))
         if known is not None:
             return known
-        front = b"".join(
-            [
-                _SIZES.pack(MAGIC, len(data), len(chunks)),
-                struct.pack(f">{len(chunks)}I", *(len(chunk) for chunk in chunks)),
-                data,
-            ]
-        )
-        offsets = tuple(accumulate((len(chunk) for chunk in chunks), initial=len(front)))
-        position = position_of(body, hash_of(body))
-        entry = _entry_of(commit, _name_of(position.head), data, len(front) - len(data), offsets)
-        self._disk.write(entry.name, [front, *chunks, blake3(front).digest()])
+        entry = write_entry(self._disk, commit, chunks)
         with self._guard:
             self._entries[entry.id] = entry
         return entry
@@ -283,6 +249,53 @@ class Unlogged(CommitLog):
                 self.prune(entry.head.height + 1)
                 break
         self.append(commit, chunks)
+
+
+def read_entry(disk: Disk, name: str, run_id: bytes) -> LogEntry:
+    """Read and check the part of a commit file that precedes its chunks.
+
+    Raises:
+        CheckpointError: The file is damaged or belongs to another run.
+        OSError: The file cannot be read.
+    """
+    size = disk.size(name)
+    magic, commit_size, count = _unpack_sizes(disk.read(name, 0, _SIZES.size))
+    if magic != MAGIC or count > MAX_CHUNKS or commit_size > MAX_COMMIT:
+        raise CheckpointError("not a commit file of this version")
+    commit_at = _SIZES.size + 4 * count
+    front = disk.read(name, 0, commit_at + commit_size)
+    if len(front) != commit_at + commit_size:
+        raise CheckpointError(f"truncated at {size} bytes")
+    lengths = struct.unpack_from(f">{count}I", front, _SIZES.size)
+    offsets = tuple(accumulate(lengths, initial=len(front)))
+    if size != offsets[-1] + _HASH:
+        raise CheckpointError(f"{size} bytes instead of {offsets[-1] + _HASH}")
+    if disk.read(name, offsets[-1], _HASH) != blake3(front).digest():
+        raise CheckpointError("the hash does not match")
+    commit = _decode(front[commit_at:])
+    if commit.body.run != run_id:
+        raise CheckpointError(f"a commit of run {commit.body.run.hex()[:12]}, this is {run_id.hex()[:12]}")
+    entry = _entry_of(commit, name, front[commit_at:], commit_at, offsets)
+    if name != _name_of(entry.head):
+        raise CheckpointError(f"holds commit {entry.id.hex()[:16]} of height {entry.head.height}")
+    return entry
+
+
+def write_entry(disk: Disk, commit: Commit, chunks: Sequence[Buffer]) -> LogEntry:
+    """Write the file of a commit and its averaged chunks, durably and atomically."""
+    body, data = commit.body, encode(commit)
+    front = b"".join(
+        [
+            _SIZES.pack(MAGIC, len(data), len(chunks)),
+            struct.pack(f">{len(chunks)}I", *(len(chunk) for chunk in chunks)),
+            data,
+        ]
+    )
+    offsets = tuple(accumulate((len(chunk) for chunk in chunks), initial=len(front)))
+    position = position_of(body, hash_of(body))
+    entry = _entry_of(commit, _name_of(position.head), data, len(front) - len(data), offsets)
+    disk.write(entry.name, [front, *chunks, blake3(front).digest()])
+    return entry
 
 
 def set_aside(disk: Disk, name: str, reason: str, warn: Callable[[str], None]) -> None:

@@ -159,11 +159,8 @@ class Store:
         if self.disk.size(HEAD_FILE) < 0:
             return GENESIS
         try:
-            data = self.disk.read(HEAD_FILE)
-            if blake3(data[:-_HASH]).digest() != data[-_HASH:]:
-                raise CheckpointError("the hash does not match")
-            return decode(data[:-_HASH], Head)
-        except (OSError, CheckpointError, PeerMisbehaved) as error:
+            return read_head(self.disk)
+        except (OSError, CheckpointError) as error:
             set_aside(self.disk, HEAD_FILE, str(error), self._warn)
         with contextlib.suppress(ResourceError, StateError):  # if this fails, only the next start is affected
             self._write_head(LOST)
@@ -301,6 +298,11 @@ class Store:
         """Return whether a peer without any state could reach ``head`` from this store. Does not read the disk."""
         starts = {NO_DIGEST, *(held.id for held in self.checkpoints.all())}
         return head == GENESIS or any(entry.parent in starts for entry in self.chain(head.id, 0))
+
+    def reaches_start(self) -> bool:
+        """Return whether the best head can be replayed from the initial state. Does not read the disk."""
+        best = self.best()
+        return best == GENESIS or any(entry.parent == NO_DIGEST for entry in self.log.chain(best.id)[:1])
 
     def restorable(self) -> dict[bytes, Head]:
         """Return all heads that :meth:`load` can restore unless it finds damage, by id. Genesis is included."""
@@ -578,6 +580,17 @@ class Store:
                 },
             }
         )
+
+
+def read_head(disk: Disk) -> Head:
+    """Read the ``head`` file. Raises :class:`CheckpointError` if it is damaged, and :class:`OSError`."""
+    data = disk.read(HEAD_FILE)
+    try:
+        if blake3(data[:-_HASH]).digest() != data[-_HASH:]:
+            raise CheckpointError("the hash does not match")
+        return decode(data[:-_HASH], Head)
+    except PeerMisbehaved as error:
+        raise CheckpointError(str(error)) from None
 
 
 def _run_file(run: str) -> bytes:

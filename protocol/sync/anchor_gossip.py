@@ -2,7 +2,7 @@
 
 An anchor travels in peer records, in the response to ``heads?`` (:mod:`.server`) and over ``anchor/1``, where any peer
 may push one and receive the newest. It is signed, so the sender does not matter. A peer that learns a newer anchor
-forwards it to a few others at once.
+forwards it to a few others at once. An anchor of the owner's delegate travels over ``delegated-anchor/1`` only.
 
 A claim that a head descends from the anchor is verified like any other claim (:mod:`.planner`). An anchor never blocks
 a peer: if no peer claims to descend from it, there is no other chain to switch to.
@@ -13,6 +13,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
+from functools import partial
+from typing import ClassVar
 
 import msgspec
 
@@ -25,11 +27,13 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.anchor_proofs import keep_quietly
 from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.anchor import Anchor, SealedAnchor, could_hold, newer, open_anchor, peek
+from atoll.protocol.wire.delegation import MAX_DELEGATED, Delegated, SealedDelegated, open_delegated, peek_delegated
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Head, better, decode, encode
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
 PROTOCOL = "anchor/1"
+DELEGATED_PROTOCOL = "delegated-anchor/1"
 FRAME_LIMIT = 512
 """Maximum frame size in bytes, in either direction."""
 SPREAD = 8
@@ -41,7 +45,20 @@ PATIENCE = 10.0
 class Bring(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="anchor"):
     """Carries an anchor, or is empty to ask for one. The response has the same form and holds the newest anchor."""
 
+    protocol: ClassVar[str] = PROTOCOL
+    limit: ClassVar[int] = FRAME_LIMIT
     sealed: SealedAnchor
+
+
+class BringDelegated(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="delegated"):
+    """Like :class:`Bring`, for delegated anchors."""
+
+    protocol: ClassVar[str] = DELEGATED_PROTOCOL
+    limit: ClassVar[int] = MAX_DELEGATED + 32
+    sealed: SealedDelegated
+
+
+Kind = type[Bring] | type[BringDelegated]
 
 
 class Anchors:
@@ -51,7 +68,8 @@ class Anchors:
         transport: The network.
         signer: Verifies the anchors' signatures.
         manifest: The run's manifest, which names the owner.
-        adopted: Called with each newer anchor, so that the caller can save it and re-evaluate heads.
+        adopted: Called with :attr:`newest` and :attr:`sealed` after each change, so that the caller can save the
+            anchors and re-evaluate heads.
         refused: Called with a peer that sent an invalid anchor, and the reason.
     """
 
@@ -70,15 +88,45 @@ class Anchors:
         self._adopted = adopted
         self._refused = refused
         self.newest: Anchor | None = None
+        """The anchor in force: the newer of the owner's and the delegated one."""
         self.sealed = b""
+        """The owner's newest anchor in wire format."""
+        self.delegated = b""
+        """The newest delegated anchor in wire format."""
+        self._owners: Anchor | None = None
+        self._delegates: Delegated | None = None
+
+    @property
+    def is_delegated(self) -> bool:
+        """Whether the anchor in force was signed by a delegate."""
+        return self.newest is not self._owners
+
+    def _choose(self) -> Anchor:
+        other = self._delegates.anchor if self._delegates is not None else None
+        self.newest = other if other is not None and newer(other, self._owners) else self._owners
+        assert self.newest is not None
+        return self.newest
 
     def restore(self, sealed: bytes) -> bool:
         """Restore a saved anchor. Returns False if it was not signed by this run's owner for this run."""
         try:
-            self.newest, self.sealed = self._open(sealed, None), sealed
+            self._owners, self.sealed = self._open(sealed, None), sealed
         except PeerMisbehaved:
             return False
+        self._choose()
         return True
+
+    def restore_delegated(self, sealed: bytes) -> bool:
+        """Like :meth:`restore`, for a delegated anchor. It stays in force after its delegation has expired."""
+        try:
+            self._delegates, self.delegated = self._open_delegated(sealed, None), sealed
+        except PeerMisbehaved:
+            return False
+        self._choose()
+        return True
+
+    def _open_delegated(self, sealed: bytes, sender: str | None) -> Delegated:
+        return open_delegated(sealed, self._signer, self._manifest.run_id, self._manifest.owner, sender)
 
     def _open(self, sealed: bytes, sender: str | None) -> Anchor:
         return open_anchor(sealed, self._signer, self._manifest.run_id, self._manifest.owner, sender)
@@ -89,25 +137,47 @@ class Anchors:
             return False
         try:
             # Compare first, so that an old anchor costs no signature check.
-            if not newer(peek(sealed, sender), self.newest):
+            if not newer(peek(sealed, sender), self._owners):
                 return False
             anchor = self._open(sealed, sender)
         except PeerMisbehaved as error:
             self._refused(sender, str(error))
             return False
-        self.newest, self.sealed = anchor, sealed
-        self._adopted(anchor, sealed)
+        self._owners, self.sealed = anchor, sealed
+        self._adopted(self._choose(), sealed)
         return True
+
+    def learn_delegated(self, sealed: bytes, sender: PeerId) -> bool:
+        """Like :meth:`learn`, for a delegated anchor. It is ignored if its delegation has expired or was replaced."""
+        if not sealed or sealed == self.delegated:
+            return False
+        try:
+            claimed = peek_delegated(sealed, sender)
+            if not claimed.replaces(self._delegates) or not claimed.is_current(self._transport.wall()):
+                return False
+            self._delegates, self.delegated = self._open_delegated(sealed, sender), sealed
+        except PeerMisbehaved as error:
+            self._refused(sender, str(error))
+            return False
+        self._adopted(self._choose(), self.sealed)
+        return True
+
+    def _take(self, kind: Kind, sealed: bytes, sender: PeerId) -> None:
+        (self.learn if kind is Bring else self.learn_delegated)(sealed, sender)
+
+    def _held(self, kind: Kind) -> bytes:
+        return self.sealed if kind is Bring else self.delegated
 
     async def start(self) -> None:
         """Start serving anchor exchanges."""
         await self._transport.serve(PROTOCOL, self._serve)
+        await self._transport.serve(DELEGATED_PROTOCOL, partial(self._serve, kind=BringDelegated))
 
-    async def _serve(self, stream: Stream) -> None:
+    async def _serve(self, stream: Stream, kind: Kind = Bring) -> None:
         try:
             async with asyncio.timeout(PATIENCE):
-                self.learn(decode(await stream.receive(FRAME_LIMIT), Bring, stream.peer).sealed, stream.peer)
-                await stream.send(encode(Bring(self.sealed)))
+                self._take(kind, await _receive(stream, kind), stream.peer)
+                await stream.send(encode(kind(self._held(kind))))
                 await stream.receive(FRAME_LIMIT)  # wait for the other side to close, or the answer could be lost
         except (StreamClosed, TimeoutError):
             pass
@@ -123,25 +193,55 @@ class Anchors:
         return sum(answers)
 
     async def _bring(self, peer: PeerId) -> bool:
+        # A peer may know only the owner's anchors, so the owner's is sent even if a delegated one is in force.
+        done = await self.bring(peer, Bring) if self.sealed or not self.delegated else False
+        return await self.bring(peer, BringDelegated) if self.delegated else done
+
+    async def bring(self, peer: PeerId, kind: Kind) -> bool:
+        """Exchange one kind of anchor with a peer, and return whether both hold the same one afterwards."""
         try:
-            answer = await exchange(self._transport, peer, self.sealed)
+            answer = await exchange(self._transport, peer, self._held(kind), kind=kind)
         except TransportError:
             return False  # the anchor also spreads through records and other peers
-        self.learn(answer, peer)
-        return answer == self.sealed
+        self._take(kind, answer, peer)
+        return answer == self._held(kind)
 
 
-async def exchange(transport: Transport, peer: PeerId, sealed: bytes, *, timeout: float = PATIENCE) -> bytes:
+async def _receive(stream: Stream, kind: Kind) -> bytes:
+    frame = await stream.receive(kind.limit)
+    if kind is Bring:
+        return decode(frame, Bring, stream.peer).sealed
+    return decode(frame, BringDelegated, stream.peer).sealed
+
+
+async def newest_anchor(
+    transport: Transport, signer: Signer, manifest: Manifest, peers: Sequence[PeerId], known: Anchor | None = None
+) -> Anchor | None:
+    """Ask peers for their anchors of both kinds, and return the newest valid one, or ``known`` if that is newer."""
+    anchors = Anchors(transport, signer, manifest, adopted=lambda *_: None, refused=lambda *_: None)
+
+    async def ask(peer: PeerId) -> None:
+        with contextlib.suppress(TransportError):
+            anchors.learn(await exchange(transport, peer, b""), peer)
+            anchors.learn_delegated(await exchange(transport, peer, b"", kind=BringDelegated), peer)
+
+    await asyncio.gather(*map(ask, peers))
+    return anchors.newest if anchors.newest is not None and newer(anchors.newest, known) else known
+
+
+async def exchange(
+    transport: Transport, peer: PeerId, sealed: bytes, *, timeout: float = PATIENCE, kind: Kind = Bring
+) -> bytes:
     """Send an anchor to a peer, and return the newest one that it then knows, unverified. Empty means none.
 
     Raises:
         TransportError: The peer does not answer, or its answer is malformed.
     """
-    stream = await transport.open(peer, PROTOCOL, timeout=timeout)
+    stream = await transport.open(peer, kind.protocol, timeout=timeout)
     try:
         async with asyncio.timeout(timeout):
-            await stream.send(encode(Bring(sealed)))
-            return decode(await stream.receive(FRAME_LIMIT), Bring, peer).sealed
+            await stream.send(encode(kind(sealed)))
+            return await _receive(stream, kind)
     except TimeoutError:
         raise TransportError(f"{peer} did not answer an anchor exchange in {timeout:.0f} s") from None
     finally:
@@ -201,15 +301,17 @@ class AnchorTracker:
 
     def restore(self) -> None:
         """Restore the anchor that is saved in the store."""
-        sealed = self._store.lineage.sealed
-        if sealed and not self.anchors.restore(sealed):
+        sealed, delegated = self._store.lineage.sealed, self._store.lineage.delegated
+        if (sealed and not self.anchors.restore(sealed)) or (
+            delegated and not self.anchors.restore_delegated(delegated)
+        ):
             self._store.lineage.forget()
             self._events(
                 "warning", message="the anchor on disk was not signed by this run's owner; continuing without it"
             )
 
     def _adopt(self, anchor: Anchor, sealed: bytes) -> None:
-        self._store.lineage.adopt(anchor, sealed)
+        self._store.lineage.adopt(anchor, sealed, self.anchors.delegated)
         self._doubts.clear()
         self._news.set()
         self._changed()
@@ -235,7 +337,7 @@ class AnchorTracker:
         anchor = self.newest
         if anchor is None:
             return
-        now = self.anchors.sealed, self.holds(own.id)
+        now = self.anchors.sealed + self.anchors.delegated, self.holds(own.id)
         if now != self._told:
             self._told = now
             self._publish()
@@ -269,7 +371,12 @@ class AnchorTracker:
         self._doubts.discard(peer)
 
     def claims(self, peer: PeerId) -> bool:
-        """Return whether a peer claims that its head descends from the newest anchor, and is not in doubt."""
+        """Return whether a peer claims that its head descends from the newest anchor, and is not in doubt.
+
+        Records cannot name a delegated anchor, so every peer is taken to claim one until it fails to prove that.
+        """
+        if self.anchors.is_delegated:
+            return peer not in self._doubts
         said = self._claims.get(peer)
         return said is not None and said == self.newest and peer not in self._doubts
 

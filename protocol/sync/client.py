@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from atoll.protocol.base.errors import (
@@ -41,6 +41,8 @@ from .messages import (
 
 SLOWEST = 32e3
 """Minimum rate in bytes per second. A serving peer that is slower is dropped."""
+WINDOW = 8
+"""Number of outstanding requests in :func:`ask_many`."""
 T = TypeVar("T")
 
 
@@ -49,9 +51,11 @@ class Declined(TransportError):
 
     fault = Fault.SLOW
 
-    def __init__(self, message: str, *, retry: bool = False) -> None:
+    def __init__(self, message: str, *, retry: bool = False, is_missing: bool = False) -> None:
         super().__init__(message)
         self.retry = retry
+        self.is_missing = is_missing
+        """Whether the peer would serve the item, but does not have it."""
 
 
 async def receive_response(
@@ -121,6 +125,28 @@ async def ask(
         await stream.close()
 
 
+async def ask_many(
+    transport: Transport, peer: PeerId, requests: Sequence[Request], on_data: Callable[[int, bytes], None], *,
+    limit: int, patience: float, protocol: str = PROTOCOL,
+) -> None:  # fmt: skip
+    """Send requests on one stream, and call ``on_data`` in a worker thread with the index and data of each response.
+
+    Raises:
+        TransportError: A request failed or was declined.
+    """
+    stream = await transport.open(peer, protocol, timeout=patience)
+    try:
+        for request in requests[:WINDOW]:
+            await send_request(stream, request, patience)
+        for at in range(len(requests)):
+            found = expect(await receive_response(transport, stream, limit, patience), Data, peer)
+            if at + WINDOW < len(requests):
+                await send_request(stream, requests[at + WINDOW], patience)
+            await transport.offload(on_data, at, found.data)
+    finally:
+        await stream.close()
+
+
 def expect(response: object, kind: type[T], peer: PeerId) -> T:
     """Return ``response`` if it is of type ``kind``.
 
@@ -131,7 +157,7 @@ def expect(response: object, kind: type[T], peer: PeerId) -> T:
     if isinstance(response, kind):
         return response
     if isinstance(response, Missing):
-        raise Declined(f"{peer} does not have it")
+        raise Declined(f"{peer} does not have it", is_missing=True)
     raise PeerMisbehaved(f"{type(response).__name__} instead of {kind.__name__}", peer)
 
 

@@ -164,9 +164,7 @@ class Planner:
         """Peers that, during the last plan, did not answer the request for their head."""
         self.shown: dict[PeerId, Head] = {}
         """Each peer's head, if it has an outer step and its commits were verified while the caller had no state."""
-        count = layout.count
-        # Besides its fixed fields, a commit lists every member, and the hash and contributors of every chunk.
-        self._commit_limit = count * (_HASH + MAX_MEMBERS // 8 + 8) + MAX_MEMBERS * 512 + 4096
+        self._commit_limit = commit_limit(layout)
 
     async def plan(
         self,
@@ -540,16 +538,7 @@ class Planner:
         return steps
 
     def _base_of(self, body: Body) -> Position:
-        """Derive the chain's position before a commit from its body alone."""
-        if body.parent == NO_DIGEST:
-            if body.state != bytes.fromhex(self._manifest.state.theta0):
-                raise PeerMisbehaved("a first commit whose initial state differs from the manifest's")
-            return START
-        cursor = body.cursor - sum(lease.span.count for lease in body.leases)
-        tokens = body.tokens - averaged_tokens(body.seal, body.chunks, self._layout)
-        if cursor < 0 or tokens < 0:
-            raise PeerMisbehaved("a body whose cursor or tokens are less than its own share")
-        return Position(self._parent_of(body), cursor, tokens, rank_before(body.seal, self._manifest))
+        return position_before(body, self._manifest, self._layout)
 
     def _parent_of(self, body: Body) -> Head:
         return parent_of(body, self._manifest, self._layout)
@@ -594,6 +583,29 @@ class Planner:
         if isinstance(error, PeerMisbehaved) and not isinstance(error, Differs):
             self._liars[peer] = None
         self._report(peer, str(error) or "it does not answer in time", fault_of(error))
+
+
+def commit_limit(layout: ChunkLayout) -> int:
+    """Return the maximum size in bytes of an encoded commit."""
+    # Besides its fixed fields, a commit lists every member, and the hash and contributors of every chunk.
+    return layout.count * (_HASH + MAX_MEMBERS // 8 + 8) + MAX_MEMBERS * 512 + 4096
+
+
+def position_before(body: Body, manifest: Manifest, layout: ChunkLayout) -> Position:
+    """Derive the chain's position before a commit from its body alone.
+
+    Raises:
+        PeerMisbehaved: No valid position could precede the body.
+    """
+    if body.parent == NO_DIGEST:
+        if body.state != bytes.fromhex(manifest.state.theta0):
+            raise PeerMisbehaved("a first commit whose initial state differs from the manifest's")
+        return START
+    cursor = body.cursor - sum(lease.span.count for lease in body.leases)
+    tokens = body.tokens - averaged_tokens(body.seal, body.chunks, layout)
+    if cursor < 0 or tokens < 0:
+        raise PeerMisbehaved("a body whose cursor or tokens are less than its own share")
+    return Position(parent_of(body, manifest, layout), cursor, tokens, rank_before(body.seal, manifest))
 
 
 class _Asked:

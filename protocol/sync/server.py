@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 from atoll.protocol.base.errors import (
     PeerMisbehaved,
@@ -21,10 +21,11 @@ from atoll.protocol.base.errors import (
 )
 from atoll.protocol.storage.anchor_proofs import Lineage
 from atoll.protocol.storage.commit_log import LogEntry
-from atoll.protocol.wire.messages import Head, decode, encode
+from atoll.protocol.wire.messages import NO_DIGEST, Head, decode, encode
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
 from .client import SLOWEST, Declined, T, ask, expect, fetch_manifest, manifest_of, receive_response, send_request
+from .initial_state import InitialOffer
 from .messages import (
     ENVELOPE,
     MANIFEST_PROTOCOL,
@@ -179,6 +180,9 @@ class Donor:
         warn: Called with a message about a local error.
     """
 
+    _REQUESTS: ClassVar[Any] = Request
+    """The types of the requests that are accepted."""
+
     def __init__(
         self,
         transport: Transport,
@@ -217,6 +221,12 @@ class Donor:
         self._used: dict[_Use, float] = {}
         """When each item was last in use. It is keyed by item, so clients that come and go cannot make it grow."""
         self.bytes_given = 0
+        self.initial: InitialOffer | None = None
+        """Serves the initial state, if it is set."""
+
+    def admits(self, peer: PeerId) -> bool:
+        """Return whether a peer may be served."""
+        return self._admits(peer)
 
     async def start(self) -> None:
         """Start serving."""
@@ -250,7 +260,7 @@ class Donor:
                 async with asyncio.timeout(self._limits.idle):
                     frame = await stream.receive(REQUEST_LIMIT)
                 client.waits_since = None
-                request: Request = decode(frame, Request, peer)  # type: ignore[arg-type]
+                request: Request = decode(frame, self._REQUESTS, peer)
                 if isinstance(request, GetBlob | GetChunk) and not self._takes_place(client):
                     self._clients.pop(client, None)  # it may already have been evicted
                     await _say_and_wait(stream, encode(Refused("all places are taken", retry=True)))
@@ -316,6 +326,8 @@ class Donor:
     async def _respond(self, client: _Client, request: Request) -> Response:
         if isinstance(request, GetChunk) and (data := self._recent(request.hash)) is not None:
             return Data(data)
+        if isinstance(request, GetHashes | GetBlob) and request.checkpoint == NO_DIGEST and self.initial is not None:
+            return await self.initial.answer(request)
         async with self._reading:
             response, uses = await self._transport.offload(self._read, request)
         if uses is not None and uses != client.uses:

@@ -1,0 +1,175 @@
+"""Sets up the archive of a bootstrap peer from its options and files."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import atoll
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import PeerMisbehaved, UsageError, why_unreadable
+from atoll.protocol.base.refusal_log import Events
+
+if TYPE_CHECKING:
+    import numpy as np
+    from numpy.typing import NDArray
+
+    from atoll.protocol.archive.archive import Archive
+    from atoll.protocol.rules.manifest import Manifest
+    from atoll.protocol.wire.delegation import Grant
+    from atoll.protocol.wire.identity import Signer
+    from atoll.protocol.wire.transport import Transport
+
+MANIFEST_FILE = "manifest.toml"
+"""The copy of the manifest in the state folder, with which ``atoll export`` and ``atoll verify`` read the folder."""
+DELEGATION_FILE = "delegation"
+"""The file in the state folder from which the delegation is read, unless another one is named."""
+MAX_TEXT = 4096
+"""The most bytes that are read from a delegation file."""
+
+
+@dataclass(frozen=True)
+class ArchiveOptions:
+    """The settings of ``atoll bootstrap --archive``."""
+
+    budget: int
+    """The limit in bytes for old checkpoints and averages."""
+    anchor_every: float
+    delegation: Path | None = None
+
+
+def parse_size(text: str) -> int:
+    """Return the bytes of a size such as ``20GB`` or ``1.5 TiB``. Raises :class:`UsageError` if it is malformed."""
+    found = re.fullmatch(r"(\d{1,15}(?:\.\d{1,9})?) ?(?:([kmgt])(i?)b?|(b))?", text.strip().lower())
+    if found is None or (not found[2] and not found[4] and float(found[1])):
+        raise UsageError(f"--archive-size expects a size with a unit, such as 20GB or 500MiB; found {text[:40]!r}")
+    power = "kmgt".index(found[2]) + 1 if found[2] else 0
+    return int(float(found[1]) * (1024 if found[3] else 1000) ** power)
+
+
+def read_delegation(path: Path, manifest: Manifest, signer: Signer) -> Grant:
+    """Read a delegation, and check that the run's owner gave it to this peer. It may have expired.
+
+    Raises:
+        UsageError: The file is unreadable, or holds no such delegation.
+    """
+    from atoll.protocol.wire.delegation import check_grant, grant_from_text
+
+    remedy = "create it with `atoll anchor delegate ADDRESS --key KEYFILE`, using the key that signed the manifest"
+    try:
+        with path.open("rb") as file:
+            data = file.read(MAX_TEXT)
+        # Windows editors and shells write UTF-16 or a byte order mark.
+        encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
+        given = grant_from_text(data.decode(encoding, "replace"))
+        check_grant(given, signer, manifest.run_id, manifest.owner)
+    except OSError as error:
+        raise UsageError(f"{why_unreadable(path, error)}; {remedy}") from None
+    except PeerMisbehaved as error:
+        raise UsageError(f"{path} holds {error}; {remedy}") from None
+    if given.delegation.delegate != signer.peer_id:
+        raise UsageError(
+            f"{path} delegates to {given.delegation.delegate}, and this peer is {signer.peer_id}; {remedy}"
+        )
+    return given
+
+
+def check_archive(options: ArchiveOptions, manifest: Manifest, signer: Signer) -> None:
+    """Raise :class:`UsageError` if the archive could not follow the run, or its named delegation is unusable."""
+    if not manifest.admits(signer.peer_id):
+        raise UsageError(
+            f"the run {manifest.name} admits only listed peers, and nodes would not serve this archive; add its peer "
+            f"id {signer.peer_id} to access.peers and sign the run again, or leave out --archive"
+        )
+    if options.delegation is not None:
+        read_delegation(options.delegation, manifest, signer)
+
+
+def open_archive(
+    transport: Transport, signer: Signer, manifest: Manifest, folder: Path, options: ArchiveOptions, *,
+    files: Path | None, events: Events,
+) -> Archive:  # fmt: skip
+    """Open the archive in a state folder.
+
+    Args:
+        transport: The network.
+        signer: The bootstrap peer's identity.
+        manifest: The run's manifest.
+        folder: The state folder.
+        options: The archive's settings.
+        files: The folder of the files that the manifest pins.
+        events: Receives the archive's events.
+    """
+    from atoll.protocol.archive.archive import Archive
+
+    path = options.delegation or folder / DELEGATION_FILE
+
+    def delegation() -> Grant | None:
+        return read_delegation(path, manifest, signer) if options.delegation or path.exists() else None
+
+    archive = Archive.open(
+        transport, signer, manifest, folder, events=events, budget=options.budget, delegation=delegation,
+        anchor_every=options.anchor_every, version=atoll.__version__,
+        initial=lambda: None if files is None else pinned_initial(manifest, files),
+    )  # fmt: skip
+    if not (folder / MANIFEST_FILE).exists():
+        replace_file(folder / MANIFEST_FILE, manifest.to_toml().encode())
+    return archive
+
+
+def describe_archive(archive: Archive, options: ArchiveOptions, folder: Path) -> str:
+    """Return the line that tells the organiser what the archive holds and whether it anchors."""
+    head = archive.head
+    holds = f"holds the run up to outer step {head.outer_step}" if head.height else "is empty"
+    path = options.delegation or folder / DELEGATION_FILE
+    anchors = f"to anchor automatically, put the output of `atoll anchor delegate` in {path}"
+    with contextlib.suppress(UsageError):
+        expires = read_delegation(path, archive.peer.manifest, archive.peer.signer).delegation.expires
+        until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(min(expires, 1 << 35)))
+        anchors = f"its delegation to anchor {'ends' if expires > time.time() else 'ended'} on {until}"
+    return f"the archive {holds}, and keeps up to {options.budget / 1e9:g} GB of old states and averages; {anchors}"
+
+
+def archive_events(write: Events, warn: Callable[[str], None]) -> Events:
+    """Return a function that logs the archive's events, and passes its warnings to ``warn`` instead."""
+
+    def events(event: str, /, **fields: Any) -> None:
+        if event == "warning":
+            warn(str(fields["message"]))
+        else:
+            write(event, **fields)
+
+    return events
+
+
+def pinned_initial(manifest: Manifest, files: Path) -> NDArray[np.float32] | None:
+    """Return the initial weights in the run's files, unverified, or None if only model code could assemble them.
+
+    The files of a run on a user's own module list its tensors in order, which is all that is needed.
+    """
+    import numpy as np
+    from safetensors import SafetensorError, safe_open
+
+    def pinned(field: str, name: str) -> Path:
+        listing = json.loads((files / Path(str(manifest.model[field])).name).read_bytes())
+        return files / Path({entry["name"]: entry["sha256"] for entry in listing}[name]).name
+
+    try:
+        inventory = json.loads(pinned("config_hash", "config.json").read_bytes())
+        params, at = np.zeros(manifest.layout.parameters, np.float32), 0
+        with safe_open(pinned("initial_hash", "initial.safetensors"), "np") as tensors:
+            # A gap of zeros separates the buffers from the parameters in runs with the sparse codec.
+            gap = [name for name in tensors.keys() if name == ".gap"]  # noqa: SIM118
+            for name in (*inventory["parameters"], *gap, *inventory["buffers"]):
+                tensor = tensors.get_tensor(name).reshape(-1)
+                params[at : at + tensor.size] = tensor
+                at += tensor.size
+    except (OSError, ValueError, LookupError, TypeError, SafetensorError):
+        return None
+    return params

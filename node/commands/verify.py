@@ -1,0 +1,80 @@
+"""``atoll verify``: checks a run's history."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from atoll.protocol.base.shutdown import run_to_end
+
+from .arguments import JsonOption, TimeoutOption, print_json, read_address, warn_unused
+
+
+def verify(
+    ctx: typer.Context,
+    source: Annotated[
+        str,
+        typer.Argument(
+            metavar="SOURCE",
+            help="A run address (or @FILE), or the state folder of an archive or a node.",
+            show_default=False,
+        ),
+    ],
+    no_replay: Annotated[
+        bool, typer.Option("--no-replay", help="Check only the commits, and read no averages or checkpoints.")
+    ] = False,
+    complete: Annotated[
+        bool, typer.Option("--complete", help="Exit with code 10 unless every commit from the first was checked.")
+    ] = False,
+    state: Annotated[
+        Path | None,
+        typer.Option(
+            "--state",
+            metavar="DIR",
+            help="With an address: use the peer identity in this folder, for a run that does not admit everybody. "
+            "\\[default: a temporary identity]",
+            show_default=False,
+        ),
+    ] = None,
+    timeout: TimeoutOption = 30.0,
+    json: JsonOption = False,
+) -> int:
+    """Check a run's signatures from the first commit, replay its averages, and print the tokens of each contributor.
+
+    The report says which commits were checked and which could be replayed. An archive has the whole chain, and a node
+    only its latest commits. A folder is not changed, and may be in use. The exit code is 0 if all that is stored is
+    valid, 9 if something is not, 4 if no peer answers, and 6 if SOURCE is no state folder.
+
+    Examples:
+
+      atoll verify @address
+
+      atoll verify /var/lib/atoll-bootstrap --complete --json
+    """
+    from atoll.node.organiser import verify as verifying
+    from atoll.protocol.base.disk import temporary_folder
+    from atoll.protocol.wire.address import trim_address
+
+    is_address = not os.path.isdir(source) and ("atoll:" in source or trim_address(source).startswith("@"))
+
+    async def run() -> int:
+        on_progress = verifying.progress_printer()
+        if is_address:
+            with temporary_folder("atoll-verify-") as folder:
+                verified = await verifying.verify_address(
+                    read_address(source), state or folder, replay=not no_replay, timeout=timeout,
+                    on_progress=on_progress,
+                )  # fmt: skip
+        else:
+            warn_unused(ctx, "unless SOURCE is a run address", "state", "timeout")
+            verified = await verifying.verify_folder(Path(source), replay=not no_replay, on_progress=on_progress)
+        if json:
+            print_json(verified.to_json())
+        else:
+            typer.echo(verifying.render(verified, replay=not no_replay))
+        return verified.exit_code(complete=complete)
+
+    return run_to_end(run())

@@ -1,0 +1,215 @@
+"""Implements ``atoll verify``: finds a run's history in a folder or on the network, and reports on it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import read_model_table
+from atoll.node.monitor.console import several
+from atoll.node.monitor.run_client import RunClient
+from atoll.node.runtime.contributors import logged_contributors
+from atoll.node.runtime.session import MANIFEST_FILE
+from atoll.protocol.archive.folder import LocalHistory
+from atoll.protocol.archive.history import STORE_FOLDER
+from atoll.protocol.archive.transfer import RemoteHistory
+from atoll.protocol.archive.verifier import OnProgress, Report, Verifier
+from atoll.protocol.base.errors import AtollError, NetworkError, StateError, TransportError
+from atoll.protocol.base.printable import printable
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.transport import PeerId
+
+FAILED = 9
+"""The exit code if something does not verify."""
+INCOMPLETE = 10
+"""The exit code with ``--complete`` if all that is stored verifies, but commits are missing."""
+ASKED = 4
+"""The number of peers that are tried in turn."""
+REPORT_EVERY = 2.0
+"""Seconds between two lines of progress."""
+LISTED = 20
+"""The number of problems that the text report lists."""
+PHASES = {"files": "checking files", "signatures": "checking signatures", "replay": "replaying commits"}
+
+
+@dataclass
+class Verified:
+    """A report, and what it is about."""
+
+    manifest: Manifest
+    source: str
+    report: Report
+    names: dict[str, str] = field(default_factory=dict)
+    """The display names of peers, which prove nothing."""
+
+    def exit_code(self, *, complete: bool) -> int:
+        return FAILED if self.report.problems else INCOMPLETE if complete and not self.report.is_complete else 0
+
+    def to_json(self) -> dict[str, Any]:
+        fields = self.report.to_json()
+        for contributor in fields["contributors"]:
+            contributor["name"] = self.names.get(contributor["peer"], "")
+        manifest = self.manifest
+        return {
+            "run_id": manifest.run_id.hex(),
+            "name": manifest.name,
+            "owner": manifest.owner,
+            "source": self.source,
+        } | fields
+
+
+async def verify_folder(folder: Path, *, replay: bool, on_progress: OnProgress) -> Verified:
+    """Verify the state folder of an archive or a node. The folder is not changed, and may be in use.
+
+    Raises:
+        StateError: The folder is no state folder.
+        ManifestError: Its manifest is invalid.
+    """
+    manifest = _manifest_in(folder)
+    verifier = Verifier(
+        manifest, Ed25519Signer.generate(), LocalHistory.open(folder, manifest), initial=_initial_of(manifest),
+        on_progress=on_progress,
+    )  # fmt: skip
+    return Verified(manifest, str(folder), await verifier.run(replay=replay), logged_contributors([folder]))
+
+
+def _manifest_in(folder: Path) -> Manifest:
+    if not os.path.isfile(folder / MANIFEST_FILE) or not os.path.isdir(folder / STORE_FOLDER):
+        what = "is not a state folder that you may read" if os.path.lexists(folder) else "does not exist"
+        raise StateError(f"{folder} {what}; give a run address, or the state folder of an archive or a node")
+    manifest = Manifest.load(folder / MANIFEST_FILE)
+    manifest.check_signature(folder / MANIFEST_FILE)
+    return manifest
+
+
+async def verify_address(text: str, folder: Path, *, replay: bool, timeout: float, on_progress: OnProgress) -> Verified:
+    """Verify the history that a run's archive serves, or else the log of one of its nodes.
+
+    Args:
+        text: The run address.
+        folder: A folder for this process's peer identity.
+        replay: Whether averages and checkpoints are downloaded and replayed.
+        timeout: Seconds to wait for the run to answer.
+        on_progress: Receives the progress.
+
+    Raises:
+        NetworkError: No peer serves a history.
+    """
+    address = RunAddress.parse(text)
+    client = await RunClient.open(address, folder, timeout)
+    try:
+        snapshot = await client.read(timeout)
+        manifest = await client.manifest(timeout, snapshot.records)
+        transport, reasons = client.transport, []
+        records = [record for record in snapshot.records if record.head.height and record.state != "leaving"]
+        # Archives come first, and among them those that the organiser has put in the address.
+        records.sort(
+            key=lambda r: (r.state != "serving", r.peer not in address.peer_ids, not r.reachable, -r.head.height)
+        )
+        # A record can be seconds old, so an archive may have commits that it does not show yet.
+        records += [record for record in snapshot.records if record.name == "archive" and not record.head.height]
+        for record in records[:ASKED]:
+            peer, is_archive = PeerId(record.peer), record.state == "serving"
+            transport.learn(peer, list(record.addresses))
+            verifier = Verifier(
+                manifest, Ed25519Signer.generate(), RemoteHistory(transport, manifest, peer, is_archive=is_archive),
+                initial=_initial_of(manifest), offload=asyncio.to_thread, on_progress=on_progress,
+            )  # fmt: skip
+            try:
+                report = await verifier.run(replay=replay)
+            except TransportError as error:
+                reasons.append(str(error))
+                continue
+            names = {other.peer: other.name for other in snapshot.records}
+            return Verified(manifest, f"{'archive' if is_archive else 'node'} {peer}", report, names)
+    finally:
+        await client.close()
+    if not reasons:
+        raise NetworkError("no peer of the run has a commit; wait for the first round, or give a state folder")
+    hint = "" if manifest.admits(transport.peer_id) else "; give the state folder of an admitted peer with --state"
+    raise NetworkError(f"no peer sent its history: {'; '.join(reasons)}{hint}")
+
+
+def _initial_of(manifest: Manifest) -> Callable[[], GlobalState | None]:
+    """Return a function that builds the initial state, if this machine can do that without a download."""
+
+    def build() -> GlobalState | None:
+        try:
+            spec = spec_of(read_model_table(manifest.model))
+            state = GlobalState.fresh(manifest.layout, spec.initial()) if spec.is_prepared else None
+        except (AtollError, OSError, ValueError):
+            return None
+        # Other initial weights on this machine say nothing about the history.
+        return state if state is not None and state.digest().hex() == manifest.state.theta0 else None
+
+    return build
+
+
+def progress_printer() -> OnProgress:
+    """Return a function that prints the progress on standard error at most every :data:`REPORT_EVERY` seconds."""
+    due = time.monotonic() + REPORT_EVERY
+
+    def on_progress(phase: str, done: int, total: int) -> None:
+        nonlocal due
+        if time.monotonic() >= due:
+            due = time.monotonic() + REPORT_EVERY
+            print(f"{PHASES[phase]}: {done:,} of {total:,}", file=sys.stderr, flush=True)
+
+    return on_progress
+
+
+def render(verified: Verified, *, replay: bool) -> str:
+    """Return the report as text."""
+    report, manifest = verified.report, verified.manifest
+    lines = [f"run {manifest.run_id.hex()[:12]} ({manifest.name}), read from {printable(verified.source)}"]
+    if (head := report.head) is not None:
+        rows = {
+            "head": f"commit {head.height} ({head.id.hex()[:16]}), outer step {head.outer_step}",
+            "signed": _commits(report.signed),
+            "by hash": report.unsigned and f"{_commits(report.unsigned)}, whose votes are not stored",
+            "unchecked": report.missing and f"{_commits(report.missing)}, missing or invalid",
+            "replayed": _replayed(report) if replay else "nothing, because of --no-replay",
+            "checkpoints": report.checkpoints and f"verified after {_commits([[at, at] for at in report.checkpoints])}",
+            "tokens": f"{report.tokens:,}, of which the checked commits have {report.contributors.total():,}",
+        }
+        lines += [f"{name:<12} {text}" for name, text in rows.items() if text]
+        lines += ["", f"{'tokens':>15}  {'share':>6}  contributor"]
+        for peer, tokens in report.contributors.most_common():
+            name = printable(f"{peer} {verified.names.get(peer, '')}")
+            lines.append(f"{tokens:>15,}  {tokens / max(report.contributors.total(), 1):>6.1%}  {name}")
+    lines.append("")
+    for problem in report.problems[:LISTED]:
+        lines.append(f"commit {problem.height} ({problem.commit}), {problem.part}: {printable(problem.message)}")
+    return "\n".join([*lines, _verdict(report)])
+
+
+def _verdict(report: Report) -> str:
+    if count := len(report.problems):
+        return f"FAILED: {several(count, 'problem')}" + ("; --json lists all" if count > LISTED else "")
+    if report.head is None:
+        return "nothing to verify: no commit is stored"
+    if report.is_complete:
+        return "OK: every commit from the first is valid"
+    return "OK: the stored commits are valid, but the chain is incomplete"
+
+
+def _replayed(report: Report) -> str:
+    if not report.replayed:
+        return "nothing, because no stored state is followed by stored averages"
+    return _commits(report.replayed) + (f", to the state {report.digest[:16]}" if report.digest else "")
+
+
+def _commits(ranges: list[list[int]]) -> str:
+    parts = [str(low) if low == high else f"{low} to {high}" for low, high in ranges]
+    noun = "commit" if len(parts) == 1 and parts[0].isdigit() else "commits"
+    return f"{noun} {'…, ' if len(parts) > 12 else ''}{', '.join(parts[-12:])}" if parts else "none"

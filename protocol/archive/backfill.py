@@ -1,0 +1,123 @@
+"""Closes the gaps that an archive's history has after the archive was down or started late."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from atoll.protocol.base.errors import PeerMisbehaved, TransportError
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.rules.commits import check_body, verify_commit
+from atoll.protocol.sync.messages import PAGE_COMMITS
+from atoll.protocol.wire.messages import Head, hash_of
+from atoll.protocol.wire.transport import PeerId
+
+from .history import ArchiveStore
+from .reader import Key, Stored, unsigned
+from .transfer import RemoteHistory
+
+ASKED = 3
+"""The number of nodes that are asked for a missing commit in one attempt, besides other archives."""
+LONGEST_PAUSE = 3600.0
+"""The most seconds between two attempts to close a gap."""
+WARN_AFTER = 3
+"""The number of failed attempts after which a gap is reported."""
+
+
+@dataclass
+class _Gap:
+    """The newest commit of a missing range."""
+
+    height: int
+    attempts: int = 0
+    due: float = 0.0
+
+
+class Backfill:
+    """Finds the commits of an archive's chain that its history lacks, and fetches them from archives and nodes.
+
+    Each missing commit is named by hash in its child, so any source can be trusted. Nodes keep the bodies since the
+    newest anchor without their votes, and those are stored if nothing better is offered.
+    """
+
+    def __init__(self, peer: Peer, store: ArchiveStore, warn: Callable[[str], None]) -> None:
+        self._peer = peer
+        self._store = store
+        self._warn = warn
+        self._transport = peer.transport
+        self._examined: set[Key] = set()
+        """The commits whose parents are stored or are in ``_gaps``."""
+        self._gaps: dict[bytes, _Gap] = {}
+
+    async def turn(self) -> None:
+        """Look for new gaps below the head, and try to close those that are due."""
+        head: Head = self._peer.head
+        await self._transport.offload(self._examine, head.height, head.id)
+        while due := [name for name, gap in self._gaps.items() if gap.due <= self._transport.now()]:
+            gap = self._gaps.pop(due[0])
+            if await self._fetch(gap.height, due[0]):
+                await self._transport.offload(self._examine, gap.height, due[0])
+                if due[0] not in self._gaps:  # Otherwise the disk refused the commit.
+                    continue
+            gap.attempts += 1
+            gap.due = self._transport.now() + min(self._peer.manifest.round.silence * 2**gap.attempts, LONGEST_PAUSE)
+            gap.attempts = min(gap.attempts, 20)
+            self._gaps[due[0]] = gap
+            if gap.attempts == WARN_AFTER:
+                self._warn(f"the archive's history has a gap below height {gap.height + 1}, and no peer can close it")
+
+    def _examine(self, height: int, commit_id: bytes) -> None:
+        """Follow the chain down to a commit that was examined before, and note where it breaks."""
+        while height > 0 and (key := Key.of(height, commit_id)) not in self._examined:
+            try:
+                stored = self._store.history.reader.get(key)
+                if stored is None:
+                    raise PeerMisbehaved("it is missing")
+                body = stored.commit().body
+            except PeerMisbehaved:
+                self._gaps.setdefault(commit_id, _Gap(height))
+                return
+            self._examined.add(key)
+            height, commit_id = height - 1, body.parent
+
+    async def _fetch(self, height: int, commit_id: bytes) -> bool:
+        """Store a commit and some of its ancestors from the first source that has them, preferring signed ones."""
+        key, offload = Key.of(height, commit_id), self._transport.offload
+        bodies: list[Stored] = []
+        for peer, is_archive in self._sources():
+            remote = RemoteHistory(self._transport, self._peer.manifest, peer, is_archive=is_archive)
+            with contextlib.suppress(TransportError):
+                page = await remote.commits(remote.note(height, commit_id), PAGE_COMMITS)
+                if page and not page[0].is_signed:
+                    bodies = max(bodies, page, key=len)
+                elif await offload(self._keep, page, commit_id):
+                    return True
+        if await offload(self._keep, bodies, commit_id):
+            return True
+        logged, body = await offload(self._store.commit_bytes, commit_id), None
+        if logged is None and (body := await offload(self._store.lineage.body, commit_id)) is None:
+            return False
+        return await offload(self._keep, [Stored(key, logged) if logged else unsigned(key, body or b"")], commit_id)
+
+    def _sources(self) -> list[tuple[PeerId, bool]]:
+        records = [known.record for known in self._peer.directory.known.values() if known.record is not None]
+        peers = [(PeerId(r.peer), r.state == "serving") for r in records if r.head.height and r.state != "leaving"]
+        self._transport.random.shuffle(peers)
+        return [*[item for item in peers if item[1]][:ASKED], *[item for item in peers if not item[1]][:ASKED]]
+
+    def _keep(self, page: list[Stored], wanted: bytes) -> bool:
+        """Store the commits of a page for as long as they are valid ancestors, and return whether there was one."""
+        peer, count = self._peer, 0
+        with contextlib.suppress(PeerMisbehaved):
+            for stored in page:
+                commit = stored.commit()
+                if hash_of(commit.body) != wanted or (count and self._store.history.has(stored.key)):
+                    break
+                if commit.votes:
+                    verify_commit(commit, peer.manifest, peer.layout, peer.signer)
+                else:
+                    check_body(commit.body, peer.manifest, peer.layout)
+                self._store.history.add(commit)
+                wanted, count = commit.body.parent, count + 1
+        return count > 0

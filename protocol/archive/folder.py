@@ -1,0 +1,110 @@
+"""The history in a state folder of an archive or a node, as a source for the verifier. No file is changed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Self
+
+from blake3 import blake3
+
+from atoll.protocol.base.disk import Disk
+from atoll.protocol.base.errors import CheckpointError, PeerMisbehaved
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.storage.checkpoints import Checkpoints, split
+from atoll.protocol.storage.commit_log import read_entry
+from atoll.protocol.storage.store import LOST, read_head
+from atoll.protocol.wire.messages import Body
+
+from .history import HISTORY_FOLDER, INITIAL_FILE, STORE_FOLDER, read_initial
+from .reader import Key, Reader, ReadOnlyDisk, Stored
+from .verifier import START, Problem
+
+
+class LocalHistory:
+    """Reads a history from disks. :class:`~.verifier.Source` documents the methods.
+
+    Args:
+        disks: An archive's history, if there is one, and then the store. Damaged checkpoints are set aside unless the
+            disks are read-only.
+        manifest: The run's manifest.
+    """
+
+    def __init__(self, disks: Sequence[Disk], manifest: Manifest) -> None:
+        self._disks = disks
+        self._manifest = manifest
+        self._reader = Reader(disks, manifest.run_id)
+        self._named = [(disk, name) for disk in disks for name in disk.names("checkpoints") if name.endswith(".json")]
+        self._checkpoints = [Checkpoints(disk, manifest.run_id, manifest.layout, lambda _: None) for disk in disks]
+
+    @classmethod
+    def open(cls, folder: Path, manifest: Manifest) -> Self:
+        """Read the state folder of an archive or a node, which may be running."""
+        return cls([ReadOnlyDisk(folder / HISTORY_FOLDER), ReadOnlyDisk(folder / STORE_FOLDER)], manifest)
+
+    async def index(self) -> tuple[Key, list[Key]]:
+        checkpoints = [Key.of(held.head.height, held.id) for kept in self._checkpoints for held in kept.all()]
+        try:
+            head = read_head(self._disks[-1])
+        except (OSError, CheckpointError):
+            head = LOST
+        return max(self._reader.listed(), default=START) if head == LOST else Key.of(head.height, head.id), checkpoints
+
+    async def commits(self, key: Key, count: int) -> list[Stored]:
+        return list(islice(self._reader.walk(key), count))
+
+    async def averages(self, key: Key, body: Body) -> list[bytes] | None:
+        return self._reader.averages(key)
+
+    async def checkpoint(self, key: Key, on_blob: Callable[[int, bytes], None]) -> bool:
+        for kept in self._checkpoints:
+            for held in [held for held in kept.all() if Key.of(held.head.height, held.id) == key]:
+                try:
+                    for index in range(2 * kept.layout.count):
+                        on_blob(index, kept.blob(held, index))
+                        await asyncio.sleep(0)
+                except OSError:
+                    continue  # It has just been pruned, or damage() has reported it.
+                return True
+        return False
+
+    async def initial(self) -> GlobalState | None:
+        disk = self._disks[0]
+        return read_initial(disk, self._manifest) if disk.size(INITIAL_FILE) >= 0 else None
+
+    async def damage(self, on_progress: Callable[[int, int], None]) -> list[Problem]:
+        files = [*((disk, name) for disk in self._disks for name in disk.names("log")), *self._named]
+        found = []
+        for done, (disk, name) in enumerate(files, 1):
+            key, is_log = Key.in_name(name), name.startswith("log/")
+            try:
+                if key is not None and (problem := (self._in_log if is_log else self._in_checkpoint)(disk, name, key)):
+                    found.append(problem)
+            except (OSError, CheckpointError, PeerMisbehaved) as error:
+                if key is not None and disk.size(name) >= 0:  # Otherwise a running peer has pruned the file.
+                    part = "commit" if is_log else "checkpoint"
+                    found.append(Problem.at(key, part, f"{disk}/{name} is damaged: {error}"))  # type: ignore[arg-type]
+            on_progress(done, len(files))
+            await asyncio.sleep(0)
+        return found
+
+    def _in_log(self, disk: Disk, name: str, key: Key) -> Problem | None:
+        entry = read_entry(disk, name, self._manifest.run_id)
+        for index, wanted in enumerate(split(entry.hashes)):
+            start, end = entry.offsets[index : index + 2]
+            if blake3(disk.read(name, start, end - start)).digest() != wanted:
+                return Problem.at(key, "averages", f"averaged chunk {index} in {disk}/{name} does not match its hash")
+        return None
+
+    def _in_checkpoint(self, disk: Disk, name: str, key: Key) -> Problem | None:
+        kept = self._checkpoints[self._disks.index(disk)]
+        held = next((held for held in kept.all() if held.meta_name == name), None)
+        if held is None:
+            raise CheckpointError("it does not match its hash or its state file")
+        for index, wanted in enumerate(split(held.hashes)):
+            if blake3(kept.blob(held, index)).digest() != wanted:
+                return Problem.at(key, "checkpoint", f"blob {index} in {disk}/{held.name} does not match its hash")
+        return None
