@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable, Sequence
 from itertools import islice
 from pathlib import Path
@@ -16,12 +17,12 @@ from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.checkpoints import Checkpoints, split
 from atoll.protocol.storage.commit_log import read_entry
-from atoll.protocol.storage.store import LOST, read_head
+from atoll.protocol.storage.store import HEAD_FILE, LOST, read_head
 from atoll.protocol.wire.messages import Body
 
 from .history import HISTORY_FOLDER, INITIAL_FILE, STORE_FOLDER, read_initial
 from .reader import Key, Reader, ReadOnlyDisk, Stored
-from .verifier import START, Problem
+from .verifier import Part, Problem
 
 
 class LocalHistory:
@@ -51,7 +52,7 @@ class LocalHistory:
             head = read_head(self._disks[-1])
         except (OSError, CheckpointError):
             head = LOST
-        return max(self._reader.listed(), default=START) if head == LOST else Key.of(head.height, head.id), checkpoints
+        return self._reader.below(sys.maxsize) if head == LOST else Key.of(head.height, head.id), checkpoints
 
     async def commits(self, key: Key, count: int) -> list[Stored]:
         return list(islice(self._reader.walk(key), count))
@@ -77,7 +78,13 @@ class LocalHistory:
 
     async def damage(self, on_progress: Callable[[int, int], None]) -> list[Problem]:
         files = [*((disk, name) for disk in self._disks for name in disk.names("log")), *self._named]
-        found = []
+        found, store = [], self._disks[-1]
+        try:
+            read_head(store)
+        except FileNotFoundError:
+            pass
+        except (OSError, CheckpointError) as error:
+            found.append(Problem.at((await self.index())[0], "commit", f"{store}/{HEAD_FILE} is damaged: {error}"))
         for done, (disk, name) in enumerate(files, 1):
             key, is_log = Key.in_name(name), name.startswith("log/")
             try:
@@ -85,8 +92,8 @@ class LocalHistory:
                     found.append(problem)
             except (OSError, CheckpointError, PeerMisbehaved) as error:
                 if key is not None and disk.size(name) >= 0:  # Otherwise a running peer has pruned the file.
-                    part = "commit" if is_log else "checkpoint"
-                    found.append(Problem.at(key, part, f"{disk}/{name} is damaged: {error}"))  # type: ignore[arg-type]
+                    part: Part = "commit" if is_log else "checkpoint"
+                    found.append(Problem.at(key, part, f"{disk}/{name} is damaged: {error}"))
             on_progress(done, len(files))
             await asyncio.sleep(0)
         return found

@@ -120,6 +120,7 @@ class History:
                 self._fitted(lambda: self.disk.write(key.name("lineage"), [encode(commit)]))
             else:
                 self.disk.write(key.name("lineage", "body"), [encode(commit.body)])
+            self.reader.note(key)
             if chunks is not None and key.name("log") not in self._sizes:
                 self._trim(sum(map(len, chunks)))
                 entry = self._fitted(lambda: write_entry(self.disk, commit, chunks))
@@ -228,12 +229,10 @@ class ArchiveStore(Store):
 
     def bodies(self, commit_id: bytes, above: int) -> Iterator[bytes]:
         """Like :meth:`Store.bodies`, but continue in the history, so that an anchor of any age can be proved."""
-        key = None
+        key = self.history.reader.find(commit_id)
         for data in super().bodies(commit_id, above):
             yield data
             key = Key.before(decode(data, Body))
-        if key is None:
-            key = next((known for known in self.history.reader.listed() if commit_id.startswith(known.short)), None)
         with contextlib.suppress(PeerMisbehaved):
             while key is not None and key.height > above and (stored := self.history.reader.get(key)) is not None:
                 body = stored.commit().body

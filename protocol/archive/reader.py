@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -114,11 +115,24 @@ class Reader:
     def __init__(self, disks: Sequence[Disk], run_id: bytes) -> None:
         self._disks = disks
         self._run = run_id
+        names = (name for disk in disks for folder in ("lineage", "log") for name in disk.names(folder))
+        self._keys = sorted({key for key in map(Key.in_name, names) if key is not None})
+        """The keys of all commits, including forks. Requests from peers must not cost a listing of the folder."""
+        self._by_id = {key.short: key for key in self._keys}
 
-    def listed(self) -> list[Key]:
-        """Return the keys of all commits, including forks, in ascending order."""
-        names = (name for disk in self._disks for folder in ("lineage", "log") for name in disk.names(folder))
-        return sorted({key for key in map(Key.in_name, names) if key is not None})
+    def note(self, key: Key) -> None:
+        """Record that a commit was added to a disk."""
+        if self._by_id.setdefault(key.short, key) is key:
+            insort(self._keys, key)
+
+    def find(self, commit_id: bytes) -> Key | None:
+        """Return the key of a commit, or None if it is not stored."""
+        return self._by_id.get(commit_id[:SHORT])
+
+    def below(self, height: int) -> Key:
+        """Return the highest commit below ``height``, or else the key of the genesis head."""
+        at = bisect_left(self._keys, Key(height, b""))
+        return self._keys[at - 1] if at else Key(0, bytes(SHORT))
 
     def get(self, key: Key) -> Stored | None:
         """Return a commit, with its votes if they were kept, or None if it is not stored."""
@@ -140,22 +154,13 @@ class Reader:
 
     def walk(self, key: Key) -> Iterator[Stored]:
         """Yield a commit and its ancestors. After a missing or damaged one, continue with the next lower commit."""
-        keys: list[Key] | None = None
         while key.height > 0:
             stored, parent = self.get(key), None
             if stored is not None:
                 yield stored
                 with contextlib.suppress(PeerMisbehaved):
                     parent = Key.before(stored.commit().body)
-            if parent is None:
-                keys = self.listed() if keys is None else keys
-                parent = self._below(keys, key.height)
-            key = parent
-
-    def _below(self, keys: list[Key], height: int) -> Key:
-        while keys and keys[-1].height >= height:
-            keys.pop()
-        return keys[-1] if keys else Key(0, b"")
+            key = parent or self.below(key.height)
 
     def averages(self, key: Key, wanted: slice = slice(None)) -> list[bytes] | None:
         """Return a commit's averaged chunks without checking their hashes, or None if they cannot be read."""

@@ -29,6 +29,8 @@ Part = Literal["commit", "averages", "checkpoint", "state"]
 OnProgress = Callable[[str, int, int], None]
 """Called with the phase (``files``, ``signatures`` or ``replay``), the work done, and the total."""
 START = Key.of(0, NO_DIGEST)
+MAX_PROBLEMS = 1000
+"""The number of problems after which no more commits are read, so that a peer cannot send invalid ones for ever."""
 
 
 @dataclass(frozen=True)
@@ -181,7 +183,9 @@ class Verifier:
 
     async def _check_chain(self, head: Key) -> None:
         key, signed = head, set[int]()
-        while key.height > 0 and (page := await self._source.commits(key, PAGE_COMMITS)):
+        while key.height > 0 and len(self._report.problems) < MAX_PROBLEMS:
+            if not (page := await self._source.commits(key, PAGE_COMMITS)):
+                break
             for stored in page:
                 if stored.key.height > key.height:
                     raise PeerMisbehaved("a page of commits that does not descend")

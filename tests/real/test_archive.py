@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from .harness import OWNER, Swarm, place, small_manifest, text_folder
+from .harness import LOOPBACK, OWNER, Process, Swarm, place, small_manifest, text_folder
 from .test_anchor import atoll, key
 
 pytestmark = [
@@ -20,9 +20,17 @@ pytestmark = [
 ]
 
 
-def test_a_run_survives_in_its_archive(tmp_path, monkeypatch):
-    monkeypatch.setenv("ATOLL_ARCHIVE", "1")
-    monkeypatch.setenv("ATOLL_ANCHOR_EVERY", "1")
+class ArchivedSwarm(Swarm):
+    def start_bootstrap(self):
+        folder = self.here.folder
+        command = ["bootstrap", "-m", str(folder / "run.toml"), "--state", str(folder / "bootstrap")]
+        self.bootstrap = Process(
+            self.here, "bootstrap", [*command, "--listen", LOOPBACK, "--archive", "--anchor-every", "1"]
+        )
+        self.address = self.bootstrap.wait("the printed address", lambda: self.bootstrap.out.read_text().strip())
+
+
+def test_a_run_survives_in_its_archive(tmp_path):
     manifest = small_manifest(text_folder(tmp_path / "text"), budget={"rounds": 100_000}, round={"quorum": 1})
     with place(tmp_path) as here:
 
@@ -31,7 +39,7 @@ def test_a_run_survives_in_its_archive(tmp_path, monkeypatch):
             assert done.returncode == 0, done.stdout + done.stderr
             return json.loads(done.stdout)
 
-        swarm, folder = Swarm(here, manifest), tmp_path / "bootstrap"
+        swarm, folder = ArchivedSwarm(here, manifest), tmp_path / "bootstrap"
         owner = key(tmp_path / "owner.key", OWNER)
         answer("anchor", "delegate", swarm.address, "--key", owner, "-o", str(folder / "delegation"))
         first = swarm.start("first")

@@ -81,7 +81,7 @@ def test_the_whole_history_verifies_after_nodes_have_pruned_it(changes):
 
 
 @pytest.mark.parametrize("is_initial_served", [True, False])
-@pytest.mark.parametrize("steps", [2, 8])
+@pytest.mark.parametrize("steps", [2, pytest.param(8, marks=pytest.mark.slow)])
 def test_newcomers_continue_from_an_archive_that_has_just_restarted(steps, is_initial_served):
     swarm = swarm_of(round={"quorum": 1})
     if not is_initial_served:
@@ -120,6 +120,7 @@ def test_the_initial_state_comes_from_local_files_if_they_match():
     assert (right.archive.history.has_initial, wrong.archive.history.has_initial) == (True, False)
 
 
+@pytest.mark.slow
 def test_the_budget_limits_averages_and_checkpoints_but_not_commits():
     swarm = swarm_of(state={"checkpoint_every": 2})
     archived = Archived(swarm, budget=40_000)
@@ -137,6 +138,7 @@ def test_the_budget_limits_averages_and_checkpoints_but_not_commits():
     play(swarm, main)
 
 
+@pytest.mark.slow
 def test_a_full_disk_costs_old_averages_and_not_the_chain():
     swarm = swarm_of()
     archived = Archived(swarm)
@@ -205,6 +207,7 @@ def test_a_remote_verifier_names_the_commit_with_a_changed_byte():
     play(swarm, main)
 
 
+@pytest.mark.slow
 def test_a_delegated_anchor_beats_a_heavier_fork_and_stays_out_of_records():
     swarm = swarm_of(5)
     archived = Archived(swarm, anchor_every=5.0)

@@ -1,0 +1,84 @@
+"""``atoll verify`` on the state folder of a released node."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from atoll.__main__ import run
+from atoll.protocol.base.disk import FolderDisk
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.storage.commit_log import CommitLog, write_entry
+from atoll.protocol.wire.messages import Commit
+
+FIXTURE = Path(__file__).parents[3] / "fixtures" / "v1" / "state"
+FILES = sorted(str(path.relative_to(FIXTURE)) for path in FIXTURE.glob("store/*/0*"))
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return shutil.copytree(FIXTURE, tmp_path / "state")
+
+
+def verify(capsys, folder, *options):
+    code = run(["verify", str(folder), "--json", *options])
+    return code, json.loads(capsys.readouterr().out)
+
+
+def contents(folder):
+    return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
+
+
+def test_a_released_folder_verifies_from_the_initial_weights(folder, capsys):
+    code, report = verify(capsys, folder, "--complete")
+    assert (code, report["signed"], report["replayed"], report["checkpoints"]) == (0, [[1, 4]], [[1, 4]], [4])
+    assert report["digest"] == json.loads(next(folder.glob("store/checkpoints/*.json")).read_text())["digest"]
+    assert [one["tokens"] for one in report["contributors"]] == [10512, 9792]
+    assert run(["verify", str(folder)]) == 0
+    assert "10,512   51.8%" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FILES)
+def test_a_changed_byte_is_reported_with_its_commit_and_nothing_is_repaired(folder, capsys, name):
+    path, stem = folder / name, Path(name).stem.split("-")
+    data = path.read_bytes()
+    for at in (0, 17, len(data) // 8, len(data) // 2, len(data) - 1):
+        path.write_bytes(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
+        before = contents(folder)
+        code, report = verify(capsys, folder)
+        assert (code, {(p["height"], p["commit"]) for p in report["problems"]}) == (9, {(int(stem[0]), stem[1])}), at
+        assert contents(folder) == before
+
+
+def test_a_forged_vote_is_found_although_the_file_hash_fits(folder, capsys):
+    disk = FolderDisk(folder / "store")
+    log = CommitLog(disk, Manifest.load(folder / "manifest.toml").run_id, print)
+    second, third = (log.commit(entry.id) for entry in log.entries()[1:3])
+    write_entry(disk, Commit(third.body, second.votes), log.chunks(log.entries()[2].id))
+    disk.close()
+    code, report = verify(capsys, folder, "--no-replay")
+    assert (code, [p["height"] for p in report["problems"]], report["signed"]) == (9, [3], [[1, 2], [4, 4]])
+
+
+@pytest.mark.parametrize(("height", "replayed"), [(1, []), (3, [[1, 2]]), (4, [[1, 3]])])
+def test_a_missing_commit_makes_the_history_incomplete(folder, capsys, height, replayed):
+    next(folder.glob(f"store/log/{height:012d}*")).unlink()
+    code, report = verify(capsys, folder)
+    assert (code, report["missing"], report["replayed"]) == (0, [[height, height]], replayed)
+    assert verify(capsys, folder, "--complete")[0] == 10
+
+
+def test_a_damaged_head_file_is_reported(folder, capsys):
+    (folder / "store" / "head").write_bytes(b"x")
+    code, report = verify(capsys, folder)
+    assert (code, report["signed"]) == (9, [[1, 4]])
+
+
+@pytest.mark.parametrize("name", ["nothing", "store", "manifest.toml"])
+def test_other_paths_are_refused(folder, capsys, name):
+    assert run(["verify", str(folder / name)]) == 6
+    assert "give a run address, or the state folder" in capsys.readouterr().err
