@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
@@ -237,7 +238,9 @@ class Archive:
             plan = await self._fetcher.plan(peers, GENESIS, {}) if peers else None
             if plan is not None and plan.checkpoint is not None:
                 await self._fetcher.download(plan.checkpoint, self.store)
-                async for commit, chunks in self._fetcher.replay(plan, self.store.chunk):
+                # The commits before the checkpoint belong in the history, and the nodes will soon prune them.
+                whole = replace(plan, steps=[*plan.leapt, *plan.steps])
+                async for commit, chunks in self._fetcher.replay(whole, self.store.chunk):
                     await self._transport.offload(self.store.append, commit, chunks)
                 return
         with contextlib.suppress(TransportError, *REFUSED):

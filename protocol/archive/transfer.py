@@ -188,7 +188,7 @@ class RemoteHistory:
     async def commits(self, key: Key, count: int) -> list[Stored]:
         if self.is_archive:
             data = await self._ask(GetCommits(key.height, key.short, count), Data)
-            page: Any = decode(data.data, _Page, self.peer) if data is not None else []  # type: ignore[arg-type]
+            page: Any = decode(data.data, _Page, self.peer) if data is not None else []
             return [Stored(Key(*place), encoded, is_signed) for place, encoded, is_signed in page]
         if (commit_id := self._ids.get(key)) is None:
             return []

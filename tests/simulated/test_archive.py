@@ -98,6 +98,20 @@ def test_newcomers_continue_from_an_archive_that_has_just_restarted(steps, is_in
     play(swarm, main)
 
 
+def test_an_archive_that_starts_at_a_checkpoint_keeps_the_commits_before_it():
+    swarm = swarm_of()
+    withhold_initial_state(swarm)
+
+    async def main():
+        await step(swarm, 7)
+        archived = Archived(swarm)
+        await until(swarm, lambda: bool(archived.events) and archived.archive.peer.is_loaded)
+        assert (await archived.verify()).is_complete
+        assert archived.history_disk.names("log")[0].startswith("log/000000000001-")
+
+    play(swarm, main)
+
+
 def test_the_head_is_published_while_the_state_is_still_loading():
     swarm = swarm_of(round={"quorum": 1})
     archived = Archived(swarm)
