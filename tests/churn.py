@@ -44,6 +44,7 @@ from atoll.protocol.sim.loop import current_process
 from .commands import add_faults, run_command
 from .simulated import sizes
 from .simulated.accounts import SAMPLE_EVERY, Accounts
+from .simulated.archive import Archived, with_owner
 from .simulated.faults import KINDS, NAMED, Chaos
 from .simulated.sizes import Sizes
 from .simulated.swarm import Swarm, manifest
@@ -161,6 +162,8 @@ def draw(args: argparse.Namespace, seed: int) -> dict[str, Any]:
         settings["stale"] = args.stale
     if settings["every"] is None:
         settings["every"] = 20 * length / settings["peers"]
+    if args.archive:
+        settings["archive"] = True
     if settings["keep"] is None:
         settings["keep"] = length / 4
     if settings["back"] is None:
@@ -254,6 +257,8 @@ def build(run: Manifest, settings: dict[str, Any], seed: int, links: Sizes | Non
         log=False, keep_every=settings["keep"], donors=links.donors if links is not None else None,
         window=links.window if links is not None else None,
     )  # fmt: skip
+    if settings.get("archive") and not run.owner:
+        swarm.manifest = with_owner(run)
     rng = random.Random(f"speeds {seed}")
     for index in range(settings["peers"]):
         name = f"p{index}"
@@ -322,6 +327,7 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
     if links is not None:
         # As many as may be gone at once fetch the state at once, of the same donors.
         quiet += links.rounds * inner * (1 + links.share) * max(peers // 2, 1)
+    archived = Archived.under_churn(swarm, seed, seconds, length) if args.archive else None
     used = 0
     pending = 0
     dead = 0.0
@@ -343,6 +349,9 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
         if chaos is not None:
             chaos.stop()
         swarm.violations += await calm(accounts, seconds, inner, quiet)
+        if archived is not None:
+            swarm.violations += await archived.judge()
+            swarm.violations += await archived.exodus(quiet)
         swarm.violations += await swarm.shut_down(20 * settings["silence"])
 
     try:
@@ -491,6 +500,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="seconds between two savings of uncommitted inner steps, 0 for never [default: a quarter of a round's]",
     )  # fmt: skip
     parser.add_argument("--quorum", type=at_least(1))
+    parser.add_argument(
+        "--archive", action="store_true",
+        help="add an archive that anchors and crashes; at the end every node loses its disk, and continues from it",
+    )  # fmt: skip
     parser.add_argument("--max-group", type=at_least(1), default=64)
     parser.add_argument("--silence", type=above_zero, help="T, seconds")
     parser.add_argument("--latency", type=at_least(0, float), help="seconds one way")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import typer
 
-from .anchor import anchor
+from .anchor import anchor, delegate
 from .compare import compare
 from .data import data_app
 from .export import export
@@ -19,6 +19,7 @@ from .node import node
 from .observe import observe
 from .status import status
 from .swarm import swarm
+from .verify import verify
 
 
 def register(app: typer.Typer) -> None:
@@ -31,6 +32,8 @@ def register(app: typer.Typer) -> None:
     app.command(rich_help_panel="Try it")(generate)
     app.command(rich_help_panel="Organise a run")(observe)
     app.command(rich_help_panel="Organise a run")(anchor)
+    app.command("anchor delegate", rich_help_panel="Organise a run")(delegate)
+    app.command(rich_help_panel="Organise a run")(verify)
     app.command(rich_help_panel="Organise a run")(export)
     app.add_typer(data_app, name="data", rich_help_panel="Organise a run")
     app.add_typer(manifest_app, name="manifest", rich_help_panel="Organise a run")

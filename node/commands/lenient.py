@@ -25,6 +25,11 @@ class LenientGroup(TyperGroup):
         super().__init__(**settings)
         _make_lenient(self)
 
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Resolve names of two words, such as ``anchor delegate``, whose first word is a command of its own."""
+        name = " ".join(args[:2])
+        return super().resolve_command(ctx, [name, *args[2:]] if name in self.commands else args)
+
 
 def _make_lenient(command: Any) -> None:
     hints = get_type_hints(inspect.unwrap(command.callback)) if command.callback is not None else {}

@@ -260,6 +260,8 @@ class RunClient:
 
     async def _with_rules(self, snapshot: Snapshot, timeout: float) -> Snapshot:
         """Add what needs the manifest or a commit log: the anchor, the quorum and the single-peer commits."""
+        from atoll.protocol.sync.anchor_gossip import newest_anchor
+
         try:
             manifest = await self.manifest(timeout, snapshot.records)
         except NetworkError as error:
@@ -270,6 +272,9 @@ class RunClient:
         self._lone = self._lone or LoneCommits(self._transport, manifest, self._signer)
         best = snapshot.best
         anchor, sealed = self._newest(snapshot.records, PeerId(manifest.owner))
+        # Records cannot carry an anchor that the owner's delegate signed, so the archives are asked for it.
+        archives = [PeerId(r.peer) for r in snapshot.records if r.state == "serving" and r.head.height][:ASKED]
+        anchor = await newest_anchor(self._transport, self._signer, manifest, archives, anchor)
         return replace(
             snapshot, anchor=anchor, sealed=sealed, quorum=manifest.round.quorum,
             capacity=manifest.round.max_group * manifest.outer.period,

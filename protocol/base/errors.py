@@ -28,8 +28,8 @@
     ├── SimulationError             1   a simulation cannot continue (tests and tools only)
     └── RoundVoid                   -   a round ended without a commit (never reaches the user)
 
-Exit codes are stable. Besides those above, 0 means success, 1 a bug in atoll and 130 Ctrl-C. A message should say what
-was expected, what was found and what to do.
+Exit codes are stable. Besides those above, 0 means success, 1 a bug in atoll and 130 Ctrl-C, and ``atoll verify``
+also uses 9 and 10. A message should say what was expected, what was found and what to do.
 
 The right-hand column gives each error's :class:`Fault`. Errors without an entry are local and blame no peer.
 """

@@ -33,6 +33,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.store import Store
 from atoll.protocol.sync.anchor_gossip import Guide
 from atoll.protocol.sync.fetcher import Fetcher
+from atoll.protocol.sync.initial_state import InitialOffer
 from atoll.protocol.sync.server import Donor
 from atoll.protocol.wire.control_messages import (
     Ballot,
@@ -205,6 +206,7 @@ class Peer:
         self._engagement = engagement = Engagement(core, succession)
         self._incoming = incoming = Incoming(core, heads, engagement)
         self._restoring = restoring = Restoring(core, heads, theta0)
+        self.donor.initial = InitialOffer(transport, restoring.fresh, store.reaches_start)
         self._ends = ends = Ends(core)
         handing = HandingOver(core, training)
         self._saving = saving = Saving(core, handing, in_use=self.donor.in_use)

@@ -47,7 +47,8 @@ app = typer.Typer(
     rich_markup_mode="rich",
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
     epilog="Exit codes: 0 done, 1 defect, 2 usage, 3 manifest or config, 4 address or network, 5 data, "
-    "6 checkpoint or state folder, 7 resources, 8 version, 130 Ctrl-C.",
+    "6 checkpoint or state folder, 7 resources, 8 version, 9 verification failed, 10 history incomplete, "
+    "130 Ctrl-C.",
 )
 
 

@@ -139,7 +139,7 @@ class Accounts:
 
     def works(self, name: str, seconds: float) -> None:
         """A peer begins a piece of work beside its event loop that takes so long."""
-        if self.swarm.life(name).peer.state == "joining":
+        if name in self.swarm.lives and self.swarm.life(name).peer.state == "joining":
             now = self.swarm.network.loop.time()
             self.replays.setdefault(name, []).append((now, now + seconds))
 

@@ -23,6 +23,7 @@ ORDER = {
         "sync",
         "averaging",
         "engine",
+        "archive",
         "watch",
     ],
     "node": [

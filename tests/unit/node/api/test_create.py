@@ -61,6 +61,15 @@ def test_the_initial_weights_export_as_the_state_dict(create, tmp_path, codec):
     assert found.initial()[found.places[1]].tolist() == [0.0] * 32 + [1.0] * 32
 
 
+@pytest.mark.parametrize("codec", ["int8", "sparse"])
+def test_an_archive_assembles_the_initial_weights_from_the_files(create, tmp_path, codec):
+    from atoll.bootstrap.archive import pinned_initial
+
+    manifest = create(Net(), codec=codec)
+    assert pinned_initial(manifest, tmp_path / "run.files").tobytes() == spec(manifest).initial().tobytes()
+    assert pinned_initial(manifest, tmp_path / "elsewhere") is None
+
+
 def test_the_commands_read_the_manifest(create, tmp_path, capsys, monkeypatch):
     from atoll.node.commands import manifest as commands
 
