@@ -87,8 +87,16 @@ def test_unequal_machines_add_up_and_the_slowest_link_sets_the_round(plan, tmp_p
 
 
 def test_a_model_is_planned_from_its_configuration_alone(plan, tmp_path):
-    config = {"hidden_size": 4096, "num_hidden_layers": 32, "intermediate_size": 14336, "num_attention_heads": 32,
-              "num_key_value_heads": 8, "vocab_size": 128256, "rms_norm_eps": 1e-5, "tie_word_embeddings": False}  # fmt: skip
+    config = {
+        "hidden_size": 4096,
+        "num_hidden_layers": 32,
+        "intermediate_size": 14336,
+        "num_attention_heads": 32,
+        "num_key_value_heads": 8,
+        "vocab_size": 128256,
+        "rms_norm_eps": 1e-5,
+        "tie_word_embeddings": False,
+    }
     (tmp_path / "config.json").write_text(json.dumps(config))
     found = plan("--model . --tokens 1B --gpu h100 --gpus 8 --up 1Gbit")
     assert found["parameters"] == pytest.approx(8.03e9, rel=0.01)
