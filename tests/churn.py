@@ -53,6 +53,8 @@ LEAST_PARAMS = 1 << 14
 """Of a model whose averaging is to take its time."""
 STEP_TOKENS = 40
 """Of the simulated islands."""
+POISONED = -10.0
+"""With ``--robust``, the value towards which the last peer trains its weights. The others train towards 1."""
 CALM = 6
 """Rounds without faults at the end, within which all must be together again and have contributed."""
 MANY = 20
@@ -157,6 +159,8 @@ def draw(args: argparse.Namespace, seed: int) -> dict[str, Any]:
         settings["every"] *= round_seconds(settings) / length  # as many faults in a round
         settings["computing"] *= random.Random(f"computing {seed}").choice([0.0, 0.1, 1.0])
     settings["quorum"] = min(settings["quorum"], settings["peers"], args.max_group)
+    if args.robust:
+        settings["robust"] = True
     if args.stale and not (args.stale == "shorten" and several_in_flight(settings)):
         settings["stale"] = args.stale
     if settings["every"] is None:
@@ -244,6 +248,8 @@ def manifest_of(settings: dict[str, Any], max_group: int, seed: int, parameters:
     # As organisers are told to: with a whole Nesterov step for each of several groups the parameters diverge.
     groups = math.ceil(peers / max_group)
     outer = {"optimizer": "delayed-nesterov", "period": groups} if groups > 1 else {}
+    if settings.get("robust"):
+        rules["robust"], outer = True, {"group_scaling": True}
     return manifest(parameters=parameters, round=rules, outer=outer, state=state, codec=codec, budget={"rounds": 10**6})
 
 
@@ -253,6 +259,7 @@ def build(run: Manifest, settings: dict[str, Any], seed: int, links: Sizes | Non
         run, seed=seed, latency=settings["latency"], jitter=settings["jitter"], bandwidth=settings["bandwidth"],
         log=False, keep_every=settings["keep"], donors=links.donors if links is not None else None,
         window=links.window if links is not None else None,
+        targets={f"p{settings['peers'] - 1}": POISONED} if settings.get("robust") else {},
     )  # fmt: skip
     rng = random.Random(f"speeds {seed}")
     for index in range(settings["peers"]):
@@ -506,6 +513,9 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )  # fmt: skip
     parser.add_argument("--stale", choices=["keep", "shorten", "drop"],
                         help="what becomes of what has missed rounds, whatever --vary draws")  # fmt: skip
+    parser.add_argument(
+        "--robust", action="store_true", help="use robust merging and group scaling, and let one peer send bad updates"
+    )
     parser.add_argument("--params", type=at_least(1), default=PARAMETERS, help="parameters of the model")
     parser.add_argument(
         "--averaging", type=span, metavar="N|A..B",

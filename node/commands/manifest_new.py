@@ -29,7 +29,7 @@ from .model_options import (
 )
 
 if TYPE_CHECKING:
-    pass
+    from atoll.protocol.rules.manifest import Manifest
 
 
 class Optimizer(StrEnum):
@@ -73,6 +73,25 @@ def _interval(every: str | float | None, *, is_tokens: bool) -> float | None:
             return value
     expected = "a number of tokens, such as 500k" if is_tokens else "a number of seconds, or of tokens with --by tokens"
     raise typer.BadParameter(f"{str(every)[:40]!r} is not {expected}", param_hint="'--every'")
+
+
+def _features(protocol: int | None, robust: bool | None, group_scaling: bool | None) -> tuple[bool | None, bool]:
+    """Return whether to use robust merging (None leaves it to the other settings) and group scaling."""
+    from atoll.protocol.base.errors import UsageError
+    from atoll.protocol.rules.versions import MERGING_PROTOCOL, NEWEST_PROTOCOL
+
+    if protocol is not None and protocol > NEWEST_PROTOCOL:
+        raise UsageError(f"--protocol {protocol}: this atoll speaks versions 1 to {NEWEST_PROTOCOL}")
+    if protocol is None or protocol >= MERGING_PROTOCOL:
+        return robust, group_scaling is not False
+    if robust or group_scaling:
+        option = "--robust" if robust else "--group-scaling"
+        raise UsageError(f"{option} needs protocol {MERGING_PROTOCOL}; leave out {option} or --protocol {protocol}")
+    return False, False
+
+
+def _with_merging(manifest: Manifest, robust: bool | None, group_scaling: bool) -> Manifest:
+    return manifest.replace(round={"robust": robust is not False}, outer={"group_scaling": group_scaling})
 
 
 def new(
@@ -131,7 +150,7 @@ def new(
     quorum: Annotated[int | None, typer.Option(help="Peers needed to start a round.", show_default="2")] = None,
     max_group: Annotated[
         int | None,
-        typer.Option(help="Maximum peers in a round, up to 256. Allow for all that may join.", show_default="16"),
+        typer.Option(help="Maximum peers in a round, up to 256. More nodes than this take turns.", show_default="16"),
     ] = None,
     average: Annotated[
         Average | None, typer.Option(help="How contributions are averaged.", show_default="mean")
@@ -172,6 +191,30 @@ def new(
     ] = None,
     val_data: ValDataOption = None,
     text_field: TextFieldOption = None,
+    robust: Annotated[
+        bool | None,
+        typer.Option(
+            "--robust/--no-robust",
+            help="Limit each peer's influence on the average. \\[default: on]",
+            show_default=False,
+        ),
+    ] = None,
+    group_scaling: Annotated[
+        bool | None,
+        typer.Option(
+            "--group-scaling/--no-group-scaling",
+            help="Shorten the outer steps when more than --max-group nodes train. \\[default: on]",
+            show_default=False,
+        ),
+    ] = None,
+    protocol: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="Use no feature beyond this protocol version, so that older nodes can join. Every release speaks 1.",
+        ),
+    ] = None,
 ) -> int:
     """Write a draft manifest with a comment on every field.
 
@@ -188,6 +231,7 @@ def new(
     from atoll.node.data.apart import check_apart, outside
     from atoll.node.data.pinning import absolute, as_list, sharded_table, survey_of
     from atoll.node.models.data_config import DataConfig
+    from atoll.node.organiser.manifest_defaults import protocol_needed
     from atoll.node.organiser.manifest_draft import Tables, draft, new_manifest
     from atoll.node.organiser.manifest_edit import write_manifest
     from atoll.node.organiser.model_choice import ModelChoice
@@ -200,6 +244,7 @@ def new(
         raise UsageError("--peers only divides a token budget into rounds; give --tokens too, or leave it out")
     if os.path.lexists(output) and not force:
         raise UsageError(f"{output} exists; name another file with -o, or overwrite it with --force")
+    wanted = _features(protocol, robust, group_scaling)
     interval = _interval(every, is_tokens=by is By.tokens)
     paths = source_names(as_list(data)) or ["stdlib"]
     is_named = paths in (["stdlib"], ["private"])
@@ -236,6 +281,12 @@ def new(
             rounds=rounds,
             digest=False,  # The draft leaves the digest to signing.
         )
+    if protocol is not None and manifest.protocol > protocol:
+        raise UsageError(
+            f"this run needs protocol {manifest.protocol}, but --protocol {protocol} was given; version 1 has only the "
+            "built-in byte-level models and small text folders, so choose those or leave out --protocol"
+        )
+    manifest = _with_merging(manifest, *wanted)
     if manifest.data["source"] == "text" and "|" not in absolute(paths)[0]:
         surveys = [survey_of(DataConfig.from_table(sharded_table(absolute(paths))), None)]
     write_manifest(output, draft(manifest))
@@ -249,8 +300,8 @@ def new(
         warn([f"--peers has no effect above --max-group, which is {manifest.round.max_group}; raise --max-group too"])
     for survey in surveys[-1:]:
         typer.echo(summary(survey))
-    if manifest.protocol > 1:
-        describe_model(manifest, Tables.of(manifest.model_dump()))
+    if protocol_needed(tables := Tables.of(manifest.model_dump())) > 1:
+        describe_model(manifest, tables)
     key = outside(next(iter(folders), None), Path("owner.key"))
     typer.echo(f"next: atoll manifest sign {shell_word(output)} --key {shell_word(key)}")
     return 0

@@ -105,6 +105,9 @@ class Job:
                 del manifest[section][name]
         if not manifest["state"]["buffers"]:
             del manifest["state"]["buffers"]
+        for section, name in (("round", "robust"), ("outer", "group_scaling")):
+            if not manifest[section][name]:
+                del manifest[section][name]
         manifest["codec"]["version"] = codec_version or manifest["codec"]["version"]
         if manifest["codec"]["version"] == 1:
             del manifest["codec"]["version"]

@@ -9,9 +9,10 @@ from typing import Any, cast
 
 from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.averaging.replica import Replica
-from atoll.protocol.rules.averaged_chunk import hash_chunk
+from atoll.protocol.rules.averaged_chunk import clipping_of, hash_chunk, unpack
 from atoll.protocol.rules.commits import bitmap
-from atoll.protocol.wire.messages import NO_DIGEST, Body, ChunkEntry, Limit, Member, Part, Seal
+from atoll.protocol.rules.group_share import groups_of
+from atoll.protocol.wire.messages import NO_DIGEST, Body, ChunkEntry, Limit, Member, Part, Seal, extended
 from atoll.protocol.wire.transport import Transport
 
 from .scheduler import Entry
@@ -37,11 +38,15 @@ class _LocalReducer(Reducer):
         await self.run(None)
 
 
-def roster(replica: Replica, entries: Sequence[Entry]) -> list[Member]:
-    """Return one member per entry, with the tokens and steps that a real peer would state."""
+def roster(replica: Replica, entries: Sequence[Entry], numbers: Sequence[int] = ()) -> list[Member]:
+    """Return one member per entry, with the tokens and steps that a real peer would state.
+
+    The members are named by their peers' ``numbers``, or else by their places in the roster.
+    """
     merging, stale = replica.manifest.merging, replica.manifest.stale
     stated = [merging.stated(*stale.stated(entry.tokens, entry.steps, entry.age)) for entry in entries]
-    return [Member(str(n), bytes(16), tokens, steps, 0, 0.0, 0.0, True) for n, (tokens, steps) in enumerate(stated)]
+    named = zip(numbers or range(len(stated)), stated, strict=True)
+    return [Member(str(n), bytes(16), tokens, steps, 0, 0.0, 0.0, True) for n, (tokens, steps) in named]
 
 
 def average(
@@ -88,8 +93,13 @@ def commit_body(replica: Replica, fragment: int, step: int, members: list[Member
     limit = Limit(0.0, replica.rank) if replica.rank else 0.0
     seal = Seal(NO_DIGEST, head.round + 1, fragment, head, members[0].peer, bytes(16), members, [], False, limit)
     everyone = bitmap(range(len(members)), len(members))
-    return Body(
+    body = Body(
         run=NO_DIGEST, round=seal.round, fragment=fragment, height=head.height + 1,
         outer_step=(step - 1) * replica.layout.fragments + fragment + 1, parent=head.id, state=NO_DIGEST, seal=seal,
         chunks=[ChunkEntry(hash_chunk(chunk), everyone) for chunk in chunks], leases=[], cursor=0, tokens=0, weight=0,
     )  # fmt: skip
+    merging, clipped = replica.manifest.merging.of(fragment), b""
+    if merging.robust:
+        averages = [unpack(chunk, merging.pieces(index), True) for index, chunk in enumerate(chunks)]
+        clipped = clipping_of(averages, len(members), replica.layout.fragment(fragment))
+    return extended(body, clipped, groups_of(seal, replica.position.groups, replica.manifest))

@@ -253,7 +253,7 @@ class Simulation(Scheduler[_Peer]):
         return sent, received
 
     def _on_commit(self, fragment: int, flight: Round, arrived: list[int]) -> None:
-        members = roster(self.replica, [flight.entered[number] for number in arrived])
+        members = roster(self.replica, [flight.entered[number] for number in arrived], arrived)
         residuals: dict[int, Floats] = {}
         if self.lowrank is None:
             chunks = average(self.replica, fragment, members, [flight.entered[number].payloads for number in arrived])
@@ -316,7 +316,7 @@ class Simulation(Scheduler[_Peer]):
             The mean as averaged float32 chunks, and each contributor's new residual by peer number.
         """
         assert self.lowrank is not None
-        weights = [self.manifest.merging.weight(member) for member in members]
+        weights = self.manifest.merging.roster_weights(members)
         whole = [np.concatenate(self.peers[number].contribution(0)) for number in arrived]
         mean = np.empty_like(self.params)
         sent = received = at = 0
@@ -345,8 +345,9 @@ class Simulation(Scheduler[_Peer]):
             sent, received = sent + up, received + down
         self._account(flight.due - self.tau, len(flight.entered), sent, received)
         everyone = bitmap(range(len(members)), len(members))
+        clipped = bytes(len(members)) if self.manifest.round.robust else None  # This experiment only caps weights.
         chunks = [
-            pack(index, everyone, sum(weights), self.replica.averages.encode(mean[span]))
+            pack(index, everyone, sum(weights), self.replica.averages.encode(mean[span]), None, clipped)
             for index, span in enumerate(self.fragments[0])
         ]
         return chunks, dict(zip(arrived, whole, strict=True))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
 
 import numpy as np
 
@@ -15,12 +14,14 @@ from atoll.protocol.base.errors import Fault, NonFinite, PeerMisbehaved, PeerSlo
 from atoll.protocol.codecs import MAX_MAGNITUDE, Codec, averages_codec
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
-from atoll.protocol.diloco.radial import NORM_BYTES, Directions
+from atoll.protocol.diloco.radial import NORM_BYTES
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack
 from atoll.protocol.rules.commits import bitmap
 from atoll.protocol.wire.messages import Member, Part, encode
 from atoll.protocol.wire.transport import Stream, Transport
 
+from .aggregators import WINDOW as WINDOW
+from .aggregators import aggregator
 from .all_reduce import (
     ALIVE,
     AVERAGE,
@@ -38,9 +39,6 @@ from .all_reduce import (
     unpack_header,
 )
 from .contribution import Contribution, Witness
-
-WINDOW = 8
-"""The number of chunks that a reducer works on at once. It reads no further ahead, which bounds its memory."""
 
 
 class Reducer:
@@ -84,8 +82,7 @@ class Reducer:
         self._me = me
         self._merging = merging
         """The merge rule of the partition's fragment."""
-        tensors = merging.part
-        self._directions = Directions(tensors, codec) if tensors is not None else None
+        self._aggregator = aggregator(merging, codec, layout, members)
         self.part = part
         self._silence = silence
         self._cutoff = cutoff
@@ -106,9 +103,6 @@ class Reducer:
         together get half the spare time before the cut-off, which is twice the partition's ideal transfer time."""
         self._low = part.first
         self._end = part.first + part.count
-        self._sums: dict[int, np.ndarray[Any, np.dtype[np.float32]]] = {}
-        self._spare: list[np.ndarray[Any, np.dtype[np.float32]]] = []
-        """Buffers of finished sums, kept for reuse because allocating one takes as long as an addition."""
         self._encoded = bytearray()
         """The buffer into which each average is encoded."""
         self._inside: dict[int, list[int]] = {}
@@ -153,7 +147,7 @@ class Reducer:
     async def _add(
         self, member: int, index: int, payload: BytesLike, noted: Callable[[], object] | None = None
     ) -> None:
-        """Add one contribution to its chunk's sum, completely and only once.
+        """Add one contribution to its chunk, completely and only once.
 
         The addition runs in its own task and finishes even if the member's stream breaks, because a worker thread
         cannot be interrupted and the bookkeeping must match what it did. ``noted`` is called for every contribution
@@ -177,18 +171,11 @@ class Reducer:
                 if noted is not None:
                     noted()
                 return  # An earlier stream already delivered this chunk.
-            into = self._sums.get(index)
-            if into is None:
-                into = self._sums[index] = self._fresh(self._layout.size(index))
-            weight = float(self._merging.weight(self._members[member]))
 
             def add() -> None:
                 if noted is not None:
                     noted()
-                if self._directions is not None:
-                    self._directions.add(member, index, payload, weight, into)
-                else:
-                    self._codec.accumulate(payload, weight, into)
+                self._aggregator.add(member, index, payload)
 
             await self._transport.offload(add)
             self._inside.setdefault(index, []).append(member)
@@ -196,14 +183,6 @@ class Reducer:
                 self._next[member] = index + 1
                 self._delivered[member] = self._transport.now()
         self._arrived.pulse()
-
-    def _fresh(self, size: int) -> np.ndarray[Any, np.dtype[np.float32]]:
-        for i, spare in enumerate(self._spare):
-            if spare.size == size:
-                del self._spare[i]
-                spare.fill(0)
-                return spare
-        return np.zeros(size, np.float32)
 
     def close(self) -> None:
         """Close all streams and free the averages, because the round is over. Calling it again has no effect."""
@@ -224,8 +203,7 @@ class Reducer:
         try:
             await self._reduce(own)
         finally:
-            self._sums.clear()
-            self._spare.clear()
+            self._aggregator.clear()
             self._encoded = bytearray()
 
     async def _reduce(self, own: Contribution | None) -> None:
@@ -286,20 +264,12 @@ class Reducer:
     async def _finish(self, index: int) -> None:
         async with self._locks.setdefault(index, asyncio.Lock()):
             inside = sorted(self._inside.get(index, []))
-            weight = self._merging.total(self._members, inside)
-            total = self._sums.pop(index, None)
-            contributors = bitmap(inside, len(self._members))
-            norms = self._directions.norms(index, inside) if self._directions is not None else None
-            if weight and total is not None:
-                average, digest = await self._transport.offload(
-                    self._average, index, contributors, weight, total, norms
-                )
-                self._spare.append(total)
+            if inside:
+                average, digest = await self._transport.offload(self._average, index, inside)
                 if self._witness is not None:
                     await self._transport.offload(self._witness.averaged, index, list(self._inside[index]), digest)
             else:
-                average = pack(index, contributors, weight, b"", norms)
-                digest = hash_chunk(average)
+                average, digest = self._average(index, inside)
             self._inside.pop(index, None)
             self._low = index + 1
         self._locks.pop(index, None)
@@ -307,18 +277,20 @@ class Reducer:
         self._sink(index, average, digest)
         self._averaged.pulse()
 
-    def _average(
-        self, index: int, contributors: bytes, weight: int, total: np.ndarray[Any, np.dtype[np.float32]],
-        norms: bytes | None,
-    ) -> tuple[bytes, bytes]:  # fmt: skip
-        total /= np.float32(weight)
-        try:
-            payload = self._averages_codec.encode(total, self._encoded)
-        except NonFinite:
-            # Every contribution was within the codec's range, but rounding can push their mean just outside it.
-            np.clip(total, -MAX_MAGNITUDE, MAX_MAGNITUDE, out=total)
-            payload = self._averages_codec.encode(total, self._encoded)
-        average = pack(index, contributors, weight, payload, norms)
+    def _average(self, index: int, inside: list[int]) -> tuple[bytes, bytes]:
+        """Merge and encode a chunk, and return it with its hash. CPU-heavy unless ``inside`` is empty."""
+        merged = self._aggregator.finish(index, inside)
+        payload: BytesLike = b""
+        if (values := merged.values) is not None:
+            try:
+                payload = self._averages_codec.encode(values, self._encoded)
+            except NonFinite:
+                # Every contribution was within the codec's range, but rounding can push their mean just outside it.
+                np.clip(values, -MAX_MAGNITUDE, MAX_MAGNITUDE, out=values)
+                payload = self._averages_codec.encode(values, self._encoded)
+            self._aggregator.recycle(values)
+        contributors, weight = bitmap(inside, len(self._members)), self._merging.total(self._members, inside)
+        average = pack(index, contributors, weight, payload, merged.norms, merged.clipped)
         return average, hash_chunk(average)
 
     # --- serving one member's stream
@@ -394,7 +366,7 @@ class Reducer:
             if index != self._next[member] or index >= self._end:
                 raise PeerMisbehaved(f"chunk {index} where {self._next[member]} was due", stream.peer)
             count += 1
-            while index >= self._low + WINDOW and member not in self._out:
+            while index >= self._low + self._aggregator.window and member not in self._out:
                 await self._averaged.wait(self._silence)
                 self._check_open()
                 self._check_present(member, stream)

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid, TransportError
-from atoll.protocol.rules.averaged_chunk import check_all, unpack
+from atoll.protocol.rules.averaged_chunk import check_all, clipping_of, unpack
 from atoll.protocol.rules.commits import check_body, check_child, majority, make_body, new_votes
 from atoll.protocol.wire.control_messages import Ballot, Committed
 from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Seal, Vote, hash_of, vote_bytes
@@ -120,15 +120,18 @@ class Voting(RoundState):
             proposal = max(seen, key=lambda p: (len(p.votes), hash_of(p.body)))
         else:
             entries: list[ChunkEntry] = []
-            for digest in self.chunks:
+            averages, robust = [], self._merging.robust
+            for index, digest in enumerate(self.chunks):
                 assert digest is not None
-                pieces = self._merging.pieces(len(entries))
-                entries.append(ChunkEntry(digest, unpack(self.held[digest], pieces).contributors))
+                averages.append(unpack(self.held[digest], self._merging.pieces(index), robust))
+                entries.append(ChunkEntry(digest, averages[-1].contributors))
+            part = around.layout.fragment(self.seal.fragment)
+            clipped = clipping_of(averages, len(self.peers), part) if robust else b""
             state = await around.replica.digest(around.transport)
             if around.replica.position != position:
                 return  # Another commit was applied meanwhile. The next proposal builds on it.
             body = make_body(
-                self.seal, self.roster_id, position, state, entries, around.manifest, around.layout
+                self.seal, self.roster_id, position, state, entries, around.manifest, around.layout, clipped
             )  # fmt: skip
             self.learn(Ballot(self.roster_id, body, []))
             proposal = self.proposals[hash_of(body)]

@@ -1,4 +1,4 @@
-"""The manifest's rules for averaging: the weight of each contribution, and whether merging is radial.
+"""The manifest's rules for averaging: the weight of each contribution, and whether merging is radial or robust.
 
 A roster lists each member's tokens and inner steps, on which totals, leases and fork choice are based. The averaging
 weights are derived from the same numbers, so every peer that has the roster knows them and no message carries them.
@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, Protocol
 
 from .radial import Part, Radial
+from .robust import cap_weights
 
 Weights = Literal["tokens", "tokens2/steps", "equal"]
 
@@ -37,6 +38,7 @@ class Merging:
             member cannot dominate the average by reporting too few steps.
         radial: The tensors that are merged radially, or None to use the weighted mean for all.
         fragment: The fragment that chunk indices refer to.
+        robust: Whether weights are capped by the roster's median and contributions are clipped (:mod:`.robust`).
     """
 
     weights: Weights
@@ -44,6 +46,7 @@ class Merging:
     inner_steps: int
     radial: Radial | None = None
     fragment: int = 0
+    robust: bool = False
 
     def of(self, fragment: int) -> Merging:
         """Return the same rules for the chunks of ``fragment``."""
@@ -73,7 +76,7 @@ class Merging:
         return self.cap, -(-steps * self.cap // tokens)
 
     def weight(self, member: Stated) -> int:
-        """Return a member's averaging weight: at least 1 if it contributes any tokens, otherwise 0."""
+        """Return a member's weight before the roster's cap: at least 1 if it contributes any tokens, otherwise 0."""
         tokens = member.weight
         if not tokens:
             return 0
@@ -84,6 +87,12 @@ class Merging:
         least = -(-tokens * self.inner_steps // self.cap)
         return max(tokens * tokens // max(member.steps, least), 1)
 
+    def roster_weights(self, members: Sequence[Stated]) -> list[int]:
+        """Return the averaging weight of each member of a roster."""
+        weights = [self.weight(member) for member in members]
+        return cap_weights(weights) if self.robust else weights
+
     def total(self, members: Sequence[Stated], inside: Sequence[int]) -> int:
         """Return the total weight of the members whose indices are in ``inside``."""
-        return sum(self.weight(members[i]) for i in inside)
+        weights = self.roster_weights(members)
+        return sum(weights[i] for i in inside)

@@ -216,16 +216,21 @@ class Directions:
         Raises:
             PeerMisbehaved: The data is invalid or contradicts its norms. ``into`` is unchanged.
         """
-        pieces = self._part.pieces(index)
-        norms, payload = split(data, len(pieces))
-        values = np.empty(into.size, np.float32)
-        self._codec.decode(payload, values.size, values)
-        for piece, norm in zip(pieces, norms, strict=True):
-            self._measure(member, piece, float(norm), values[piece.place])
-        normalise(values, pieces, norms)
+        norms, values = self.check(member, index, data, into.size)
+        normalise(values, self._part.pieces(index), norms)
         values *= np.float32(weight)
         into += values
         self._norms.setdefault(index, {})[member] = norms
+
+    def check(self, member: int, index: int, data: BytesLike, size: int) -> tuple[Floats, Floats]:
+        """Validate a contribution to a chunk of ``size`` values as :meth:`add` does. Return its norms and values."""
+        pieces = self._part.pieces(index)
+        norms, payload = split(data, len(pieces))
+        values = np.empty(size, np.float32)
+        self._codec.decode(payload, size, values)
+        for piece, norm in zip(pieces, norms, strict=True):
+            self._measure(member, piece, float(norm), values[piece.place])
+        return norms, values
 
     def _measure(self, member: int, piece: Piece, norm: float, values: Floats) -> None:
         key, stated = (member, piece.tensor), norm * norm

@@ -6,6 +6,9 @@ contributions are sparse). A chunk without contributors has no bit set, weight 0
 
 With radial merging (:mod:`atoll.protocol.diloco.radial`) the version is 2, and norms are stored between the bitmap and
 the payload as little-endian float32: for each tensor piece, one norm per contributor in roster order.
+
+With robust merging (:mod:`atoll.protocol.diloco.robust`) the version is higher by 2, and one byte per contributor
+follows the bitmap directly. It states how much of that contribution was clipped away, in 255ths.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ from atoll.protocol.wire.messages import Body, Member
 from .commits import members_in
 
 VERSION, WITH_NORMS = 1, 2
+WITH_CLIPPING = 2
+"""What robust merging adds to the version."""
 _HEADER = struct.Struct(">BBIQ")
 
 
@@ -41,22 +46,27 @@ class Averaged:
     payload: memoryview
     norms: NDArray[np.float32]
     """The norms, with shape (tensor pieces, contributors). Empty if the chunk has none."""
+    clipped: bytes | None = None
+    """For each contributor, how much was clipped away, in 255ths. None unless merging is robust."""
 
 
 def pack(
-    index: int, contributors: bytes, weight: int, payload: bytes | bytearray | memoryview, norms: bytes | None = None
-) -> bytes:
-    """Serialise an averaged chunk. Pass ``norms`` only if the run uses radial merging."""
-    version = VERSION if norms is None else WITH_NORMS
-    return b"".join((_HEADER.pack(version, len(contributors), index, weight), contributors, norms or b"", payload))
+    index: int, contributors: bytes, weight: int, payload: bytes | bytearray | memoryview, norms: bytes | None = None,
+    clipped: bytes | None = None,
+) -> bytes:  # fmt: skip
+    """Serialise an averaged chunk. ``norms`` is only for radial merging, and ``clipped`` only for robust merging."""
+    version = (VERSION if norms is None else WITH_NORMS) + (0 if clipped is None else WITH_CLIPPING)
+    header = _HEADER.pack(version, len(contributors), index, weight)
+    return b"".join((header, contributors, clipped or b"", norms or b"", payload))
 
 
-def unpack(data: bytes, pieces: int | None = None) -> Averaged:
+def unpack(data: bytes, pieces: int | None = None, robust: bool = False) -> Averaged:
     """Parse an averaged chunk.
 
     Args:
         data: The serialised chunk.
         pieces: Number of tensor pieces that have norms in this chunk, or None if the run uses no norms.
+        robust: Whether the run uses robust merging.
 
     Raises:
         PeerMisbehaved: The chunk is too short, has the wrong version or contains an invalid norm.
@@ -66,21 +76,24 @@ def unpack(data: bytes, pieces: int | None = None) -> Averaged:
     version, length, index, weight = _HEADER.unpack_from(data)
     start = _HEADER.size + length
     contributors = data[_HEADER.size : start]
-    count = (pieces or 0) * int.from_bytes(contributors, "little").bit_count()
+    inside, clipped = int.from_bytes(contributors, "little").bit_count(), None
+    if robust:
+        clipped, start = data[start : start + inside], start + inside
+    count = (pieces or 0) * inside
     end = start + NORM_BYTES * count
-    if version != (VERSION if pieces is None else WITH_NORMS) or len(data) < end:
+    if version != (VERSION if pieces is None else WITH_NORMS) + WITH_CLIPPING * robust or len(data) < end:
         raise PeerMisbehaved(f"an averaged chunk of version {version} and {len(data)} bytes")
     norms = np.empty((pieces or 0, 0), np.float32)
     if count:
         norms = read(memoryview(data)[start:end]).reshape(len(norms), -1)
-    return Averaged(index, contributors, weight, memoryview(data)[end:], norms)
+    return Averaged(index, contributors, weight, memoryview(data)[end:], norms, clipped)
 
 
 def size_limit(codec: Codec, elements: int, members: int, merging: Merging) -> int:
     """Return the maximum size in bytes of an averaged chunk with ``elements`` values."""
     norms = NORM_BYTES * members * merging.most_norms
     payload = averages_codec(codec.name).average_size(elements, members)
-    return _HEADER.size + (members + 7) // 8 + norms + payload
+    return _HEADER.size + (members + 7) // 8 + members * merging.robust + norms + payload
 
 
 def hash_chunk(data: bytes) -> bytes:
@@ -107,7 +120,24 @@ def check_all(
         if averaged.contributors != entry.contributors:
             raise PeerMisbehaved(f"chunk {index} has other contributors than its commit says")
         found.append(averaged)
+    if merging.robust and body.clipped != clipping_of(found, len(body.seal.members), layout.fragment(body.fragment)):
+        raise PeerMisbehaved("a commit whose record of clipping does not follow from its chunks")
     return found
+
+
+def clipping_of(averages: Sequence[Averaged], members: int, part: ChunkLayout) -> bytes:
+    """Return a commit's record of clipping, with one byte for each roster member.
+
+    The byte is the mean of the member's bytes in the chunks that include it, weighted by the chunks' elements in the
+    fragment ``part`` and rounded down. It is 0 for a member that is in no chunk.
+    """
+    sums, elements = [0] * members, [0] * members
+    for averaged in averages:
+        size = part.size(averaged.index)
+        for member, clipped in zip(members_in(averaged.contributors, members), averaged.clipped or b"", strict=False):
+            sums[member] += size * clipped
+            elements[member] += size
+    return bytes(total // max(count, 1) for total, count in zip(sums, elements, strict=True))
 
 
 def outsized_in(body: Body, averages: Sequence[Averaged]) -> dict[int, float]:
@@ -145,7 +175,7 @@ def check(
     Raises:
         PeerMisbehaved: The chunk is invalid.
     """
-    chunk = unpack(data, merging.pieces(index))
+    chunk = unpack(data, merging.pieces(index), merging.robust)
     if chunk.index != index:
         raise PeerMisbehaved(f"averaged chunk {chunk.index} where chunk {index} was expected")
     inside = members_in(chunk.contributors, len(members))

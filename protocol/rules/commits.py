@@ -15,11 +15,14 @@ from atoll.protocol.wire.messages import (
     Body,
     ChunkEntry,
     Commit,
+    ExtendedBody,
+    Group,
     Head,
     Lease,
     Seal,
     Span,
     Vote,
+    extended,
     hash_of,
     head_of,
     vote_bytes,
@@ -27,6 +30,7 @@ from atoll.protocol.wire.messages import (
 from atoll.protocol.wire.transport import PeerId
 
 from .deadline import deadline_seconds
+from .group_share import groups_after, groups_before, groups_of
 from .manifest import Manifest
 from .round_slots import place_of, reach
 
@@ -39,6 +43,8 @@ class Position(msgspec.Struct, array_like=True, frozen=True):
     tokens: int
     rank: int = 0
     """The low-rank codec's rank in the round that made this commit. 0 means the manifest's rank, or unknown."""
+    groups: tuple[Group, ...] = ()
+    """The recent groups, in a run with group scaling (:mod:`.group_share`)."""
 
 
 START = Position(GENESIS, 0, 0)
@@ -47,7 +53,7 @@ START = Position(GENESIS, 0, 0)
 
 def position_of(body: Body, commit_id: bytes) -> Position:
     """Return the chain's position after the given commit."""
-    return Position(head_of(body, commit_id), body.cursor, body.tokens, body.seal.rank)
+    return Position(head_of(body, commit_id), body.cursor, body.tokens, body.seal.rank, groups_after(body))
 
 
 def rank_before(seal: Seal, manifest: Manifest) -> int:
@@ -129,13 +135,16 @@ def _elements(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> 
 
 def make_body(
     seal: Seal, roster_id: bytes, parent: Position, state: bytes, chunks: list[ChunkEntry], manifest: Manifest,
-    layout: ChunkLayout,
+    layout: ChunkLayout, clipped: bytes = b"",
 ) -> Body:  # fmt: skip
-    """Build the commit body for a roster, its parent and its averaged chunks. Every proposer gets the same body."""
+    """Build the commit body for a roster, its parent and its averaged chunks. Every proposer gets the same body.
+
+    With robust merging, ``clipped`` must be the result of :func:`.averaged_chunk.clipping_of`.
+    """
     leases, cursor = grant_leases(seal, parent.cursor, manifest.round.max_lease)
     tokens = averaged_tokens(seal, chunks, layout)
     height = parent.head.height + 1
-    return Body(
+    body = Body(
         run=seal.run,
         round=seal.round if manifest.round.in_flight == 1 else height,
         fragment=seal.fragment,
@@ -151,6 +160,7 @@ def make_body(
         # Single-peer commits add no chain weight, so that one peer can never outweigh a swarm.
         weight=parent.head.weight + (tokens if len(seal.members) > 1 else 0),
     )
+    return extended(body, clipped, groups_of(seal, parent.groups, manifest))
 
 
 def check_seal(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
@@ -212,6 +222,7 @@ def check_body(body: Body, manifest: Manifest, layout: ChunkLayout) -> None:
     for entry in body.chunks:
         if any(weights[i] == 0 for i in members_in(entry.contributors, len(weights))):
             raise PeerMisbehaved("a contributor of weight 0", seal.coordinator)
+    _check_merge_record(body, manifest)
     tokens = averaged_tokens(seal, body.chunks, layout)
     parent = parent_of(body, manifest, layout)
     expected = (parent.height + 1, parent.outer_step + bool(body.chunks), parent.weight + tokens * (len(weights) > 1))
@@ -219,6 +230,17 @@ def check_body(body: Body, manifest: Manifest, layout: ChunkLayout) -> None:
         raise PeerMisbehaved(
             "a body whose height, outer step or weight does not follow from its base", seal.coordinator
         )
+
+
+def _check_merge_record(body: Body, manifest: Manifest) -> None:
+    seal = body.seal
+    before = groups_before(body) if manifest.outer.group_scaling else ()
+    if (
+        len(body.clipped) != len(seal.members) * manifest.round.robust
+        or body.groups != groups_of(seal, before, manifest)
+        or isinstance(body, ExtendedBody) != bool(body.clipped or body.groups)
+    ):
+        raise PeerMisbehaved("a body whose merge record does not fit its roster or the manifest", seal.coordinator)
 
 
 def _descends(parent: Head, seal: Seal, layout: ChunkLayout) -> bool:
@@ -262,6 +284,8 @@ def check_child(body: Body, parent: Position, manifest: Manifest, layout: ChunkL
         raise PeerMisbehaved(
             f"rank {body.seal.rank} after {parent.rank}, and no estimate between", body.seal.coordinator
         )
+    if groups_before(body) != parent.groups:
+        raise PeerMisbehaved("a body that lists other recent groups than its parent", body.seal.coordinator)
     leases, cursor = grant_leases(body.seal, parent.cursor, manifest.round.max_lease)
     tokens = parent.tokens + averaged_tokens(body.seal, body.chunks, layout)
     if (body.leases, body.cursor, body.tokens) != (leases, cursor, tokens):

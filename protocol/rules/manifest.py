@@ -143,6 +143,8 @@ OPTIONAL: Mapping[tuple[str, str], Any] = MappingProxyType(
         ("round", "eager"): 0.5,
         ("round", "max_age"): 0,
         ("round", "least_steps"): 0,
+        ("round", "robust"): False,
+        ("outer", "group_scaling"): False,
         ("codec", "version"): 1,
         ("codec", "rank"): 0,
         ("codec", "window"): 0,
@@ -255,7 +257,7 @@ class Manifest(Section):
         """The rule that merges contributions into an average."""
         rules, state = self.round, self.state
         radial = Radial(self.layout, state.layers, state.embeddings) if rules.average == "radial" else None
-        return Merging(rules.weights, rules.weight_cap, rules.inner_steps, radial)
+        return Merging(rules.weights, rules.weight_cap, rules.inner_steps, radial, robust=rules.robust)
 
     @property
     def stale(self) -> Stale:

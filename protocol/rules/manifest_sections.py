@@ -160,8 +160,9 @@ class RoundSection(Section):
     )  # fmt: skip
     quorum: int = Field(ge=1, le=MAX_MEMBERS, description="number of peers that must be ready before a round starts")
     max_group: int = Field(
-        ge=1, le=MAX_MEMBERS, description="maximum peers in a round; with more nodes than this the model may diverge"
-    )
+        ge=1, le=MAX_MEMBERS,
+        description="maximum peers in a round; more nodes take turns, which needs outer.group_scaling",
+    )  # fmt: skip
     silence: float = Field(
         ge=0.1, le=120, description="failure timeout: seconds of silence after which a peer counts as failed"
     )
@@ -189,6 +190,10 @@ class RoundSection(Section):
         default="tokens",
         description='weight of a contribution in the average: "tokens", "tokens2/steps" (tokens squared / inner steps, '
         'arXiv 2604.21428) or "equal"',
+    )
+    robust: bool = Field(
+        default=False,
+        description="limit each peer's influence: cap weights at twice the median, and clip outlying contributions",
     )
     # The sum of tokens along the chain must fit in 63 bits.
     weight_cap: Count = Field(le=2**40, description="maximum tokens that one contribution counts for")
@@ -372,6 +377,11 @@ class OuterSection(Section):
     lr: float = Field(gt=0, le=10, description="outer learning rate")
     momentum: float = Field(ge=0, lt=1, description='outer momentum; 0 with "sgd"')
     period: int = Field(ge=1, le=1024, description='outer steps per momentum update of "delayed-nesterov"; 1 otherwise')
+    group_scaling: bool = Field(
+        default=False,
+        description="scale each outer step by its group's share of the swarm's tokens, so that more than "
+        "round.max_group nodes can train",
+    )
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:

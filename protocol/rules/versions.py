@@ -9,6 +9,8 @@ PROTOCOL = 1
 """The protocol version of a manifest that uses no newer feature, so that every release of atoll can join its run."""
 FILES_PROTOCOL = 2
 """The version that introduced pinned model files, sharded data and a user's own module."""
+MERGING_PROTOCOL = 3
+"""The version that introduced robust merging and group scaling."""
 NEWEST_PROTOCOL = 3
 """The highest protocol version that this package speaks. An older node exits with a version error when it meets it."""
 
@@ -33,7 +35,11 @@ class Feature(NamedTuple):
         return name if self.value is None else f'{name} = "{self.value}"'
 
 
-FEATURES: tuple[Feature, ...] = (Feature(FILES_PROTOCOL, "state", "buffers"),)
+FEATURES: tuple[Feature, ...] = (
+    Feature(FILES_PROTOCOL, "state", "buffers"),
+    Feature(MERGING_PROTOCOL, "round", "robust"),
+    Feature(MERGING_PROTOCOL, "outer", "group_scaling"),
+)
 
 
 def lowest_version(tables: Mapping[str, Any]) -> int:

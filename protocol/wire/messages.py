@@ -7,7 +7,7 @@ ids and signatures cover exactly those bytes (:func:`encode`). The array of a co
 
 from __future__ import annotations
 
-from typing import Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import msgspec
 from blake3 import blake3
@@ -27,6 +27,10 @@ MAX_ROUND_GAP = 4096
 """The most rounds that may be aborted on one base. Peers learn round numbers from each other, so a bound is needed."""
 MAX_MEMBERS = 256
 MAX_CHUNKS = 1 << 20
+MAX_GROUPS = 1024
+"""The most groups that a chain remembers."""
+TAG_BYTES = 4
+"""The length of the hash by which a :class:`Group` names a peer."""
 
 NO_DIGEST = bytes(32)
 """The id of the genesis head, which is also the parent of a run's first commit."""
@@ -156,6 +160,65 @@ class Body(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     weight: Natural
     """The chain weight, as in :class:`Head`."""
 
+    @property
+    def clipped(self) -> bytes:
+        """For each roster member, how much robust merging clipped away, in 255ths. Empty without robust merging."""
+        return self.merged.clipped if isinstance(self, ExtendedBody) and self.merged is not None else b""
+
+    @property
+    def groups(self) -> tuple[Group, ...]:
+        """The groups that the parent remembers, then this commit's own if it has chunks. Empty without group
+        scaling."""
+        return self.merged.groups if isinstance(self, ExtendedBody) and self.merged is not None else ()
+
+
+class Group(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The contributors of one outer step, as the chain remembers them (:mod:`atoll.protocol.rules.group_share`)."""
+
+    fragment: Natural
+    tokens: Natural
+    tags: Annotated[bytes, msgspec.Meta(max_length=TAG_BYTES * MAX_MEMBERS)]
+    """The concatenated tags of the contributors that have not been in a later group of this fragment."""
+
+
+class MergeRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The values of :attr:`Body.clipped` and :attr:`Body.groups`."""
+
+    clipped: Annotated[bytes, msgspec.Meta(max_length=MAX_MEMBERS)]
+    groups: Annotated[tuple[Group, ...], msgspec.Meta(max_length=MAX_GROUPS + 1)]
+
+
+class ExtendedBody(Body, frozen=True):
+    """A body with one more element, which only runs with robust merging or group scaling have."""
+
+    merged: MergeRecord | None = None
+
+
+# A struct always encodes all its fields. A message therefore decodes either form of a body as an ExtendedBody, and
+# calls shorten_body so that a body without the last element is encoded without it again.
+if TYPE_CHECKING:
+    AnyBody = Body
+else:
+    AnyBody = ExtendedBody
+
+
+def shorten_body(message: Any) -> None:
+    """Replace the ``body`` of a frozen message with a plain :class:`Body` if it has no merge record."""
+    msgspec.structs.force_setattr(message, "body", _shortened(message.body))
+
+
+def _shortened(value: Any) -> Any:
+    if isinstance(value, ExtendedBody) and value.merged is None:
+        return Body(*msgspec.structs.astuple(value)[:-1])
+    return value
+
+
+def extended(body: Body, clipped: bytes, groups: tuple[Group, ...]) -> Body:
+    """Return a plain body with a merge record added, or unchanged if the record would be empty."""
+    if not clipped and not groups:
+        return body
+    return ExtendedBody(**msgspec.structs.asdict(body), merged=MergeRecord(clipped, groups))
+
 
 class Vote(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """A member's signature of a commit id (see :func:`vote_bytes`)."""
@@ -167,8 +230,11 @@ class Vote(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
 class Commit(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """A body together with the votes of more than half of its roster."""
 
-    body: Body
+    body: AnyBody
     votes: Annotated[list[Vote], msgspec.Meta(max_length=MAX_MEMBERS)]
+
+    def __post_init__(self) -> None:
+        shorten_body(self)
 
 
 def encode(value: Any) -> bytes:
@@ -187,9 +253,9 @@ def decode(data: bytes, kind: type[T], peer: str | None = None) -> T:
     """Decode and validate ``data`` as ``kind``. Malformed data raises :class:`PeerMisbehaved`, blaming ``peer``."""
     decoder = _DECODERS.get(kind)
     if decoder is None:
-        decoder = _DECODERS[kind] = msgspec.msgpack.Decoder(kind)
+        decoder = _DECODERS[kind] = msgspec.msgpack.Decoder(ExtendedBody if kind is Body else kind)
     try:
-        value: T = decoder.decode(data)
+        value: T = _shortened(decoder.decode(data))
         return value
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         raise PeerMisbehaved(

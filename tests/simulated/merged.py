@@ -3,7 +3,10 @@ of the documents and none of the protocol's code."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from fractions import Fraction
 from itertools import accumulate, chain
+from statistics import median
 
 import numpy as np
 
@@ -24,7 +27,61 @@ def weights(body: Body, manifest: Manifest) -> list[int]:
             found.append(t)
         else:
             found.append(max(int(t * t // max(s, -(-t * rules.inner_steps // rules.weight_cap))), 1))
-    return found
+    return capped(found) if rules.robust else found
+
+
+def capped(values: list[int]) -> list[int]:
+    return [min(value, int(2 * median(filter(None, values)))) if value else 0 for value in values]
+
+
+def norm_factors(norms: np.ndarray, lengths: np.ndarray) -> np.ndarray:
+    """The factors by which norm clipping shortens contributions with these norms."""
+    limits = 1.5 * np.median(norms / lengths) * lengths
+    return np.array(
+        [limit / n if n > limit and len(norms) > 2 else 1.0 for n, limit in zip(norms, limits, strict=True)]
+    )
+
+
+def centered(x: np.ndarray, weight: Sequence[int], lengths: np.ndarray) -> np.ndarray:
+    """The rows of ``x`` after centered clipping, computed on the vectors themselves."""
+    if len(x) < 3:
+        return x
+    y = x / lengths[:, None]
+    norms = np.linalg.norm(y, axis=1)
+    centre = np.average(y * norm_factors(norms * lengths, lengths)[:, None], axis=0, weights=weight)
+    radius = max(np.median(np.linalg.norm(y - centre, axis=1)), 0.01 * np.median(norms))
+
+    def pulled() -> np.ndarray:
+        return np.array([centre + d * (radius / n if (n := np.linalg.norm(d)) > radius else 1) for d in y - centre])
+
+    for _ in range(10):
+        centre = np.average(pulled(), axis=0, weights=weight)
+    return pulled() * lengths[:, None]
+
+
+def share(chain_so_far: Sequence[Body], manifest: Manifest) -> Fraction:
+    """The last commit's share of the swarm's tokens, computed from the rosters of the whole chain alone."""
+    body, most = chain_so_far[-1], manifest.round.max_group
+    if not manifest.outer.group_scaling or not body.chunks:
+        return Fraction(1)
+
+    def counted(of: Body) -> dict[str, int]:
+        stated = {member.peer: member.weight for member in of.seal.members if member.weight}
+        second = sorted(stated.values())[-2:][0]
+        values = [min(value, second) for value in stated.values()]
+        return dict(zip(stated, capped(values) if manifest.round.robust else values, strict=True))
+
+    *before, own = [counted(each) for each in chain_so_far if each.chunks and each.fragment == body.fragment][-65:]
+    last = {peer: place for place, group in enumerate(before) for peer in group}
+    estimates = []
+    for peer, tokens in own.items():
+        waited = [*before[last[peer] + 1 if peer in last else min(last.values(), default=0) :], own]
+        is_crowded = len(set().union(*waited)) > most and (peer in last or len(body.seal.members) == most)
+        total = sum(sum(group.values()) for group in (waited if is_crowded else [own]))
+        estimates.append((Fraction(sum(own.values()), total), tokens))
+    half = Fraction(sum(own.values()), 2)
+    middle = min(value for value, _ in estimates if sum(t for other, t in estimates if other <= value) > half)
+    return max(middle, Fraction(1, 128))
 
 
 def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list[tuple[np.ndarray, np.ndarray]]:
@@ -55,6 +112,19 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
         whole = sum(weight[i] for i in inside)
         sums, largest = np.zeros(span.stop - span.start), 0.0
         values = {i: np.asarray(x[i])[span].astype(np.float64) for i in inside}
+        robust = manifest.round.robust and bool(inside)
+        steps = np.array([min(max(body.seal.members[i].steps, 1), manifest.round.inner_steps) for i in inside])
+        lengths = np.clip(steps / np.median(steps), 1 / 4, 4) if robust else steps
+        if robust and not radial and manifest.codec.name != "sparse":
+            pulled = centered(np.array(list(values.values())), [weight[i] for i in inside], lengths)
+            values = dict(zip(inside, pulled, strict=True))
+        elif robust:
+            rest = np.ones(len(sums), bool)
+            for tensor in set(range(len(sizes))) - plain:
+                rest[max(starts[tensor] - span.start, 0) : max(starts[tensor + 1] - span.start, 0)] = False
+            factors = norm_factors(np.array([np.linalg.norm(values[i][rest]) for i in inside]), lengths)
+            for i, factor in zip(inside, factors, strict=True):
+                values[i][rest] *= factor
         for tensor, size in enumerate(sizes):
             a, b = max(starts[tensor], span.start), min(starts[tensor] + size, span.stop)
             if a >= b or tensor in plain or not inside:
@@ -62,6 +132,9 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
             norms = {i: norm(i, tensor) for i in inside}
             for i in inside:
                 values[i][a - span.start : b - span.start] /= norms[i] or np.inf
+            if robust:
+                stated = np.array(list(norms.values()))
+                norms = dict(zip(inside, stated * norm_factors(stated, lengths), strict=True))
             others = {i: max((norms[j] for j in inside if j != i), default=0.0) for i in inside}
             bound = {i: min(norms[i], 100 * others[i]) if others[i] else norms[i] for i in inside}
             radii[index, tensor] = sum(weight[i] * bound[i] for i in inside) / whole
@@ -69,6 +142,8 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
         for i in inside:
             sums += weight[i] * values[i]
             largest += weight[i] * float(np.abs(values[i]).max())
+        if robust and not radial:
+            largest *= 256  # The reducer's distances come from float32 inner products, in which digits cancel.
         mean = sums / whole if inside else sums
         directions.append(mean)
         bounds.append(np.full(len(mean), float(np.abs(mean).max()) + (largest / whole if inside else 0.0)))

@@ -36,6 +36,7 @@ from .bound import round_seconds
 from .island import SimulatedIsland
 from .ledger import Ledger
 from .merged import expected
+from .merged import share as expected_share
 from .struck import StruckNetwork
 
 if TYPE_CHECKING:
@@ -196,6 +197,8 @@ class Swarm:
     """What each peer gives at most to those who fetch the state; None: as a node does."""
     window: int | None = None
     """Bytes under way on a stream; None: as the network has it."""
+    targets: Mapping[str, float] = field(default_factory=dict)
+    """By peer name, the value towards which it trains all weights; 1 for the others."""
 
     def __post_init__(self) -> None:
         self.network = self.make_network()
@@ -267,6 +270,7 @@ class Swarm:
         return SimulatedIsland(
             self.layout.parameters, step_time=self.steps.get(name, 0.1), overlap=self.manifest.round.overlap > 0,
             several=self.manifest.round.in_flight > 1,
+            target=np.full(self.layout.parameters, self.targets.get(name, 1.0), np.float32),
         )  # fmt: skip
 
     def residual_of(self, life: Life) -> np.ndarray | None:
@@ -551,6 +555,10 @@ class Swarm:
             self.violations.append(f"round {body.round}: one roster, two commits")
         if body.chunks:
             self._check_mean(name, stored, roster)
+        if self.manifest.outer.group_scaling:
+            wanted = float(expected_share([commit.body for commit in self.chain(commit_id)], self.manifest))
+            if fields["group_share"] != wanted:
+                self.violations.append(f"round {body.round}: a group share of {fields['group_share']}, not {wanted}")
 
     def _check_mean(self, name: str, commit: Commit, roster: bytes) -> None:
         """The averages that were applied are the weighted means of what exactly the contributors brought, and their

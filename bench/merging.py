@@ -1,0 +1,160 @@
+"""Measures how robust merging and group scaling learn, with a model of about 80,000 parameters.
+
+The peers are those of ``atoll compare``, so the reducer and the outer step are the protocol's own. A poisoning peer
+trains like the others and sends a multiple of its pseudo-gradient. All runs of a case train on the same tokens::
+
+    python -m bench.merging poisoned honest speeds crowded --seeds 2
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+import numpy as np
+import torch
+
+from atoll.node.compare.jobs import job
+from atoll.node.compare.rows import Row
+from atoll.node.compare.scenario import Scenario
+from atoll.node.compare.simulate import Simulation
+from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.protocol.diloco.robust import FULL
+from atoll.protocol.rules.group_share import group_share
+
+MODEL = {"width": 48, "layers": 2, "heads": 2, "kv_heads": 2, "ffn": 128, "context": 64}
+INNER_STEPS, BATCH, CHUNK = 20, 4, 8192
+
+
+@dataclass(frozen=True)
+class Run:
+    """One row of a case. Its loss is compared with that of the case's first row."""
+
+    name: str
+    peers: int = 8
+    rounds: int = 8
+    """The length of the run, in rounds of ``INNER_STEPS`` steps per peer."""
+    robust: bool = False
+    scaling: bool = False
+    max_group: int = 16
+    poisoners: int = 0
+    factor: float = -10.0
+    overstated: int = 1
+    """The factor by which poisoning peers overstate their tokens and steps."""
+    speeds: tuple[float, ...] = ()
+    options: dict[str, Any] = field(default_factory=dict)
+
+
+def pair(run: Run) -> list[Run]:
+    return [replace(run, name=f"{run.name}, mean"), replace(run, name=f"{run.name}, robust", robust=True)]
+
+
+def variant(name: str, **options: Any) -> list[Run]:
+    run = Run(name, options=options)
+    return [*pair(run), replace(run, name=f"{name}, two send −10 times, robust", robust=True, poisoners=2)]
+
+
+CASES = {
+    "poisoned": [*pair(Run("honest")), *pair(Run("two send −10 times", poisoners=2))],
+    "reversed": [Run("honest, mean"), *pair(Run("two send −1 times", poisoners=2, factor=-1.0))],
+    "speeds": pair(Run("four slow, four fast", speeds=(1, 1, 1, 1, 4, 4, 4, 4))),
+    "few-fast": pair(Run("six slow, two fast", speeds=(1, 1, 1, 1, 1, 1, 4, 4))),
+    "few-slow": pair(Run("two slow, six fast", speeds=(1, 1, 4, 4, 4, 4, 4, 4))),
+    "crowded": [
+        Run("one group of 16", peers=16),
+        Run("groups of 4", peers=16, max_group=4),
+        Run("groups of 4, scaled", peers=16, max_group=4, scaling=True),
+        Run("groups of 4, scaled, robust", peers=16, max_group=4, scaling=True, robust=True),
+    ],
+    "sparse": variant("sparse", codec="sparse"),
+    "lowrank": variant("lowrank", codec="lowrank"),
+    "radial": variant("radial", average="radial"),
+}
+
+
+class Poisoned(Simulation):
+    """A simulation in which the first peers scale their pseudo-gradients. It records each commit's body."""
+
+    settings: Run
+
+    def begin(self) -> None:
+        super().begin()
+        self.bodies = []
+        apply = self.replica.apply
+
+        def recording(body, *arguments, **options):
+            self.bodies.append(body)
+            return apply(body, *arguments, **options)
+
+        self.replica.apply = recording
+
+    def _encode(self, peer, fragment, share):
+        if any(peer is other for other in self.peers[: self.settings.poisoners]):
+            peer.theta[:] = self.params + np.float32(self.settings.factor) * (peer.theta - self.params)
+        return super()._encode(peer, fragment, share)
+
+    def _on_commit(self, fragment, flight, arrived):
+        times, entered = self.settings.overstated, dict(flight.entered)
+        for number in entered.keys() & range(self.settings.poisoners):
+            entry = entered[number]
+            entered[number] = replace(entry, steps=times * entry.steps, tokens=times * entry.tokens)
+        super()._on_commit(fragment, replace(flight, entered=entered), arrived)
+
+    def _point(self, now):
+        pass  # Only the final loss is reported.
+
+
+def train(run: Run, seed: int) -> tuple[float, list]:
+    """Return the held-out loss of one run, and the bodies of its commits."""
+    manifest = new_manifest(
+        model=MODEL, inner_steps=INNER_STEPS, batch=BATCH, max_group=run.max_group, state={"chunk": CHUNK},
+        round={"robust": run.robust}, outer={"group_scaling": run.scaling}, **run.options,
+    )  # fmt: skip
+    scenario = Scenario(peers=run.peers, speeds=run.speeds)
+    tokens = run.peers * run.rounds * INNER_STEPS * BATCH * MODEL["context"]
+    planned = job(Row(run.name, manifest, scenario), seed, tokens)
+    simulation = Poisoned(planned.manifest, scenario, seed, lambda done, total: None)
+    simulation.settings = run
+    loss = simulation.run()["loss"]
+    return loss, [(body, group_share(body, planned.manifest)) for body in simulation.bodies]
+
+
+def describe(run: Run, commits: list) -> str:
+    """Summarise the clipping of honest and of poisoning peers, and the groups' shares."""
+    notes = []
+    for name, is_poisoner in (("honest", False), ("poisoners", True)):
+        clipped = [
+            amount / FULL
+            for body, _ in commits
+            for member, amount in zip(body.seal.members, body.clipped, strict=False)
+            if (int(member.peer) < run.poisoners) == is_poisoner
+        ]
+        if clipped:
+            notes.append(f"{name} clipped by {min(clipped):.0%} to {max(clipped):.0%}")
+    if run.scaling:
+        notes.append(f"median share {float(np.median([share for _, share in commits])):.2f}")
+    return "; ".join(notes)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("cases", nargs="+", choices=list(CASES))
+    parser.add_argument("--seeds", type=int, default=1, help="the number of seeds to average")
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    for case in args.cases:
+        reference = None
+        for run in CASES[case]:
+            losses, commits = zip(*(train(run, seed) for seed in range(args.seeds)), strict=True)
+            loss = float(np.mean(losses))
+            reference = reference or loss
+            notes = describe(run, [commit for found in commits for commit in found])
+            print(f"{run.name:40} {loss:7.4f} {loss / reference - 1:+8.2%}  {notes}", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,217 @@
+"""The ways in which a reducer combines the contributions to a chunk. :func:`aggregator` selects one for a run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from atoll.protocol.base.digest import BytesLike
+from atoll.protocol.codecs import Codec
+from atoll.protocol.diloco import robust
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.diloco.merging import Merging, Stated
+from atoll.protocol.diloco.radial import LEAST, Directions, normalise, split
+
+Floats = NDArray[np.float32]
+Doubles = NDArray[np.float64]
+WINDOW = 8
+"""The most chunks that a reducer works on at once. It reads no further ahead, which bounds its memory."""
+HELD_BYTES = 128 << 20
+"""The encoded contributions that a robust reducer holds at most, unless those to a single chunk are larger."""
+
+
+@dataclass(frozen=True)
+class Merged:
+    """One merged chunk, before it is encoded."""
+
+    values: Floats | None
+    """The average, or None without contributors."""
+    norms: bytes | None = None
+    """The encoded norms, with radial merging."""
+    clipped: bytes | None = None
+    """One byte per contributor, with robust merging (:func:`atoll.protocol.diloco.robust.recorded`)."""
+
+
+class Aggregator(Protocol):
+    """Combines contributions chunk by chunk. Calls for different chunks may run in different threads at once."""
+
+    window: int
+    """The number of unfinished chunks that it may be given."""
+
+    def add(self, member: int, index: int, data: BytesLike) -> None:
+        """Take a member's contribution to a chunk. An invalid one raises :class:`PeerMisbehaved` and is ignored."""
+
+    def finish(self, index: int, inside: Sequence[int]) -> Merged:
+        """Merge and forget a chunk. ``inside`` lists, in roster order, the members whose contributions were taken."""
+
+    def recycle(self, values: Floats) -> None:
+        """Take back the buffer of a merged chunk that is no longer needed."""
+
+    def clear(self) -> None:
+        """Free all buffers."""
+
+
+def aggregator(merging: Merging, codec: Codec, layout: ChunkLayout, members: Sequence[Stated]) -> Aggregator:
+    """Return the aggregator for a roster and a fragment, whose chunks are sent as in ``layout``."""
+    if not merging.robust:
+        return Mean(merging, codec, layout, members)
+    if merging.part is not None:
+        return ClippedRadial(merging, codec, layout, members)
+    # Sparse contributions hardly overlap, so they have no centre to clip around.
+    return (ClippedNorms if codec.name == "sparse" else CenteredClipping)(merging, codec, layout, members)
+
+
+class Mean:
+    """The weighted mean of the contributions, or of their directions. It keeps one running sum per chunk."""
+
+    window = WINDOW
+
+    def __init__(self, merging: Merging, codec: Codec, layout: ChunkLayout, members: Sequence[Stated]) -> None:
+        self._codec = codec
+        self._layout = layout
+        self._weights = merging.roster_weights(members)
+        self._directions = Directions(merging.part, codec) if merging.part is not None else None
+        self._sums: dict[int, Floats] = {}
+        self._spare: dict[int, Floats] = {}
+        """A finished sum's buffer by its size, kept for reuse because allocating one takes as long as an addition."""
+
+    def add(self, member: int, index: int, data: BytesLike) -> None:
+        into = self._sums.get(index)
+        if into is None:
+            size = self._layout.size(index)
+            if (into := self._spare.pop(size, None)) is None:
+                into = np.zeros(size, np.float32)
+            else:
+                into.fill(0)
+            self._sums[index] = into
+        if self._directions is not None:
+            self._directions.add(member, index, data, float(self._weights[member]), into)
+        else:
+            self._codec.accumulate(data, float(self._weights[member]), into)
+
+    def finish(self, index: int, inside: Sequence[int]) -> Merged:
+        total = self._sums.pop(index, None)
+        norms = self._directions.norms(index, inside) if self._directions is not None else None
+        if not inside or total is None:
+            return Merged(None, norms)
+        total /= np.float32(sum(self._weights[member] for member in inside))
+        return Merged(total, norms)
+
+    def recycle(self, values: Floats) -> None:
+        self._spare = {values.size: values}
+
+    def clear(self) -> None:
+        self._sums.clear()
+        self._spare.clear()
+
+
+class ClippedNorms:
+    """The weighted mean after long contributions have been shortened to a multiple of the median norm.
+
+    Like its subclasses, it holds a chunk's encoded contributions until all have arrived, so the result does not depend
+    on their order.
+    """
+
+    _EMPTY = Merged(None, clipped=b"")
+
+    def __init__(self, merging: Merging, codec: Codec, layout: ChunkLayout, members: Sequence[Stated]) -> None:
+        self._codec = codec
+        self._layout = layout
+        self._weights = merging.roster_weights(members)
+        self._steps = [member.steps for member in members]
+        self._inner_steps = merging.inner_steps
+        self._held: dict[int, dict[int, bytes]] = {}
+        largest = max(layout.size(index) for index in range(layout.count))
+        each = codec.encoded_size(largest) * max(sum(weight > 0 for weight in self._weights), 1)
+        self.window = min(max(HELD_BYTES // each, 1), WINDOW)
+
+    def add(self, member: int, index: int, data: BytesLike) -> None:
+        self._validate(member, index, data)
+        self._held.setdefault(index, {})[member] = bytes(data)
+
+    def finish(self, index: int, inside: Sequence[int]) -> Merged:
+        held = self._held.pop(index, {})
+        if not inside:
+            return self._EMPTY
+        weights = np.array([self._weights[member] for member in inside], np.float64)
+        lengths = robust.lengths_of([self._steps[member] for member in inside], self._inner_steps)
+        return self._merge(index, [held[member] for member in inside], weights / weights.sum(), lengths)
+
+    def recycle(self, values: Floats) -> None:
+        pass  # Merging a chunk takes much longer than allocating its buffer.
+
+    def clear(self) -> None:
+        self._held.clear()
+
+    def _validate(self, member: int, index: int, data: BytesLike) -> None:
+        self._codec.validate(data, self._layout.size(index))
+
+    def _merge(self, index: int, payloads: list[bytes], shares: Doubles, lengths: Doubles) -> Merged:
+        size = self._layout.size(index)
+        clipping = self._clip(payloads, size, shares, lengths)
+        total = np.zeros(size, np.float32)
+        for payload, coefficient in zip(payloads, clipping.coefficients, strict=True):
+            self._codec.accumulate(payload, float(coefficient), total)
+        return Merged(total, clipped=robust.recorded(clipping.kept))
+
+    def _clip(self, payloads: list[bytes], size: int, shares: Doubles, lengths: Doubles) -> robust.Clipping:
+        values, norms = np.empty(size, np.float32), np.empty(len(payloads))
+        for number, payload in enumerate(payloads):
+            self._codec.decode(payload, size, values)
+            norms[number] = robust.norm_of(values)
+        return robust.clip_norms(norms, shares, lengths)
+
+
+class CenteredClipping(ClippedNorms):
+    """Centered clipping (:func:`atoll.protocol.diloco.robust.clip_centered`)."""
+
+    def _clip(self, payloads: list[bytes], size: int, shares: Doubles, lengths: Doubles) -> robust.Clipping:
+        gram = robust.gram_matrix(len(payloads), size, lambda i, out: self._codec.decode(payloads[i], size, out))
+        return robust.clip_centered(gram, shares, lengths)
+
+
+class ClippedRadial(ClippedNorms):
+    """Radial merging with clipped norms. Directions have length 1 already, so they stay as they are.
+
+    Each tensor's stated norms are clipped before they go into the averaged chunk. The chunk's remaining values, which
+    belong to embeddings, are clipped by their measured norm.
+    """
+
+    _EMPTY = Merged(None, b"", b"")
+
+    def __init__(self, merging: Merging, codec: Codec, layout: ChunkLayout, members: Sequence[Stated]) -> None:
+        super().__init__(merging, codec, layout, members)
+        assert merging.part is not None
+        self._part = merging.part
+        self._directions = Directions(merging.part, codec)
+
+    def _validate(self, member: int, index: int, data: BytesLike) -> None:
+        self._directions.check(member, index, data, self._layout.size(index))
+
+    def _merge(self, index: int, payloads: list[bytes], shares: Doubles, lengths: Doubles) -> Merged:
+        size, pieces = self._layout.size(index), self._part.pieces(index)
+        stated, encoded = zip(*(split(data, len(pieces)) for data in payloads), strict=True)
+        is_plain = np.ones(size, np.bool_)
+        for piece in pieces:
+            is_plain[piece.place] = False
+        values, measured = np.empty(size, np.float32), np.zeros(len(payloads))
+        for number, payload in enumerate(encoded if is_plain.any() else ()):
+            self._codec.decode(payload, size, values)
+            measured[number] = robust.norm_of(values[is_plain])
+        factors, total = robust.norm_factors(measured, lengths), np.zeros(size, np.float32)
+        for payload, own, factor, share in zip(encoded, stated, factors, shares, strict=True):
+            self._codec.decode(payload, size, values)
+            normalise(values, pieces, own)
+            np.multiply(values, np.float32(factor), out=values, where=is_plain)
+            total += np.float32(share) * values
+        norms, kept = np.stack(stated, axis=1).astype(np.float64), factors * is_plain.mean()
+        for piece, row in zip(pieces, norms, strict=True):
+            factors = robust.norm_factors(row, lengths)
+            row *= factors
+            kept += factors * (piece.place.stop - piece.place.start) / size
+        norms[norms < LEAST] = 0
+        return Merged(total, norms.astype("<f4").tobytes(), robust.recorded(kept))

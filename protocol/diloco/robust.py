@@ -1,0 +1,157 @@
+"""Robust merging: the arithmetic that limits how far one contribution can move an average.
+
+Centered clipping (arXiv 2106.11257) looks for the point a at which Σ wᵢ·clip(xᵢ − a, τ) = 0, where ``clip`` shortens a
+vector to the length τ. That point is a linear combination of the contributions xᵢ, so the iteration runs on their Gram
+matrix and never touches a chunk's values. Only a chunk's reducer computes any of this, and all peers decode its result,
+so the bits may differ between machines. docs/merging.md explains the choices.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+Floats = NDArray[np.float32]
+Doubles = NDArray[np.float64]
+
+FEWEST = 3
+"""The fewest contributions that are clipped. Of two, nobody can tell which one is wrong."""
+WEIGHT_LIMIT = 2
+"""The largest weight, as a multiple of the roster's median."""
+NORM_LIMIT = 1.5
+"""The largest norm that norm clipping keeps, as a multiple of the median norm."""
+LENGTH_LIMIT = 4
+"""The largest difference in speed, as a factor of the median, that clipping allows for."""
+LEAST_RADIUS = 0.01
+"""The smallest τ, as a multiple of the median norm. Distances below it drown in the Gram matrix's rounding errors."""
+ITERATIONS = 10
+TILE = 8
+"""The rows in a tile of the Gram matrix. At most twice as many contributions are decoded at once."""
+FULL = 255
+"""The recorded value of a contribution that was clipped to nothing. 0 means that it was not clipped."""
+
+
+@dataclass(frozen=True)
+class Clipping:
+    """How to merge one chunk. Both arrays have one element per contribution."""
+
+    coefficients: Doubles
+    """The merged chunk is the sum of the contributions times these."""
+    kept: Doubles
+    """The factor, from 0 to 1, by which clipping shortened the contribution's pull on the average."""
+
+
+def cap_weights(weights: Sequence[int]) -> list[int]:
+    """Limit each weight to twice the median of the nonzero weights. The arithmetic is exact."""
+    ordered = sorted(weight for weight in weights if weight)
+    if not ordered:
+        return list(weights)
+    limit = WEIGHT_LIMIT * (ordered[(len(ordered) - 1) // 2] + ordered[len(ordered) // 2]) // 2
+    return [min(weight, limit) for weight in weights]
+
+
+def lengths_of(steps: Sequence[int], inner_steps: int) -> Doubles:
+    """Return how long each contribution may be relative to the others, given the inner steps that it states.
+
+    Steps beyond a full round do not count, so nobody gains by overstating them once half of the members have a full
+    round. The result is relative to the median, and within a factor of :data:`LENGTH_LIMIT` of 1.
+    """
+    counted = np.clip(np.array(steps, np.float64), 1, inner_steps)
+    found: Doubles = np.clip(counted / np.median(counted), 1 / LENGTH_LIMIT, LENGTH_LIMIT)
+    return found
+
+
+def norm_factors(norms: Doubles, lengths: Doubles) -> Doubles:
+    """Return the factors that shorten each norm, per unit of length, to :data:`NORM_LIMIT` times the median."""
+    if len(norms) < FEWEST:
+        return np.ones(len(norms))
+    return _shortened(norms / lengths, NORM_LIMIT * float(np.median(norms / lengths)))
+
+
+def clip_norms(norms: Doubles, shares: Doubles, lengths: Doubles) -> Clipping:
+    """Return the weighted mean of the contributions after :func:`norm_factors` has shortened them."""
+    kept = norm_factors(norms, lengths)
+    return Clipping(kept * shares, kept)
+
+
+def clip_centered(gram: Doubles, shares: Doubles, lengths: Doubles) -> Clipping:
+    """Return the weighted mean of the contributions after each has been pulled to within τ of their centre.
+
+    The centre is found for the contributions divided by their lengths. The iteration starts at the result of
+    :func:`clip_norms`, and τ is the median distance to that point.
+
+    Args:
+        gram: The inner products of the contributions.
+        shares: Their weights, which add up to 1.
+        lengths: The result of :func:`lengths_of`.
+    """
+    start = clip_norms(np.sqrt(np.diag(gram)), shares, lengths)
+    if len(shares) < FEWEST:
+        return start
+    gram = gram / np.outer(lengths, lengths)
+    squares = np.diag(gram)
+
+    def distances(point: Doubles) -> Doubles:
+        products = gram @ point
+        found: Doubles = np.sqrt(np.maximum(squares - 2 * products + point @ products, 0))
+        return found
+
+    centre = start.coefficients
+    radius = max(float(np.median(distances(centre))), LEAST_RADIUS * float(np.median(np.sqrt(squares))))
+    for _ in range(ITERATIONS):
+        kept = _shortened(distances(centre), radius)
+        centre = centre * (shares @ (1 - kept)) + shares * kept
+    kept = _shortened(distances(centre), radius)
+    return Clipping(centre / lengths * ((shares * lengths) @ (1 - kept)) + shares * kept, kept)
+
+
+def gram_matrix(count: int, size: int, decode: Callable[[int, Floats], None]) -> Doubles:
+    """Return the inner products of ``count`` vectors of ``size`` values. ``decode(i, out)`` writes vector i."""
+    gram, scales = np.empty((count, count)), np.empty(count)
+    buffers = np.empty((min(count, 2 * TILE), size), np.float32)
+
+    def load(rows: slice, into: Floats) -> Floats:
+        for number, row in zip(range(rows.start, rows.stop), into, strict=False):
+            decode(number, row)
+            scales[number] = _normalise(row)
+        return into[: rows.stop - rows.start]
+
+    if count <= len(buffers):
+        whole = load(slice(0, count), buffers)
+        gram[:] = whole @ whole.T
+    else:
+        tiles = [slice(first, min(first + TILE, count)) for first in range(0, count, TILE)]
+        for place, rows in enumerate(tiles):
+            left = load(rows, buffers[:TILE])
+            gram[rows, rows] = left @ left.T
+            for columns in tiles[:place]:
+                gram[rows, columns] = left @ load(columns, buffers[TILE:]).T
+                gram[columns, rows] = gram[rows, columns].T
+    return gram * np.outer(scales, scales)
+
+
+def norm_of(values: Floats) -> float:
+    """Return the Euclidean norm of ``values``, which are overwritten."""
+    scale = _normalise(values)
+    return scale * float(np.sqrt(values @ values))
+
+
+def recorded(kept: Doubles) -> bytes:
+    """Encode how much of each contribution was clipped away, from 0 (nothing) to :data:`FULL` (all of it)."""
+    return np.rint(FULL * (1 - kept)).astype(np.uint8).tobytes()
+
+
+def _normalise(values: Floats) -> float:
+    """Divide very large or very small values in place, so that float32 can sum their squares. Return the divisor."""
+    largest = max(float(values.max(initial=0)), -float(values.min(initial=0)))
+    if not largest or 2.0**-30 < largest < 2.0**30:
+        return 1.0
+    values /= np.float32(largest)
+    return largest
+
+
+def _shortened(lengths: Doubles, limit: float) -> Doubles:
+    return np.divide(limit, lengths, out=np.ones(len(lengths)), where=lengths > limit)

@@ -1,0 +1,133 @@
+"""A group's share of the swarm's tokens, which scales its outer step if the manifest has ``outer.group_scaling``.
+
+When more peers train than fit in a roster, groups take turns, and the chain takes several outer steps in the time that
+one large group would take one. The chain remembers its recent groups, so it knows how many tokens were committed since
+a peer last contributed. Each contributor's *estimate* is the share of those tokens that the present group holds. The
+group's share is the weighted median of the estimates. The arithmetic is exact, so all peers agree on it.
+
+A body lists the groups that its parent remembers, followed by its own. The share therefore follows from the body alone,
+and so does the parent's memory, which a peer needs when it starts from a checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from fractions import Fraction
+
+from blake3 import blake3
+
+from atoll.protocol.diloco.robust import cap_weights
+from atoll.protocol.wire.messages import MAX_GROUPS, TAG_BYTES, Body, Group, Seal
+
+from .manifest import Manifest
+
+TURNS = 64
+"""The most groups of one fragment that are remembered, and so about the most turns that a swarm may need."""
+MAX_TAGS = 4096
+"""The most peers that are remembered, counting a peer once for each fragment."""
+
+
+def capacity(manifest: Manifest) -> int:
+    """Return the number of nodes up to which a run's outer steps have the right size."""
+    rules = manifest.round
+    if not _is_scaled(manifest):
+        return rules.max_group * manifest.outer.period
+    turns = min(TURNS, MAX_GROUPS // rules.fragments)
+    return max(min(rules.max_group * turns, MAX_TAGS // rules.fragments), rules.max_group)
+
+
+def tag_of(peer: str) -> bytes:
+    """Return the short hash by which a group names a peer."""
+    return blake3(b"atoll group 1\0" + peer.encode()).digest(TAG_BYTES)
+
+
+def groups_of(seal: Seal, before: tuple[Group, ...], manifest: Manifest) -> tuple[Group, ...]:
+    """Return the groups that a roster's commit lists, given those that its parent remembers."""
+    tags = b"".join(tag_of(member.peer) for member in seal.members if member.weight)
+    if not manifest.outer.group_scaling or not tags:
+        return before
+    return (*before, Group(seal.fragment, sum(_counted(seal, manifest)), tags))
+
+
+def groups_before(body: Body) -> tuple[Group, ...]:
+    """Return the groups that a commit's parent remembers."""
+    return body.groups[:-1] if body.chunks else body.groups
+
+
+def groups_after(body: Body) -> tuple[Group, ...]:
+    """Return the groups that the chain remembers after a commit, oldest first.
+
+    A peer stays only in its newest group of a fragment. A group is forgotten when neither it nor an older group of its
+    fragment names a peer, or when it exceeds a limit.
+    """
+    if not body.groups or not body.chunks:
+        return body.groups
+    moved = set(_tags(body.groups[-1]))
+    kept, turns, tags = [body.groups[-1]], Counter([body.fragment]), len(moved)
+    for group in reversed(body.groups[:-1]):
+        stay = [tag for tag in _tags(group) if group.fragment != body.fragment or tag not in moved]
+        turns[group.fragment] += 1
+        if turns[group.fragment] > TURNS:
+            continue
+        tags += len(stay)
+        if tags > MAX_TAGS or len(kept) == MAX_GROUPS:
+            break
+        kept.append(Group(group.fragment, group.tokens, b"".join(stay)))
+    found: list[Group] = []
+    begun: set[int] = set()
+    for group in reversed(kept):
+        if group.tags or group.fragment in begun:
+            begun.add(group.fragment)
+            found.append(group)
+    return tuple(found)
+
+
+def group_share(body: Body, manifest: Manifest) -> Fraction:
+    """Return the share of the swarm's tokens, above 0 and at most 1, by which a sound body scales its outer step."""
+    if not body.groups or not body.chunks or not _is_scaled(manifest):
+        return Fraction(1)
+    own, members, most = body.groups[-1], body.seal.members, manifest.round.max_group
+    tokens, peers = own.tokens, set(_tags(own))
+
+    def estimate() -> Fraction:
+        # Peers that would all have fitted into one roster are one group, even if some of them missed rounds.
+        return Fraction(own.tokens, tokens) if len(peers) > most else Fraction(1)
+
+    estimates: dict[bytes, Fraction] = {}
+    for group in reversed(body.groups[:-1]):
+        if group.fragment == own.fragment:
+            estimates |= dict.fromkeys(_tags(group), estimate())
+            tokens += group.tokens
+            peers.update(_tags(group))
+    # A newcomer to a full roster may have waited through all remembered groups. Otherwise it did not have to wait.
+    newcomer = estimate() if len(members) == most else Fraction(1)
+    found = [estimates.get(tag_of(member.peer), newcomer) for member in members]
+    return max(_weighted_median(found, _counted(body.seal, manifest)), Fraction(1, 2 * TURNS))
+
+
+def _is_scaled(manifest: Manifest) -> bool:
+    # Delayed Nesterov divides its steps by its period already.
+    return manifest.outer.group_scaling and manifest.outer.optimizer != "delayed-nesterov"
+
+
+def _counted(seal: Seal, manifest: Manifest) -> list[int]:
+    """Return the tokens that each member counts for. Nobody counts for more than the member with the second most."""
+    tokens = [member.weight for member in seal.members]
+    limit = min(sorted(count for count in tokens if count)[-2:])
+    limited = [min(count, limit) for count in tokens]
+    return cap_weights(limited) if manifest.round.robust else limited
+
+
+def _weighted_median(values: Sequence[Fraction], weights: Sequence[int]) -> Fraction:
+    """Return the smallest value for which the values up to it hold more than half of the weight."""
+    below, total = 0, sum(weights)
+    for value, weight in sorted(zip(values, weights, strict=True)):
+        below += weight
+        if 2 * below > total:
+            return value
+    raise ValueError("expected a positive weight")
+
+
+def _tags(group: Group) -> list[bytes]:
+    return [group.tags[at : at + TAG_BYTES] for at in range(0, len(group.tags), TAG_BYTES)]

@@ -1,0 +1,66 @@
+"""Finds the peers that robust merging clips heavily round after round, so that the organiser can remove them."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from atoll.protocol.diloco.robust import FEWEST, FULL
+from atoll.protocol.wire.messages import Body
+
+from .commits import members_in
+
+COMMITS = 64
+"""The number of recent commits that are examined."""
+ROUNDS = 8
+"""The number of a peer's own recent rounds, among those commits, by which it is judged."""
+HEAVY = 0.5
+"""The share of a contribution that must be clipped away for its round to count against the peer."""
+REPEATS = 3
+"""The fewest such rounds that make an offender. They must also be at least half of its recent rounds."""
+
+
+class Standing(NamedTuple):
+    """How a peer has fared in its recent rounds."""
+
+    rounds: int
+    heavy_rounds: int
+    """The rounds in which at least :data:`HEAVY` of its contribution was clipped away."""
+    clipped: float
+    """The median share that was clipped away."""
+
+    @property
+    def is_offender(self) -> bool:
+        return self.heavy_rounds >= REPEATS and 2 * self.heavy_rounds >= self.rounds
+
+
+def clipped_of(body: Body) -> dict[str, float]:
+    """Return the share, from 0 to 1, that a sound commit clipped away from each contributor, by peer id.
+
+    The result is empty without robust merging, and if the round had too few contributors to clip any.
+    """
+    if not body.clipped:
+        return {}
+    members = body.seal.members
+    inside = {i for bits in {entry.contributors for entry in body.chunks} for i in members_in(bits, len(members))}
+    return {members[i].peer: round(body.clipped[i] / FULL, 3) for i in sorted(inside) if len(inside) >= FEWEST}
+
+
+def standings(commits: Iterable[Mapping[str, float]]) -> dict[str, Standing]:
+    """Return each contributor's standing, given :func:`clipped_of` for the recent commits, oldest first."""
+    shares: dict[str, list[float]] = {}
+    for commit in commits:
+        for peer, share in commit.items():
+            shares.setdefault(peer, []).append(share)
+    recent = {peer: found[-ROUNDS:] for peer, found in shares.items()}
+    return {
+        peer: Standing(len(found), sum(share >= HEAVY for share in found), round(statistics.median(found), 3))
+        for peer, found in recent.items()
+    }
+
+
+def offenders(found: Mapping[str, Standing], names: Mapping[str, str]) -> list[dict[str, object]]:
+    """Return the offenders as JSON-compatible rows, the most heavily clipped first. ``names`` may lack peers."""
+    ordered = sorted(found.items(), key=lambda item: (-item[1].clipped, item[0]))
+    return [{"peer": peer, "name": names.get(peer, ""), **row._asdict()} for peer, row in ordered if row.is_offender]
