@@ -7,9 +7,15 @@ from statistics import median
 
 import pytest
 
+from atoll.node.monitor.clipping import RecentClipping
+from atoll.node.monitor.run_client import Snapshot
+from atoll.node.monitor.status import render
 from atoll.protocol.rules.offenders import clipped_of, standings
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import FastSigner
 
 from .swarm import Swarm, manifest
+from .test_lone import SEED, records_of
 from .test_swarm import run
 
 
@@ -54,6 +60,27 @@ def test_honest_peers_of_unequal_speed_are_no_offenders():
     swarm = swarm_of(5, steps=steps, round={"robust": True}, budget={"rounds": 5})
     run(swarm)
     assert offenders_of(swarm) == set()
+
+
+def test_status_names_an_offender_from_the_commit_log():
+    swarm = swarm_of(3, targets={"p2": -30.0}, round={"robust": True}, budget={"rounds": 100})
+    found = []
+
+    async def program(transport):
+        clipping = RecentClipping(transport, swarm.manifest, FastSigner("visitor"))
+        for step in (1, 4):
+            while (head := swarm.life("p0").peer.head).outer_step < step:
+                await asyncio.sleep(0.1)
+            found.append(await clipping.offenders(head, records_of(swarm.manifest, head, "sim-nobody", "sim-p0"), 1.0))
+
+    async def main():
+        await swarm.network.host("visitor").run(program)
+
+    swarm.network.run(main())
+    assert [[row["peer"] for row in rows] for rows in found] == [[], ["sim-p2"]]
+    snapshot = Snapshot(RunAddress(swarm.manifest.run_id, (SEED,)), (), 0, offenders=found[1])
+    assert snapshot.to_json(0.0)["offenders"] == found[1]
+    assert "sim-p2: heavily in " in render(snapshot, 0.0).renderables[-1].plain
 
 
 @pytest.mark.slow

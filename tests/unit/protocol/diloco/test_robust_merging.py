@@ -1,0 +1,131 @@
+"""The arithmetic of robust merging and of the partial outer step, and the aggregators that use it."""
+
+import tracemalloc
+
+import numpy as np
+import pytest
+
+from atoll.protocol.averaging.aggregators import HELD_BYTES, WINDOW, aggregator
+from atoll.protocol.base.errors import PeerMisbehaved
+from atoll.protocol.codecs import MAX_MAGNITUDE, get_codec
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.diloco.merging import Merging
+from atoll.protocol.diloco.outer_step import outer_step
+from atoll.protocol.diloco.partial_step import BLOCK, partial_step
+from atoll.protocol.diloco.robust import FULL, cap_weights, lengths_of
+from atoll.protocol.wire.messages import Member
+from tests.simulated.merged import centered
+
+SIZE, STEPS = 512, 20
+RULE = Merging("tokens", 10**6, STEPS, robust=True)
+CODEC = get_codec("float32")
+
+
+def members(steps):
+    return [Member(str(n), bytes(16), 10 * count, count, 0, 0.0, 0.0, True) for n, count in enumerate(steps)]
+
+
+def honest(count, size=SIZE):
+    rng = np.random.default_rng(count)
+    return (rng.standard_normal(size) + rng.standard_normal((count, size))).astype(np.float32)
+
+
+def merge(x, steps=None):
+    merger = aggregator(RULE, CODEC, ChunkLayout(x.shape[1], x.shape[1]), members(steps or [STEPS] * len(x)))
+    for number in reversed(range(len(x))):
+        merger.add(number, 0, CODEC.encode(x[number]))
+    return merger.finish(0, range(len(x)))
+
+
+@pytest.mark.parametrize(
+    ("weights", "capped"),
+    [([1, 1, 1, 80], [1, 1, 1, 2]), ([0, 0, 0, 3, 4, 99], [0, 0, 0, 3, 4, 8]), ([1, 99], [1, 99]), ([0, 0], [0, 0])],
+)
+def test_weights_are_capped_at_twice_the_median_of_the_contributors(weights, capped):
+    assert cap_weights(weights) == capped
+
+
+def test_steps_beyond_a_round_allow_no_longer_contribution():
+    assert lengths_of([20, 20, 160], STEPS).tolist() == [1, 1, 1]
+    assert lengths_of([0, 8, 8, 8, 20], STEPS).tolist() == [0.25, 1, 1, 1, 2.5]
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 8, 21])
+def test_clipping_by_the_gram_matrix_equals_clipping_the_vectors(count):
+    x, steps = honest(count), [5 + 7 * number % 30 for number in range(count)]
+    x[0] *= -10
+    weights = cap_weights(steps)
+    wanted = np.average(centered(x.astype(np.float64), weights, lengths_of(steps, STEPS)), axis=0, weights=weights)
+    np.testing.assert_allclose(merge(x, steps).values, wanted, atol=1e-3)
+
+
+@pytest.mark.parametrize("scale", [1e-35, 1.0])
+@pytest.mark.parametrize("poison", [-10.0, MAX_MAGNITUDE])
+def test_a_minority_moves_the_result_by_a_bounded_distance(poison, scale):
+    x = honest(8) * np.float32(scale)
+    mean = x[2:].mean(axis=0, dtype=np.float64)
+    x[:2] = poison if poison > 0 else poison * mean
+    merged = merge(x, [8 * STEPS] * 2 + [STEPS] * 6)
+    assert np.linalg.norm(merged.values - mean) < 1.2 * np.linalg.norm(x[2] - mean)
+    assert max(merged.clipped[2:]) < FULL / 4 < FULL * 0.8 < min(merged.clipped[:2])
+
+
+@pytest.mark.parametrize("value", [0.0, 0.3])
+def test_equal_contributions_are_not_clipped(value):
+    merged = merge(np.full((5, SIZE), value, np.float32))
+    np.testing.assert_allclose(merged.values, value, rtol=1e-6)
+    assert merged.clipped == bytes(5)
+
+
+def test_an_invalid_contribution_and_an_empty_chunk_leave_no_trace():
+    merger = aggregator(RULE, CODEC, ChunkLayout(2 * SIZE, SIZE), members([STEPS] * 3))
+    with pytest.raises(PeerMisbehaved):
+        merger.add(0, 0, np.full(SIZE, np.nan, np.float32).tobytes())
+    buffer = CODEC.encode(np.ones(SIZE, np.float32))
+    merger.add(1, 0, buffer)
+    buffer[:] = bytes(len(buffer))  # The stream reuses its buffer.
+    assert (merger.finish(0, [1]).values == 1).all()
+    empty = merger.finish(1, [])
+    assert (empty.values, empty.clipped) == (None, b"")
+
+
+@pytest.mark.parametrize(("count", "window"), [(4, WINDOW), (32, 3), (256, 1)])
+def test_the_window_shrinks_to_bound_the_held_contributions(count, window):
+    codec = get_codec("int8")
+    assert aggregator(RULE, codec, ChunkLayout(1 << 24, 1 << 20), members([STEPS] * count)).window == window
+    assert window == 1 or window * count * codec.encoded_size(1 << 20) <= HELD_BYTES
+
+
+def test_merging_decodes_few_contributions_at_once():
+    x = honest(64, 1 << 14)
+    merger = aggregator(RULE, CODEC, ChunkLayout(1 << 14, 1 << 14), members([STEPS] * len(x)))
+    for number, values in enumerate(x):
+        merger.add(number, 0, CODEC.encode(values))
+    merge(honest(3))  # Load the kernels before memory is traced.
+    tracemalloc.start()
+    try:
+        merger.finish(0, range(len(x)))
+        assert tracemalloc.get_traced_memory()[1] < x.nbytes / 2
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(("kind", "mu"), [("nesterov", 0.6), ("sgd", 0.0)])
+def test_four_quarter_steps_move_as_far_as_one_full_step(kind, mu):
+    mean = np.linspace(1, 2, BLOCK + 5, dtype=np.float32)
+    full, quarters = np.zeros((2, 2, len(mean)), np.float32)
+    for _ in range(40):
+        full[0] = quarters[0] = 0  # Compare the last step, by which the momentum has settled.
+        outer_step(*full, mean, 0.7, mu, kind)
+        for _ in range(4):
+            partial_step(*quarters, mean, 0.7, mu, kind, 0.25)
+    np.testing.assert_allclose(quarters, full, rtol=1e-4)
+
+
+def test_the_partial_step_rounds_as_specified():
+    g, b, m = honest(3)
+    f = np.float32
+    new_b = f(1 - 0.3 * (1 - 0.6)) * b + f(0.3) * m
+    new_g = g - f(0.3 * 0.7) * (m + f(0.6) * new_b)
+    partial_step(g, b, m, 0.7, 0.6, "nesterov", 0.3)
+    assert (g.tobytes(), b.tobytes()) == (new_g.tobytes(), new_b.tobytes())
