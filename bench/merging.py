@@ -3,7 +3,7 @@
 The peers are those of ``atoll compare``, so the reducer and the outer step are the protocol's own. A poisoning peer
 trains like the others and sends a multiple of its pseudo-gradient. All runs of a case train on the same tokens::
 
-    python -m bench.merging poisoned honest speeds crowded --seeds 2
+    python -m bench.merging poisoned speeds crowded --seeds 2
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from atoll.node.compare.simulate import Simulation
 from atoll.node.organiser.manifest_draft import new_manifest
 from atoll.protocol.diloco.robust import FULL
 from atoll.protocol.rules.group_share import group_share
+from atoll.protocol.rules.offenders import clipped_of, standings
 
 MODEL = {"width": 48, "layers": 2, "heads": 2, "kv_heads": 2, "ffn": 128, "context": 64}
 INNER_STEPS, BATCH, CHUNK = 20, 4, 8192
@@ -58,17 +59,30 @@ def variant(name: str, **options: Any) -> list[Run]:
     return [*pair(run), replace(run, name=f"{name}, two send −10 times, robust", robust=True, poisoners=2)]
 
 
+FAST_PAIR = (4, 4, 1, 1, 1, 1, 1, 1)
 CASES = {
-    "poisoned": [*pair(Run("honest")), *pair(Run("two send −10 times", poisoners=2))],
-    "reversed": [Run("honest, mean"), *pair(Run("two send −1 times", poisoners=2, factor=-1.0))],
-    "speeds": pair(Run("four slow, four fast", speeds=(1, 1, 1, 1, 4, 4, 4, 4))),
-    "few-fast": pair(Run("six slow, two fast", speeds=(1, 1, 1, 1, 1, 1, 4, 4))),
-    "few-slow": pair(Run("two slow, six fast", speeds=(1, 1, 4, 4, 4, 4, 4, 4))),
+    "poisoned": [
+        *pair(Run("honest")),
+        *pair(Run("two send −10 times", poisoners=2)),
+        Run("and state 8 times their tokens, robust", robust=True, poisoners=2, overstated=8),
+        Run("two send −1 times, robust", robust=True, poisoners=2, factor=-1.0),
+    ],
+    "speeds": pair(Run("four fast", speeds=(1, 1, 1, 1, 4, 4, 4, 4))),
+    "few-fast": [
+        *pair(Run("two fast", speeds=FAST_PAIR)),
+        Run("which send −10 times, robust", robust=True, speeds=FAST_PAIR, poisoners=2),
+        Run("which send −1 times, robust", robust=True, speeds=FAST_PAIR, poisoners=2, factor=-1.0),
+    ],
+    "few-fast-waiting": pair(Run("two fast, quorum 8", speeds=FAST_PAIR, options={"quorum": 8})),
     "crowded": [
         Run("one group of 16", peers=16),
         Run("groups of 4", peers=16, max_group=4),
         Run("groups of 4, scaled", peers=16, max_group=4, scaling=True),
         Run("groups of 4, scaled, robust", peers=16, max_group=4, scaling=True, robust=True),
+    ],
+    "overflowing": [
+        Run("one group of 10", peers=10),
+        Run("groups of 8, scaled, robust", peers=10, max_group=8, scaling=True, robust=True),
     ],
     "sparse": variant("sparse", codec="sparse"),
     "lowrank": variant("lowrank", codec="lowrank"),
@@ -125,7 +139,9 @@ def train(run: Run, seed: int) -> tuple[float, list]:
 
 def describe(run: Run, commits: list) -> str:
     """Summarise the clipping of honest and of poisoning peers, and the groups' shares."""
-    notes = []
+    notes, history = [], [clipped_of(body) for body, _ in commits]
+    judged = (standings(history[:end]) for end in range(len(history) + 1))
+    named = {int(peer) for found in judged for peer, standing in found.items() if standing.is_offender}
     for name, is_poisoner in (("honest", False), ("poisoners", True)):
         clipped = [
             amount / FULL
@@ -134,7 +150,9 @@ def describe(run: Run, commits: list) -> str:
             if (int(member.peer) < run.poisoners) == is_poisoner
         ]
         if clipped:
-            notes.append(f"{name} clipped by {min(clipped):.0%} to {max(clipped):.0%}")
+            notes.append(f"{name} clipped by {np.median(clipped):.0%} ({min(clipped):.0%} to {max(clipped):.0%})")
+    if run.robust:
+        notes.append(f"ever named as offenders: {sorted(named)}")
     if run.scaling:
         notes.append(f"median share {float(np.median([share for _, share in commits])):.2f}")
     return "; ".join(notes)

@@ -29,7 +29,7 @@ from .model_options import (
 )
 
 if TYPE_CHECKING:
-    from atoll.protocol.rules.manifest import Manifest
+    pass
 
 
 class Optimizer(StrEnum):
@@ -75,23 +75,19 @@ def _interval(every: str | float | None, *, is_tokens: bool) -> float | None:
     raise typer.BadParameter(f"{str(every)[:40]!r} is not {expected}", param_hint="'--every'")
 
 
-def _features(protocol: int | None, robust: bool | None, group_scaling: bool | None) -> tuple[bool | None, bool]:
-    """Return whether to use robust merging (None leaves it to the other settings) and group scaling."""
+def _features(protocol: int | None, robust: bool | None, group_scaling: bool | None) -> tuple[bool, bool]:
+    """Return whether to use robust merging and group scaling. Each is on unless an option rules it out."""
     from atoll.protocol.base.errors import UsageError
     from atoll.protocol.rules.versions import MERGING_PROTOCOL, NEWEST_PROTOCOL
 
     if protocol is not None and protocol > NEWEST_PROTOCOL:
         raise UsageError(f"--protocol {protocol}: this atoll speaks versions 1 to {NEWEST_PROTOCOL}")
     if protocol is None or protocol >= MERGING_PROTOCOL:
-        return robust, group_scaling is not False
+        return robust is not False, group_scaling is not False
     if robust or group_scaling:
         option = "--robust" if robust else "--group-scaling"
         raise UsageError(f"{option} needs protocol {MERGING_PROTOCOL}; leave out {option} or --protocol {protocol}")
     return False, False
-
-
-def _with_merging(manifest: Manifest, robust: bool | None, group_scaling: bool) -> Manifest:
-    return manifest.replace(round={"robust": robust is not False}, outer={"group_scaling": group_scaling})
 
 
 def new(
@@ -244,7 +240,7 @@ def new(
         raise UsageError("--peers only divides a token budget into rounds; give --tokens too, or leave it out")
     if os.path.lexists(output) and not force:
         raise UsageError(f"{output} exists; name another file with -o, or overwrite it with --force")
-    wanted = _features(protocol, robust, group_scaling)
+    is_robust, is_scaled = _features(protocol, robust, group_scaling)
     interval = _interval(every, is_tokens=by is By.tokens)
     paths = source_names(as_list(data)) or ["stdlib"]
     is_named = paths in (["stdlib"], ["private"])
@@ -286,7 +282,7 @@ def new(
             f"this run needs protocol {manifest.protocol}, but --protocol {protocol} was given; version 1 has only the "
             "built-in byte-level models and small text folders, so choose those or leave out --protocol"
         )
-    manifest = _with_merging(manifest, *wanted)
+    manifest = manifest.replace(round={"robust": is_robust}, outer={"group_scaling": is_scaled})
     if manifest.data["source"] == "text" and "|" not in absolute(paths)[0]:
         surveys = [survey_of(DataConfig.from_table(sharded_table(absolute(paths))), None)]
     write_manifest(output, draft(manifest))

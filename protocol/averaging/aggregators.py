@@ -17,7 +17,6 @@ from atoll.protocol.diloco.merging import Merging, Stated
 from atoll.protocol.diloco.radial import LEAST, Directions, normalise, split
 
 Floats = NDArray[np.float32]
-Doubles = NDArray[np.float64]
 WINDOW = 8
 """The most chunks that a reducer works on at once. It reads no further ahead, which bounds its memory."""
 HELD_BYTES = 128 << 20
@@ -122,8 +121,8 @@ class ClippedNorms:
         self._codec = codec
         self._layout = layout
         self._weights = merging.roster_weights(members)
-        self._steps = [member.steps for member in members]
-        self._inner_steps = merging.inner_steps
+        self._merging = merging
+        self._members = members
         self._held: dict[int, dict[int, bytes]] = {}
         largest = max(layout.size(index) for index in range(layout.count))
         each = codec.encoded_size(largest) * max(sum(weight > 0 for weight in self._weights), 1)
@@ -137,9 +136,10 @@ class ClippedNorms:
         held = self._held.pop(index, {})
         if not inside:
             return self._EMPTY
-        weights = np.array([self._weights[member] for member in inside], np.float64)
-        lengths = robust.lengths_of([self._steps[member] for member in inside], self._inner_steps)
-        return self._merge(index, [held[member] for member in inside], weights / weights.sum(), lengths)
+        stated = [self._members[member] for member in inside]
+        weights, uncapped = [self._weights[member] for member in inside], list(map(self._merging.weight, stated))
+        sizes = robust.Sizes.of(weights, uncapped, [member.steps for member in stated], self._merging.inner_steps)
+        return self._merge(index, [held[member] for member in inside], sizes)
 
     def recycle(self, values: Floats) -> None:
         pass  # Merging a chunk takes much longer than allocating its buffer.
@@ -150,28 +150,28 @@ class ClippedNorms:
     def _validate(self, member: int, index: int, data: BytesLike) -> None:
         self._codec.validate(data, self._layout.size(index))
 
-    def _merge(self, index: int, payloads: list[bytes], shares: Doubles, lengths: Doubles) -> Merged:
+    def _merge(self, index: int, payloads: list[bytes], sizes: robust.Sizes) -> Merged:
         size = self._layout.size(index)
-        clipping = self._clip(payloads, size, shares, lengths)
+        clipping = self._clip(payloads, size, sizes)
         total = np.zeros(size, np.float32)
         for payload, coefficient in zip(payloads, clipping.coefficients, strict=True):
             self._codec.accumulate(payload, float(coefficient), total)
         return Merged(total, clipped=robust.recorded(clipping.kept))
 
-    def _clip(self, payloads: list[bytes], size: int, shares: Doubles, lengths: Doubles) -> robust.Clipping:
+    def _clip(self, payloads: list[bytes], size: int, sizes: robust.Sizes) -> robust.Clipping:
         values, norms = np.empty(size, np.float32), np.empty(len(payloads))
         for number, payload in enumerate(payloads):
             self._codec.decode(payload, size, values)
             norms[number] = robust.norm_of(values)
-        return robust.clip_norms(norms, shares, lengths)
+        return robust.clip_norms(norms, sizes)
 
 
 class CenteredClipping(ClippedNorms):
     """Centered clipping (:func:`atoll.protocol.diloco.robust.clip_centered`)."""
 
-    def _clip(self, payloads: list[bytes], size: int, shares: Doubles, lengths: Doubles) -> robust.Clipping:
+    def _clip(self, payloads: list[bytes], size: int, sizes: robust.Sizes) -> robust.Clipping:
         gram = robust.gram_matrix(len(payloads), size, lambda i, out: self._codec.decode(payloads[i], size, out))
-        return robust.clip_centered(gram, shares, lengths)
+        return robust.clip_centered(gram, sizes)
 
 
 class ClippedRadial(ClippedNorms):
@@ -192,7 +192,7 @@ class ClippedRadial(ClippedNorms):
     def _validate(self, member: int, index: int, data: BytesLike) -> None:
         self._directions.check(member, index, data, self._layout.size(index))
 
-    def _merge(self, index: int, payloads: list[bytes], shares: Doubles, lengths: Doubles) -> Merged:
+    def _merge(self, index: int, payloads: list[bytes], sizes: robust.Sizes) -> Merged:
         size, pieces = self._layout.size(index), self._part.pieces(index)
         stated, encoded = zip(*(split(data, len(pieces)) for data in payloads), strict=True)
         is_plain = np.ones(size, np.bool_)
@@ -202,15 +202,15 @@ class ClippedRadial(ClippedNorms):
         for number, payload in enumerate(encoded if is_plain.any() else ()):
             self._codec.decode(payload, size, values)
             measured[number] = robust.norm_of(values[is_plain])
-        factors, total = robust.norm_factors(measured, lengths), np.zeros(size, np.float32)
-        for payload, own, factor, share in zip(encoded, stated, factors, shares, strict=True):
+        factors, total = robust.norm_factors(measured, sizes.lengths), np.zeros(size, np.float32)
+        for payload, own, factor, share in zip(encoded, stated, factors, sizes.shares, strict=True):
             self._codec.decode(payload, size, values)
             normalise(values, pieces, own)
             np.multiply(values, np.float32(factor), out=values, where=is_plain)
             total += np.float32(share) * values
         norms, kept = np.stack(stated, axis=1).astype(np.float64), factors * is_plain.mean()
         for piece, row in zip(pieces, norms, strict=True):
-            factors = robust.norm_factors(row, lengths)
+            factors = robust.norm_factors(row, sizes.lengths)
             row *= factors
             kept += factors * (piece.place.stop - piece.place.start) / size
         norms[norms < LEAST] = 0

@@ -1,9 +1,9 @@
 """Robust merging: the arithmetic that limits how far one contribution can move an average.
 
 Centered clipping (arXiv 2106.11257) looks for the point a at which Σ wᵢ·clip(xᵢ − a, τ) = 0, where ``clip`` shortens a
-vector to the length τ. That point is a linear combination of the contributions xᵢ, so the iteration runs on their Gram
-matrix and never touches a chunk's values. Only a chunk's reducer computes any of this, and all peers decode its result,
-so the bits may differ between machines. docs/merging.md explains the choices.
+vector to the length τ, and a very long one even more. That point is a linear combination of the contributions xᵢ, so
+the iteration runs on their Gram matrix and never touches a chunk's values. Only a chunk's reducer computes any of this,
+and all peers decode its result, so the bits may differ between machines. docs/merging.md explains the choices.
 """
 
 from __future__ import annotations
@@ -25,6 +25,10 @@ NORM_LIMIT = 1.5
 """The largest norm that norm clipping keeps, as a multiple of the median norm."""
 LENGTH_LIMIT = 4
 """The largest difference in speed, as a factor of the median, that clipping allows for."""
+RADIUS = 1.25
+"""The clipping radius τ, as a multiple of the median distance from the centre."""
+TAPER = 2.0
+"""Beyond this multiple of the limit, what clipping leaves of a vector falls with the square of its length."""
 LEAST_RADIUS = 0.01
 """The smallest τ, as a multiple of the median norm. Distances below it drown in the Gram matrix's rounding errors."""
 ITERATIONS = 10
@@ -44,6 +48,29 @@ class Clipping:
     """The factor, from 0 to 1, by which clipping shortened the contribution's pull on the average."""
 
 
+@dataclass(frozen=True)
+class Sizes:
+    """What the roster says about the contributions to a chunk. Both arrays have one element per contribution."""
+
+    shares: Doubles
+    """The capped weights, scaled to add up to 1."""
+    lengths: Doubles
+    """How long each contribution may be: its inner steps relative to the median, within :data:`LENGTH_LIMIT`.
+
+    Steps beyond a full round do not count, so nobody gains by overstating them once most members have a full round.
+    """
+    shortfall: float
+    """By how much the cap on the weights lowers the mean length, which happens if the fast members are a minority."""
+
+    @classmethod
+    def of(cls, weights: Sequence[int], uncapped: Sequence[int], steps: Sequence[int], inner_steps: int) -> Sizes:
+        counted = np.clip(np.array(steps, np.float64), 1, inner_steps)
+        lengths = np.clip(counted / np.median(counted), 1 / LENGTH_LIMIT, LENGTH_LIMIT)
+        shares = np.array(weights, np.float64) / sum(weights)
+        fair = np.minimum(np.array(uncapped, np.float64), np.maximum(lengths / WEIGHT_LIMIT, 1) * weights)
+        return cls(shares, lengths, max(float(fair @ lengths / fair.sum() - shares @ lengths), 0.0))
+
+
 def cap_weights(weights: Sequence[int]) -> list[int]:
     """Limit each weight to twice the median of the nonzero weights. The arithmetic is exact."""
     ordered = sorted(weight for weight in weights if weight)
@@ -53,59 +80,51 @@ def cap_weights(weights: Sequence[int]) -> list[int]:
     return [min(weight, limit) for weight in weights]
 
 
-def lengths_of(steps: Sequence[int], inner_steps: int) -> Doubles:
-    """Return how long each contribution may be relative to the others, given the inner steps that it states.
-
-    Steps beyond a full round do not count, so nobody gains by overstating them once half of the members have a full
-    round. The result is relative to the median, and within a factor of :data:`LENGTH_LIMIT` of 1.
-    """
-    counted = np.clip(np.array(steps, np.float64), 1, inner_steps)
-    found: Doubles = np.clip(counted / np.median(counted), 1 / LENGTH_LIMIT, LENGTH_LIMIT)
-    return found
-
-
 def norm_factors(norms: Doubles, lengths: Doubles) -> Doubles:
-    """Return the factors that shorten each norm, per unit of length, to :data:`NORM_LIMIT` times the median."""
+    """Return factors that shorten each norm, per unit of length, to at most :data:`NORM_LIMIT` times the median."""
     if len(norms) < FEWEST:
         return np.ones(len(norms))
     return _shortened(norms / lengths, NORM_LIMIT * float(np.median(norms / lengths)))
 
 
-def clip_norms(norms: Doubles, shares: Doubles, lengths: Doubles) -> Clipping:
+def clip_norms(norms: Doubles, sizes: Sizes) -> Clipping:
     """Return the weighted mean of the contributions after :func:`norm_factors` has shortened them."""
-    kept = norm_factors(norms, lengths)
-    return Clipping(kept * shares, kept)
+    kept = norm_factors(norms, sizes.lengths)
+    return Clipping(kept * sizes.shares, kept)
 
 
-def clip_centered(gram: Doubles, shares: Doubles, lengths: Doubles) -> Clipping:
+def clip_centered(gram: Doubles, sizes: Sizes) -> Clipping:
     """Return the weighted mean of the contributions after each has been pulled to within τ of their centre.
 
     The centre is found for the contributions divided by their lengths. The iteration starts at the result of
-    :func:`clip_norms`, and τ is the median distance to that point.
+    :func:`clip_norms`, and τ follows the median distance to the current centre. The shortfall in length is made up
+    along the centre, which a fast minority does not control.
 
     Args:
         gram: The inner products of the contributions.
-        shares: Their weights, which add up to 1.
-        lengths: The result of :func:`lengths_of`.
+        sizes: Their weights and lengths.
     """
-    start = clip_norms(np.sqrt(np.diag(gram)), shares, lengths)
+    shares, lengths = sizes.shares, sizes.lengths
+    start = clip_norms(np.sqrt(np.diag(gram)), sizes)
     if len(shares) < FEWEST:
         return start
     gram = gram / np.outer(lengths, lengths)
     squares = np.diag(gram)
+    least = LEAST_RADIUS * float(np.median(np.sqrt(squares)))
 
-    def distances(point: Doubles) -> Doubles:
-        products = gram @ point
-        found: Doubles = np.sqrt(np.maximum(squares - 2 * products + point @ products, 0))
-        return found
+    def factors(centre: Doubles) -> Doubles:
+        products = gram @ centre
+        distances = np.sqrt(np.maximum(squares - 2 * products + centre @ products, 0))
+        radius = max(RADIUS * float(np.median(distances)), least)
+        return _shortened(distances, radius)
 
     centre = start.coefficients
-    radius = max(float(np.median(distances(centre))), LEAST_RADIUS * float(np.median(np.sqrt(squares))))
     for _ in range(ITERATIONS):
-        kept = _shortened(distances(centre), radius)
+        kept = factors(centre)
         centre = centre * (shares @ (1 - kept)) + shares * kept
-    kept = _shortened(distances(centre), radius)
-    return Clipping(centre / lengths * ((shares * lengths) @ (1 - kept)) + shares * kept, kept)
+    kept = factors(centre)
+    along = (shares * lengths) @ (1 - kept) + sizes.shortfall
+    return Clipping(centre / lengths * along + shares * kept, kept)
 
 
 def gram_matrix(count: int, size: int, decode: Callable[[int, Floats], None]) -> Doubles:
@@ -154,4 +173,5 @@ def _normalise(values: Floats) -> float:
 
 
 def _shortened(lengths: Doubles, limit: float) -> Doubles:
-    return np.divide(limit, lengths, out=np.ones(len(lengths)), where=lengths > limit)
+    factors = np.divide(limit, lengths, out=np.ones(len(lengths)), where=lengths > limit)
+    return factors * np.minimum(TAPER * factors, 1) ** 2

@@ -15,7 +15,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Body
 
 
-def weights(body: Body, manifest: Manifest) -> list[int]:
+def weights(body: Body, manifest: Manifest, *, cap: bool = True) -> list[int]:
     """What each member's contribution weighs."""
     rules = manifest.round
     found = []
@@ -27,36 +27,42 @@ def weights(body: Body, manifest: Manifest) -> list[int]:
             found.append(t)
         else:
             found.append(max(int(t * t // max(s, -(-t * rules.inner_steps // rules.weight_cap))), 1))
-    return capped(found) if rules.robust else found
+    return capped(found) if rules.robust and cap else found
 
 
 def capped(values: list[int]) -> list[int]:
     return [min(value, int(2 * median(filter(None, values)))) if value else 0 for value in values]
 
 
+def kept_of(length: float, limit: float) -> float:
+    return 1.0 if length <= limit else limit / length if length <= 2 * limit else 4 * (limit / length) ** 3
+
+
 def norm_factors(norms: np.ndarray, lengths: np.ndarray) -> np.ndarray:
     """The factors by which norm clipping shortens contributions with these norms."""
-    limits = 1.5 * np.median(norms / lengths) * lengths
-    return np.array(
-        [limit / n if n > limit and len(norms) > 2 else 1.0 for n, limit in zip(norms, limits, strict=True)]
-    )
+    limit = 1.5 * np.median(norms / lengths) if len(norms) > 2 else np.inf
+    return np.array([kept_of(norm, limit) for norm in norms / lengths])
 
 
-def centered(x: np.ndarray, weight: Sequence[int], lengths: np.ndarray) -> np.ndarray:
-    """The rows of ``x`` after centered clipping, computed on the vectors themselves."""
+def centered(x: np.ndarray, weight: Sequence[int], uncapped: Sequence[int], lengths: np.ndarray) -> np.ndarray:
+    """The rows of ``x`` after centered clipping, computed on the vectors themselves. Their mean is the result."""
     if len(x) < 3:
         return x
     y = x / lengths[:, None]
     norms = np.linalg.norm(y, axis=1)
     centre = np.average(y * norm_factors(norms * lengths, lengths)[:, None], axis=0, weights=weight)
-    radius = max(np.median(np.linalg.norm(y - centre, axis=1)), 0.01 * np.median(norms))
 
     def pulled() -> np.ndarray:
-        return np.array([centre + d * (radius / n if (n := np.linalg.norm(d)) > radius else 1) for d in y - centre])
+        distances = np.linalg.norm(y - centre, axis=1)
+        r = max(1.25 * np.median(distances), 0.01 * np.median(norms))
+        kept = [kept_of(d, r) for d in distances]
+        return centre + np.array(kept)[:, None] * (y - centre)
 
     for _ in range(10):
         centre = np.average(pulled(), axis=0, weights=weight)
-    return pulled() * lengths[:, None]
+    fair = [min(u, w * max(length / 2, 1)) for u, w, length in zip(uncapped, weight, lengths, strict=True)]
+    shortfall = max(np.average(lengths, weights=fair) - np.average(lengths, weights=weight), 0)
+    return pulled() * lengths[:, None] + shortfall * centre
 
 
 def share(chain_so_far: Sequence[Body], manifest: Manifest) -> Fraction:
@@ -116,7 +122,8 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
         steps = np.array([min(max(body.seal.members[i].steps, 1), manifest.round.inner_steps) for i in inside])
         lengths = np.clip(steps / np.median(steps), 1 / 4, 4) if robust else steps
         if robust and not radial and manifest.codec.name != "sparse":
-            pulled = centered(np.array(list(values.values())), [weight[i] for i in inside], lengths)
+            both = np.array([weight, weights(body, manifest, cap=False)])[:, inside]
+            pulled = centered(np.array(list(values.values())), *both, lengths)
             values = dict(zip(inside, pulled, strict=True))
         elif robust:
             rest = np.ones(len(sums), bool)

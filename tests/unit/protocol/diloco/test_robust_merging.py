@@ -12,7 +12,7 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.diloco.outer_step import outer_step
 from atoll.protocol.diloco.partial_step import BLOCK, partial_step
-from atoll.protocol.diloco.robust import FULL, cap_weights, lengths_of
+from atoll.protocol.diloco.robust import FULL, Sizes, cap_weights
 from atoll.protocol.wire.messages import Member
 from tests.simulated.merged import centered
 
@@ -28,6 +28,10 @@ def members(steps):
 def honest(count, size=SIZE):
     rng = np.random.default_rng(count)
     return (rng.standard_normal(size) + rng.standard_normal((count, size))).astype(np.float32)
+
+
+def lengths_of(steps):
+    return Sizes.of([1] * len(steps), [1] * len(steps), steps, STEPS).lengths
 
 
 def merge(x, steps=None):
@@ -46,8 +50,8 @@ def test_weights_are_capped_at_twice_the_median_of_the_contributors(weights, cap
 
 
 def test_steps_beyond_a_round_allow_no_longer_contribution():
-    assert lengths_of([20, 20, 160], STEPS).tolist() == [1, 1, 1]
-    assert lengths_of([0, 8, 8, 8, 20], STEPS).tolist() == [0.25, 1, 1, 1, 2.5]
+    assert lengths_of([20, 20, 160]).tolist() == [1, 1, 1]
+    assert lengths_of([0, 8, 8, 8, 20]).tolist() == [0.25, 1, 1, 1, 2.5]
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 8, 21])
@@ -55,7 +59,7 @@ def test_clipping_by_the_gram_matrix_equals_clipping_the_vectors(count):
     x, steps = honest(count), [5 + 7 * number % 30 for number in range(count)]
     x[0] *= -10
     weights = cap_weights(steps)
-    wanted = np.average(centered(x.astype(np.float64), weights, lengths_of(steps, STEPS)), axis=0, weights=weights)
+    wanted = np.average(centered(x.astype(np.float64), weights, steps, lengths_of(steps)), axis=0, weights=weights)
     np.testing.assert_allclose(merge(x, steps).values, wanted, atol=1e-3)
 
 
@@ -68,6 +72,13 @@ def test_a_minority_moves_the_result_by_a_bounded_distance(poison, scale):
     merged = merge(x, [8 * STEPS] * 2 + [STEPS] * 6)
     assert np.linalg.norm(merged.values - mean) < 1.2 * np.linalg.norm(x[2] - mean)
     assert max(merged.clipped[2:]) < FULL / 4 < FULL * 0.8 < min(merged.clipped[:2])
+
+
+def test_a_fast_minority_that_agrees_is_merged_as_by_the_plain_mean():
+    steps = np.array([5] * 6 + [20] * 2)
+    merged = merge(np.outer(steps, honest(1)[0]).astype(np.float32), steps.tolist())
+    np.testing.assert_allclose(merged.values, np.average(steps, weights=steps) * honest(1)[0], rtol=1e-4)
+    assert merged.clipped == bytes(8)
 
 
 @pytest.mark.parametrize("value", [0.0, 0.3])
