@@ -4,14 +4,17 @@ The peers are those of ``atoll compare``, so the reducer and the outer step are 
 trains like the others and sends a multiple of its pseudo-gradient. All runs of a case train on the same tokens::
 
     python -m bench.merging poisoned speeds crowded --seeds 2
+
+The case ``reducer`` measures the CPU time of merging a chunk instead.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import time
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -21,11 +24,17 @@ import torch
 from atoll.node.compare.jobs import job
 from atoll.node.compare.rows import Row
 from atoll.node.compare.scenario import Scenario
+from atoll.node.compare.scheduler import Round
 from atoll.node.compare.simulate import Simulation
 from atoll.node.organiser.manifest_draft import new_manifest
-from atoll.protocol.diloco.robust import FULL
+from atoll.protocol.averaging.aggregators import aggregator
+from atoll.protocol.averaging.replica import Applied, Replica
+from atoll.protocol.codecs import get_codec, kernels
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.rules.group_share import group_share
 from atoll.protocol.rules.offenders import clipped_of, standings
+from atoll.protocol.wire.messages import Body, Member
 
 MODEL = {"width": 48, "layers": 2, "heads": 2, "kv_heads": 2, "ffn": 128, "context": 64}
 INNER_STEPS, BATCH, CHUNK = 20, 4, 8192
@@ -90,40 +99,51 @@ CASES = {
 }
 
 
+class Outcome(NamedTuple):
+    loss: float
+    clipped: list[dict[str, float]]
+    """For each commit, what it clipped from each peer."""
+    shares: list[float]
+    """For each commit, its group's share."""
+
+
+class Recording(Replica):
+    """An observer's replica that keeps the body of each commit."""
+
+    bodies: list[Body]
+
+    def apply(self, body: Body, *arguments: Any, **options: Any) -> Applied:
+        self.bodies.append(body)
+        return super().apply(body, *arguments, **options)
+
+
 class Poisoned(Simulation):
-    """A simulation in which the first peers scale their pseudo-gradients. It records each commit's body."""
+    """A simulation in which the first peers scale their pseudo-gradients."""
 
     settings: Run
 
     def begin(self) -> None:
         super().begin()
-        self.bodies = []
-        apply = self.replica.apply
+        self.replica = self.recording = Recording(self.manifest, self.layout, self.codec, self.replica.state)
+        self.recording.bodies = []
 
-        def recording(body, *arguments, **options):
-            self.bodies.append(body)
-            return apply(body, *arguments, **options)
-
-        self.replica.apply = recording
-
-    def _encode(self, peer, fragment, share):
+    def _encode(self, peer: Any, fragment: int, share: float) -> list[bytes]:
         if any(peer is other for other in self.peers[: self.settings.poisoners]):
             peer.theta[:] = self.params + np.float32(self.settings.factor) * (peer.theta - self.params)
         return super()._encode(peer, fragment, share)
 
-    def _on_commit(self, fragment, flight, arrived):
+    def _on_commit(self, fragment: int, flight: Round, arrived: list[int]) -> None:
         times, entered = self.settings.overstated, dict(flight.entered)
         for number in entered.keys() & range(self.settings.poisoners):
             entry = entered[number]
             entered[number] = replace(entry, steps=times * entry.steps, tokens=times * entry.tokens)
         super()._on_commit(fragment, replace(flight, entered=entered), arrived)
 
-    def _point(self, now):
+    def _point(self, now: int) -> None:
         pass  # Only the final loss is reported.
 
 
-def train(run: Run, seed: int) -> tuple[float, list]:
-    """Return the held-out loss of one run, and the bodies of its commits."""
+def train(run: Run, seed: int) -> Outcome:
     manifest = new_manifest(
         model=MODEL, inner_steps=INNER_STEPS, batch=BATCH, max_group=run.max_group, state={"chunk": CHUNK},
         round={"robust": run.robust}, outer={"group_scaling": run.scaling}, **run.options,
@@ -133,44 +153,64 @@ def train(run: Run, seed: int) -> tuple[float, list]:
     planned = job(Row(run.name, manifest, scenario), seed, tokens)
     simulation = Poisoned(planned.manifest, scenario, seed, lambda done, total: None)
     simulation.settings = run
-    loss = simulation.run()["loss"]
-    return loss, [(body, group_share(body, planned.manifest)) for body in simulation.bodies]
+    loss, bodies = simulation.run()["loss"], simulation.recording.bodies
+    return Outcome(loss, list(map(clipped_of, bodies)), [float(group_share(body, manifest)) for body in bodies])
 
 
-def describe(run: Run, commits: list) -> str:
-    """Summarise the clipping of honest and of poisoning peers, and the groups' shares."""
-    notes, history = [], [clipped_of(body) for body, _ in commits]
-    judged = (standings(history[:end]) for end in range(len(history) + 1))
-    named = {int(peer) for found in judged for peer, standing in found.items() if standing.is_offender}
+def describe(run: Run, outcomes: list[Outcome]) -> str:
+    """Summarise the clipping of honest and of poisoning peers, who was ever named, and the groups' shares."""
+    notes = []
+    pairs = [pair for outcome in outcomes for commit in outcome.clipped for pair in commit.items()]
     for name, is_poisoner in (("honest", False), ("poisoners", True)):
-        clipped = [
-            amount / FULL
-            for body, _ in commits
-            for member, amount in zip(body.seal.members, body.clipped, strict=False)
-            if (int(member.peer) < run.poisoners) == is_poisoner
-        ]
-        if clipped:
+        if clipped := [share for peer, share in pairs if (int(peer) < run.poisoners) == is_poisoner]:
             notes.append(f"{name} clipped by {np.median(clipped):.0%} ({min(clipped):.0%} to {max(clipped):.0%})")
     if run.robust:
+        judged = (standings(each.clipped[: end + 1]) for each in outcomes for end in range(len(each.clipped)))
+        named = {int(peer) for found in judged for peer, standing in found.items() if standing.is_offender}
         notes.append(f"ever named as offenders: {sorted(named)}")
     if run.scaling:
-        notes.append(f"median share {float(np.median([share for _, share in commits])):.2f}")
+        notes.append(f"median share {np.median([share for each in outcomes for share in each.shares]):.2f}")
     return "; ".join(notes)
+
+
+def time_reducer(count: int, size: int = 1 << 20) -> None:
+    """Print the CPU time of merging one int8 chunk from ``count`` members, with and without clipping."""
+    codec, random = get_codec("int8"), np.random.default_rng(0)
+    payloads = [codec.encode(random.standard_normal(size, np.float32)) for _ in range(count)]
+    members = [Member(str(number), bytes(16), 1, 1, 0, 0.0, 0.0, True) for number in range(count)]
+
+    def seconds(robust: bool) -> float:
+        merger = aggregator(Merging("tokens", 1, 1, robust=robust), codec, ChunkLayout(size, size), members)
+        began = time.process_time()
+        for number, payload in enumerate(payloads):
+            merger.add(number, 0, payload)
+        merger.finish(0, range(count))
+        return time.process_time() - began
+
+    plain, clipped = (min(seconds(robust) for _ in range(3)) for robust in (False, True))
+    print(
+        f"{count} members: {1000 * plain:.0f} ms for the mean, {1000 * clipped:.0f} ms robust ({clipped / plain:.1f}×)"
+    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("cases", nargs="+", choices=list(CASES))
+    parser.add_argument("cases", nargs="+", choices=[*CASES, "reducer"])
     parser.add_argument("--seeds", type=int, default=1, help="the number of seeds to average")
     args = parser.parse_args()
     torch.set_num_threads(1)
     for case in args.cases:
+        if case == "reducer":
+            kernels.warm_up()
+            for count in (16, 64):
+                time_reducer(count)
+            continue
         reference = None
         for run in CASES[case]:
-            losses, commits = zip(*(train(run, seed) for seed in range(args.seeds)), strict=True)
-            loss = float(np.mean(losses))
+            outcomes = [train(run, seed) for seed in range(args.seeds)]
+            loss = float(np.mean([outcome.loss for outcome in outcomes]))
             reference = reference or loss
-            notes = describe(run, [commit for found in commits for commit in found])
+            notes = describe(run, outcomes)
             print(f"{run.name:40} {loss:7.4f} {loss / reference - 1:+8.2%}  {notes}", flush=True)
 
 

@@ -6,7 +6,7 @@ import contextlib
 import os
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -27,9 +27,6 @@ from .model_options import (
     TokenizerOption,
     TokensOption,
 )
-
-if TYPE_CHECKING:
-    pass
 
 
 class Optimizer(StrEnum):

@@ -173,5 +173,6 @@ def _normalise(values: Floats) -> float:
 
 
 def _shortened(lengths: Doubles, limit: float) -> Doubles:
-    factors = np.divide(limit, lengths, out=np.ones(len(lengths)), where=lengths > limit)
-    return factors * np.minimum(TAPER * factors, 1) ** 2
+    factors: Doubles = np.divide(limit, lengths, out=np.ones(len(lengths)), where=lengths > limit)
+    factors *= np.minimum(TAPER * factors, 1) ** 2
+    return factors
