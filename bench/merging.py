@@ -33,7 +33,7 @@ from atoll.protocol.codecs import get_codec, kernels
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.rules.group_share import group_share
-from atoll.protocol.rules.offenders import clipped_of, standings
+from atoll.protocol.rules.offenders import judged_of, standings
 from atoll.protocol.wire.messages import Body, Member
 
 MODEL = {"width": 48, "layers": 2, "heads": 2, "kv_heads": 2, "ffn": 128, "context": 64}
@@ -154,7 +154,8 @@ def train(run: Run, seed: int) -> Outcome:
     simulation = Poisoned(planned.manifest, scenario, seed, lambda done, total: None)
     simulation.settings = run
     loss, bodies = simulation.run()["loss"], simulation.recording.bodies
-    return Outcome(loss, list(map(clipped_of, bodies)), [float(group_share(body, manifest)) for body in bodies])
+    judged = [judged_of(body, INNER_STEPS) for body in bodies]
+    return Outcome(loss, judged, [float(group_share(body, manifest)) for body in bodies])
 
 
 def describe(run: Run, outcomes: list[Outcome]) -> str:

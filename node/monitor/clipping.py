@@ -28,6 +28,7 @@ class RecentClipping:
         self._transport = transport
         self._fetcher = Fetcher(transport, manifest, manifest.layout, signer)
         self._is_robust = manifest.round.robust
+        self._inner_steps = manifest.round.inner_steps
         self._head = GENESIS
         self._commits: list[dict[str, float]] = []
         """What the commits up to ``_head`` clipped, oldest first."""
@@ -64,14 +65,15 @@ class RecentClipping:
         return False
 
     async def _fetch(self, peer: PeerId, best: Head) -> None:
-        from atoll.protocol.rules.offenders import COMMITS, clipped_of
+        from atoll.protocol.rules.offenders import COMMITS, judged_of
 
         oldest, known = max(best.height - COMMITS + 1, 1), self._commits
         is_near = oldest <= self._head.height < best.height
         steps = await self._fetcher.log(peer, best, self._head.height + 1) if is_near else []
         if not steps or steps[0].commit.body.parent != self._head.id:
             steps, known = await self._fetcher.log(peer, best, oldest) if best.height else [], []
-        self._head, self._commits = best, [*known, *(clipped_of(step.commit.body) for step in steps)][-COMMITS:]
+        new = [judged_of(step.commit.body, self._inner_steps) for step in steps]
+        self._head, self._commits = best, [*known, *new][-COMMITS:]
 
 
 def describe_offenders(rows: Sequence[dict[str, Any]]) -> list[str]:

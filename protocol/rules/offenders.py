@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from atoll.protocol.diloco.robust import FEWEST, FULL
+from atoll.protocol.diloco.robust import FEWEST, FULL, LENGTH_LIMIT
 from atoll.protocol.wire.messages import Body
 
 from .commits import members_in
@@ -47,8 +47,20 @@ def clipped_of(body: Body) -> dict[str, float]:
     return {members[i].peer: round(body.clipped[i] / FULL, 3) for i in sorted(inside) if len(inside) >= FEWEST}
 
 
+def judged_of(body: Body, inner_steps: int) -> dict[str, float]:
+    """Return :func:`clipped_of` without the members that had far more of a round's steps than the median member.
+
+    Clipping shortens their contributions even if they are honest. This happens to the few peers that did not fit into a
+    round, because the others have hardly trained when the next round begins.
+    """
+    found = clipped_of(body)
+    steps = {member.peer: min(member.steps, inner_steps) for member in body.seal.members if member.peer in found}
+    limit = LENGTH_LIMIT * max(statistics.median(steps.values() or [0]), 1)
+    return {peer: share for peer, share in found.items() if steps[peer] <= limit}
+
+
 def standings(commits: Iterable[Mapping[str, float]]) -> dict[str, Standing]:
-    """Return each contributor's standing, given :func:`clipped_of` for the recent commits, oldest first."""
+    """Return each contributor's standing, given :func:`judged_of` for the recent commits, oldest first."""
     shares: dict[str, list[float]] = {}
     for commit in commits:
         for peer, share in commit.items():

@@ -13,7 +13,7 @@ from atoll.protocol.rules.commits import START, bitmap, check_body, check_child,
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.group_share import MAX_TAGS, TURNS, capacity, group_share
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.offenders import clipped_of, standings
+from atoll.protocol.rules.offenders import clipped_of, judged_of, standings
 from atoll.protocol.wire.control_messages import Ballot
 from atoll.protocol.wire.messages import (
     TAG_BYTES,
@@ -133,6 +133,15 @@ def test_a_false_merge_record_is_refused():
     ]:  # fmt: skip
         with pytest.raises(PeerMisbehaved):
             chain.check(replace(body, merged=MergeRecord(clipped, groups)))
+
+
+@pytest.mark.parametrize(("usual", "is_judged"), [(1, False), (20, True)])
+def test_a_member_is_not_judged_in_a_round_for_which_the_others_have_hardly_trained(usual, is_judged):
+    chain = Chain(robust=True)
+    chain.add(turn(0), clipped=bytes([0, 0, 0, 255]))
+    seal = chain.body.seal
+    members = [replace(member, steps=steps) for member, steps in zip(seal.members, [usual] * 3 + [160], strict=True)]
+    assert ("3" in judged_of(replace(chain.body, seal=replace(seal, members=members)), 20)) is is_judged
 
 
 def test_a_run_without_the_settings_refuses_a_merge_record():
