@@ -17,9 +17,9 @@ from pathlib import Path
 import numpy as np
 
 from atoll.node.runtime.contribution_log import SUFFIX, Kept, read
+from atoll.protocol.averaging.aggregators import aggregator
 from atoll.protocol.base.errors import NonFinite, PeerMisbehaved
 from atoll.protocol.codecs import MAX_MAGNITUDE, averages_codec, get_codec
-from atoll.protocol.diloco.radial import Directions
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack, unpack
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.rules.manifest import Manifest
@@ -182,25 +182,19 @@ class Means:
         body = commit.body
         members, merging = body.seal.members, self._manifest.merging.of(body.fragment)
         inside = sorted(order)
-        total = np.zeros(self._layout.wire(body.fragment, body.seal.rank).size(index), np.float32)
-        directions = Directions(merging.part, self._codec) if merging.part is not None else None
+        merger = aggregator(merging, self._codec, self._layout.wire(body.fragment, body.seal.rank), members)
         for number in order:
-            weight = float(merging.weight(members[number]))
-            if directions is not None:
-                directions.add(number, index, payloads[number], weight, total)
-            else:
-                self._codec.accumulate(payloads[number], weight, total)
-        norms = directions.norms(index, inside) if directions is not None else None
+            merger.add(number, index, payloads[number])
+        merged = merger.finish(index, inside)
         contributors = sum(1 << number for number in inside).to_bytes((len(members) + 7) // 8, "little")
         weight_of_all = merging.total(members, inside)
         payload: bytes | bytearray | memoryview = b""
-        if inside:
-            total /= np.float32(weight_of_all)
+        if (total := merged.values) is not None:
             try:
                 payload = self._averages.encode(total)
             except NonFinite:
                 payload = self._averages.encode(np.clip(total, -MAX_MAGNITUDE, MAX_MAGNITUDE))
-        return pack(index, contributors, weight_of_all, payload, norms)
+        return pack(index, contributors, weight_of_all, payload, merged.norms, merged.clipped)
 
     def _in_float64(self, commit: Commit, chunks: Sequence[bytes], kept: dict[str, Kept]) -> Iterator[str]:
         """The mean by numpy alone, of what the contributions decode to, and the averages within the codec's error of
@@ -219,7 +213,7 @@ class Means:
                 self._codec.decode(versions[0], span.stop - span.start, values[span])
             brought.append(values)
         for index, (mean, magnitude) in enumerate(expected(body, self._manifest, brought)):
-            averaged = unpack(chunks[index], None)
+            averaged = unpack(chunks[index], None, self._manifest.round.robust)
             if not averaged.weight:
                 continue
             values = np.empty(len(mean), np.float32)

@@ -33,7 +33,9 @@ attempts to commit, from 1. It runs ahead, because aborted rounds and rounds tha
                 seal), bytes_sent (by this peer in this round), lone (a single-peer commit), took_part (false if the
                 node only caught up), averaged (false if it only grants leases), trained, held, waited, stopped (with
                 overlap, the seconds that training paused since the seal), lost_tokens (with the overwrite rule, those
-                trained during the round), stale_tokens (dropped because they missed too many rounds).
+                trained during the round), stale_tokens (dropped because they missed too many rounds), clipped
+                (with robust merging, the share of each contribution that was clipped away), group_share (with group
+                scaling, the share of a full outer step that was taken).
 ``digest``      The state digest after a commit: round, outer_step, commit, digest (hex).
 ``resync``      The node switched chains or fast-forwarded: round, outer_step, left and left_round (its previous head),
                 lost_commits (abandoned commits; a lower bound if lost_more is set), lost_averaged (its tokens in them),

@@ -17,6 +17,7 @@ from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.messages import GENESIS, Head, better
 from atoll.protocol.wire.transport import PeerId
 
+from .clipping import RecentClipping
 from .join_diagnostics import Reasons, in_words, tell_reasons
 from .solo_commits import AGAIN, LoneCommits
 
@@ -54,13 +55,15 @@ class Snapshot:
     quorum: int | None = None
     """The number of peers that a round needs, or None if the manifest is unavailable."""
     capacity: int | None = None
-    """The number of peers that the run is sized for (``round.max_group`` × ``outer.period``), if known."""
+    """The number of peers that the run is sized for, if known."""
     admitted: frozenset[str] | None = None
     """The ids of the peers in ``records`` that the manifest admits, if known."""
     over: bool = False
     """Whether all outer steps of the run have been taken."""
     lone: int | None = None
     """The number of consecutive single-peer commits that end in the best head, as far as a log reaches, if known."""
+    offenders: list[dict[str, Any]] | None = None
+    """The peers that robust merging has clipped repeatedly, or None if it is off or no commit log is available."""
 
     def holds(self, record: Record) -> bool:
         """Return whether a peer claims that its chain contains the anchor."""
@@ -96,6 +99,7 @@ class Snapshot:
             "live": self.live(now),
             "below_quorum": self.below_quorum(now),
             "lone_commits": self.lone,
+            "offenders": self.offenders,
             "anchor": self.anchor and {"number": self.anchor.number, "head": _head(self.anchor.head)},
             "peers": [
                 {
@@ -142,6 +146,7 @@ class RunClient:
         self._told = False
         """Whether the user has been warned that the manifest is unavailable."""
         self._lone: LoneCommits | None = None
+        self._clipping: RecentClipping | None = None
         self._clock = ClockWatch(
             transport, lonely=lambda: True, corrected=lambda: None, warn=print_warning, admits=lambda _: True
         )
@@ -260,6 +265,8 @@ class RunClient:
 
     async def _with_rules(self, snapshot: Snapshot, timeout: float) -> Snapshot:
         """Add what needs the manifest or a commit log: the anchor, the quorum and the single-peer commits."""
+        from atoll.protocol.rules.group_share import capacity
+
         try:
             manifest = await self.manifest(timeout, snapshot.records)
         except NetworkError as error:
@@ -268,14 +275,16 @@ class RunClient:
             self._told = True
             return snapshot
         self._lone = self._lone or LoneCommits(self._transport, manifest, self._signer)
+        self._clipping = self._clipping or RecentClipping(self._transport, manifest, self._signer)
         best = snapshot.best
         anchor, sealed = self._newest(snapshot.records, PeerId(manifest.owner))
         return replace(
             snapshot, anchor=anchor, sealed=sealed, quorum=manifest.round.quorum,
-            capacity=manifest.round.max_group * manifest.outer.period,
+            capacity=capacity(manifest),
             admitted=frozenset(record.peer for record in snapshot.records if manifest.admits(PeerId(record.peer))),
             over=best.outer_step >= manifest.outer_steps,
             lone=await self._lone.up_to(best, snapshot.records, timeout),
+            offenders=await self._clipping.offenders(best, snapshot.records, timeout),
         )  # fmt: skip
 
     def _newest(self, records: Sequence[Record], owner: PeerId) -> tuple[Anchor | None, bytes]:

@@ -15,6 +15,7 @@ from atoll.protocol.base.event_log import missing
 from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.address import RunAddress
 
+from .clipping import describe_offenders
 from .console import ALONE, BELOW_QUORUM, several, short
 from .events import last_events
 from .health import event_log_of, in_a_row
@@ -129,7 +130,8 @@ def render(snapshot: Snapshot, now: float) -> RenderableType:
     title = Text(
         f"run {snapshot.address.run_id.hex()[:12]}: {several(nodes, 'node')}, {training} of them training now, {head}"
     )
-    return Group(title, *(Text(line, "yellow") for line in shortcomings(snapshot, now)), table)
+    clipped = (Text(printable(line), "yellow") for line in describe_offenders(snapshot.offenders or ()))
+    return Group(title, *(Text(line, "yellow") for line in shortcomings(snapshot, now)), table, *clipped)
 
 
 def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:

@@ -35,6 +35,8 @@ def unused_settings(manifest: Manifest) -> list[str]:
             found.append(f"inner.momentum = {inner.momentum:g} {reason}; set beta1 instead, and remove momentum")
     if inner.final_lr == 1 and inner.decay != default.decay:
         found.append(f'inner.decay = "{inner.decay}" has no effect with final_lr = 1; lower final_lr, or remove decay')
+    if manifest.outer.group_scaling and manifest.outer.optimizer == "delayed-nesterov":
+        found.append('outer.group_scaling has no effect with optimizer = "delayed-nesterov"; remove one of them')
     codec = manifest.codec
     if get_codec(codec.name).lossless and codec.error_feedback not in (0, 1) and not codec.rank:
         found.append(

@@ -25,6 +25,7 @@ from atoll.protocol.diloco.overlap import Overlap, move
 from atoll.protocol.diloco.radial import Norms, radius, scales, squares
 from atoll.protocol.rules.averaged_chunk import Averaged, check_all
 from atoll.protocol.rules.commits import START, Position, members_in, position_of
+from atoll.protocol.rules.group_share import group_share
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Body
 from atoll.protocol.wire.transport import Transport
@@ -217,6 +218,7 @@ class Replica:
         if part is None:
             return lambda index, values: None
         layout, members = self.layout.fragment(body.fragment), body.seal.members
+        weight_of = merging.roster_weights(members)
 
         def measure(index: int) -> tuple[list[float], list[float]] | None:
             averaged = averages[index]
@@ -224,7 +226,7 @@ class Replica:
                 return None
             values = self._scratch(layout.size(index))
             self.averages.decode(averaged.payload, len(values), values)
-            weights = [merging.weight(members[i]) for i in members_in(averaged.contributors, len(members))]
+            weights = [weight_of[i] for i in members_in(averaged.contributors, len(members))]
             sums = [squares(values[piece.place]) for piece in part.pieces(index)]
             return sums, [radius(weights, list(map(float, norms))) for norms in averaged.norms]
 
@@ -281,6 +283,7 @@ class Replica:
         rank, buffers = body.seal.rank, self.manifest.state.buffers
         # The period of delayed momentum counts the outer steps of this fragment only.
         phase = (body.outer_step - 1) // self.layout.fragments % outer.period
+        scale = float(group_share(body, self.manifest))
 
         def one(index: int) -> tuple[int, Run]:
             """Apply one chunk. Return its size if it includes our contribution, else 0, and how the weights move."""
@@ -319,7 +322,7 @@ class Replica:
                 lengthen(index, scratch)
                 self.state.step(
                     self.layout.place(fragment, index), scratch, lr=outer.lr, mu=outer.momentum, kind=outer.optimizer,
-                    phase=phase, period=outer.period, buffers=buffers,
+                    phase=phase, period=outer.period, buffers=buffers, share=scale,
                 )  # fmt: skip
             if local is None and shift is None:
                 return len(new) if mine else 0, run

@@ -16,6 +16,8 @@ from atoll.protocol.diloco.radial import TIMES
 from atoll.protocol.rules.averaged_chunk import Averaged, check_all, outsized_in
 from atoll.protocol.rules.commits import averaged_of, check_child, contributed, number_of
 from atoll.protocol.rules.deadline import ASSUMED, encoded_size, transfer_seconds
+from atoll.protocol.rules.group_share import group_share
+from atoll.protocol.rules.offenders import clipped_of
 from atoll.protocol.sync.forks import averages, place_in
 from atoll.protocol.sync.server import Declined
 from atoll.protocol.wire.messages import Body, Commit, hash_of
@@ -185,6 +187,10 @@ class Applying:
         body = commit.body
         names = [member.peer for member in body.seal.members]
         shares = contributed(body.seal, body.chunks, self._layout)
+        if self._manifest.round.robust:
+            more = more | {"clipped": clipped_of(body)}
+        if self._manifest.outer.group_scaling:
+            more = more | {"group_share": float(group_share(body, self._manifest))}
         self._events(
             "commit", round=body.seal.round, fragment=body.fragment, outer_step=body.outer_step, height=body.height,
             id=commit_id.hex(), parent=body.parent.hex(), members=names,

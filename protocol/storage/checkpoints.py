@@ -27,7 +27,7 @@ from atoll.protocol.base.errors import AtollError, CheckpointError, DiskFull, Pe
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.commits import Position
-from atoll.protocol.wire.messages import Head
+from atoll.protocol.wire.messages import Group, Head, encode
 
 from .commit_log import set_aside
 
@@ -57,6 +57,8 @@ class Meta(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     hashes: str
     rank: int | msgspec.UnsetType = msgspec.UNSET
     """The low-rank codec's rank in the round that made this commit. Set only if the run re-estimates the rank."""
+    groups: str | msgspec.UnsetType = msgspec.UNSET
+    """The encoding of the chain's recent groups, in hex. Set only if the run uses group scaling."""
     check: str = ""
     """BLAKE3 hash of this file with ``check`` empty."""
 
@@ -133,6 +135,7 @@ class Checkpoints:
                 raise CheckpointError("the description does not match its hash")
             head = Head(bytes.fromhex(meta.commit), meta.height, meta.weight, meta.round, meta.outer_step)
             digest, hashes = bytes.fromhex(meta.digest), bytes.fromhex(meta.hashes)
+            groups = msgspec.msgpack.decode(bytes.fromhex(meta.groups), type=tuple[Group, ...]) if meta.groups else ()
         except (msgspec.MsgspecError, UnicodeDecodeError, ValueError) as error:
             raise CheckpointError(f"unreadable description: {error}") from None
         if meta.format != FORMAT:
@@ -151,7 +154,8 @@ class Checkpoints:
             raise CheckpointError(f"its state has {self._disk.size(state)} bytes")
         if self._disk.read(state, 0, len(front)) != front:
             raise CheckpointError("its state file has the wrong header")
-        return Checkpoint(Position(head, meta.cursor, meta.tokens, meta.rank or 0), digest, hashes, state, len(front))
+        position = Position(head, meta.cursor, meta.tokens, meta.rank or 0, groups)
+        return Checkpoint(position, digest, hashes, state, len(front))
 
     def save(self, position: Position, state: GlobalState) -> Checkpoint:
         """Write the state at a commit, atomically and durably. Saving an existing checkpoint does nothing.
@@ -212,6 +216,7 @@ class Checkpoints:
                 digest=digest.hex(),
                 hashes=hashes.hex(),
                 rank=position.rank or msgspec.UNSET,
+                groups=encode(position.groups).hex() if position.groups else msgspec.UNSET,
             )
         )
 

@@ -34,6 +34,7 @@ from atoll.protocol.rules.commits import (
     rank_before,
     verify_commit,
 )
+from atoll.protocol.rules.group_share import groups_before
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.anchor_proofs import MAX_LINEAGE, MAX_LINEAGE_BYTES
 from atoll.protocol.storage.checkpoints import digest_of
@@ -549,7 +550,8 @@ class Planner:
         tokens = body.tokens - averaged_tokens(body.seal, body.chunks, self._layout)
         if cursor < 0 or tokens < 0:
             raise PeerMisbehaved("a body whose cursor or tokens are less than its own share")
-        return Position(self._parent_of(body), cursor, tokens, rank_before(body.seal, self._manifest))
+        rank = rank_before(body.seal, self._manifest)
+        return Position(self._parent_of(body), cursor, tokens, rank, groups_before(body))
 
     def _parent_of(self, body: Body) -> Head:
         return parent_of(body, self._manifest, self._layout)

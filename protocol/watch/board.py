@@ -10,11 +10,13 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from atoll.protocol.base.event_log import is_missing, missing
+from atoll.protocol.rules.offenders import Standing, offenders
 
 from .history import Contributor, History
 from .updates import LossRow, PeerRow, RunInfo, Update
 
 LEADERS = 10
+OFFENDERS = 100
 ROUNDS = 20
 """The number of recent rounds in the timeline."""
 PACE_STEPS = 20
@@ -163,7 +165,9 @@ class Board:
         losses = self._losses("train_loss", False) | self._losses("validation_loss", True)
         non_finite = sum(peer.is_finite is False for peer in self._peers)
         is_rising = any(_is_rising(losses[name], losses[f"best_{name}"]) for name in ("train_loss", "validation_loss"))
-        peers = [_peer(peer, contributors.get(peer.peer)) for peer in self._peers]
+        standings = self.history.standings()
+        names = {peer: contributors[peer].name for peer in standings.keys() & contributors.keys()}
+        peers = [_peer(peer, contributors.get(peer.peer), standings.get(peer.peer)) for peer in self._peers]
         peers.sort(key=lambda row: (row["role"] != "node", -row["tokens"], row["name"], row["peer"]))
         return {
             "run_id": run.run_id, "name": run.name, "state": state, "parameters": run.parameters,
@@ -176,6 +180,7 @@ class Board:
             "aborted_rounds": self.history.failure_count(), "join": run.join,
             "peer_count": len(peers), "peers": peers, "contributor_count": len(contributors),
             "leaderboard": _leaderboard(contributors), "rounds": self._rounds(),
+            "offenders": offenders(standings, names)[:OFFENDERS],
             "curve_version": self._curve_version, "updated": round(self._updated, 1),
         }  # fmt: skip
 
@@ -222,13 +227,14 @@ class Board:
         return [row | {"time": round(row["time"], 1)} for row in rounds[:ROUNDS]]
 
 
-def _peer(peer: PeerRow, contributor: Contributor | None) -> dict[str, Any]:
+def _peer(peer: PeerRow, contributor: Contributor | None, standing: Standing | None) -> dict[str, Any]:
     return {
         "peer": peer.peer, "name": peer.name, "role": ROLES.get(peer.state, "node"), "state": peer.state,
         "reason": peer.reason or None, "device": peer.device or None,
         "connection": "direct" if peer.reachable else "outbound only", "outer_step": peer.outer_step,
         "tokens": contributor.tokens if contributor else 0, "tokens_per_second": _rounded(peer.tokens_per_second),
         "loss": _rounded(peer.loss), "version": peer.version,
+        "clipped": standing.clipped if standing else None, "offender": standing is not None and standing.is_offender,
     }  # fmt: skip
 
 

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from atoll.protocol.rules.offenders import COMMITS, Standing, standings
+
 from .updates import CommitRow, FailureRow
 
 HISTORY_FILE = "history.sqlite"
@@ -27,6 +29,7 @@ CREATE TABLE IF NOT EXISTS commits (
     seconds REAL, members INTEGER
 );
 CREATE TABLE IF NOT EXISTS rosters (height INTEGER PRIMARY KEY, credits BLOB);
+CREATE TABLE IF NOT EXISTS clipping (height INTEGER PRIMARY KEY, shares BLOB);
 CREATE TABLE IF NOT EXISTS losses (
     is_validation INTEGER, outer_step INTEGER, value REAL, PRIMARY KEY (is_validation, outer_step)
 ) WITHOUT ROWID;
@@ -113,7 +116,7 @@ class History:
                 return []
             for (credits,) in self._db.execute("SELECT credits FROM rosters WHERE height >= ?", (conflict,)).fetchall():
                 self._credit(msgspec.msgpack.decode(credits), -1)
-            for table in ("commits", "rosters"):
+            for table in ("commits", "rosters", "clipping"):
                 self._db.execute(f"DELETE FROM {table} WHERE height >= ?", (conflict,))
         new = [commit for commit in chain if stored.get(commit.height) != commit.id]
         for commit in new:
@@ -125,6 +128,10 @@ class History:
             roster = commit.height, msgspec.msgpack.encode(commit.members)
             self._db.execute("INSERT OR REPLACE INTO rosters VALUES (?, ?)", roster)
             self._credit(commit.members, 1)
+            if commit.clipped:
+                shares = commit.height, msgspec.msgpack.encode(commit.clipped)
+                self._db.execute("INSERT OR REPLACE INTO clipping VALUES (?, ?)", shares)
+        self._db.execute("DELETE FROM clipping WHERE height <= ?", (last.height - COMMITS,))
         self._db.execute("DELETE FROM rosters WHERE height <= ?", (last.height - KEPT_ROSTERS,))
         self._trim("contributors", "tokens", MAX_CONTRIBUTORS)
         return new
@@ -162,6 +169,11 @@ class History:
         """Return everybody whose tokens are in a stored commit, by peer id."""
         rows = self._db.execute("SELECT peer, name, tokens, rounds FROM contributors WHERE tokens > 0")
         return {peer: Contributor(name, int(tokens), rounds) for peer, name, tokens, rounds in rows}
+
+    def standings(self) -> dict[str, Standing]:
+        """Return how robust merging has treated the contributors of the recent commits, by peer id."""
+        rows = self._db.execute("SELECT shares FROM clipping ORDER BY height")
+        return standings(msgspec.msgpack.decode(shares) for (shares,) in rows)
 
     # --- aborted rounds
 

@@ -18,6 +18,7 @@ from atoll.protocol.membership.directory import Directory
 from atoll.protocol.membership.messenger import message_limit
 from atoll.protocol.rules.commits import averaged_of, verify_commit
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.offenders import judged_of
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import GENESIS, Commit, Head, better, decode, encode, head_of
 from atoll.protocol.wire.transport import PeerId, Transport
@@ -198,6 +199,7 @@ class Poller:
                     body.height, commit_id.hex(), body.parent.hex(), body.seal.round, body.outer_step, body.tokens,
                     body.weight, max(now - (timed.age or 0.0), 0.0), timed.seconds,
                     {member.peer: count for member, count in zip(body.seal.members, tokens, strict=True)},
+                    judged_of(body, self._manifest.round.inner_steps),
                 )
             )  # fmt: skip
         return chain, head

@@ -66,6 +66,8 @@ class CommitRow(msgspec.Struct, frozen=True):
     seconds: float | None
     members: dict[str, int]
     """The tokens that the commit averaged from each member."""
+    clipped: dict[str, float] = {}
+    """With robust merging, the share of each contribution that was clipped away."""
 
 
 class LossRow(msgspec.Struct, frozen=True):

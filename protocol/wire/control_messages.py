@@ -6,7 +6,22 @@ from typing import Annotated
 
 import msgspec
 
-from .messages import MAX_MEMBERS, Body, Commit, Digest, Head, Member, Natural, Part, Peer, Ratio, Seal, Signature, Vote
+from .messages import (
+    MAX_MEMBERS,
+    AnyBody,
+    Commit,
+    Digest,
+    Head,
+    Member,
+    Natural,
+    Part,
+    Peer,
+    Ratio,
+    Seal,
+    Signature,
+    Vote,
+    shorten_body,
+)
 
 Nonce = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 
@@ -53,8 +68,11 @@ class Ballot(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     """A proposed commit body with the votes for it that the sender has. A new proposal may have none."""
 
     roster: Digest
-    body: Body
+    body: AnyBody
     votes: Annotated[list[Vote], msgspec.Meta(max_length=MAX_MEMBERS)]
+
+    def __post_init__(self) -> None:
+        shorten_body(self)
 
 
 class Enter(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="enter"):

@@ -46,7 +46,7 @@ def test_a_released_node_and_a_current_node_reach_the_same_state(
 ) -> None:
     with place(tmp_path) as here:
         options = ["--data", str(text_folder(tmp_path / "text")), "--rounds", str(ROUNDS), "--inner-steps", "10"]
-        python(here, "-m", "atoll", "manifest", "new", "--output", "new.toml", *options)
+        python(here, "-m", "atoll", "manifest", "new", "--output", "new.toml", "--protocol", "1", *options)
         python(here, "-m", "atoll", "manifest", "sign", "new.toml", "--key", "owner.key")
         swarm = Swarm(here, Manifest.load(tmp_path / "new.toml"))
         current = swarm.start("current")

@@ -1,14 +1,18 @@
 """Real nodes with robust merging and group scaling: their averages, their events and the run's status."""
 
 import json
-import subprocess
 import sys
 
 import pytest
 
 from .harness import Swarm, disagreements, place, small_manifest, text_folder
+from .test_anchor import atoll
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.slow,
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
+]
 
 
 def test_three_nodes_merge_robustly_and_status_reads_the_record(tmp_path):
@@ -26,9 +30,7 @@ def test_three_nodes_merge_robustly_and_status_reads_the_record(tmp_path):
         assert {node.peer for node in nodes} in [set(event["clipped"]) for event in commits]
 
         def has_read_the_log():
-            command = [sys.executable, "-m", "atoll", "status", swarm.address, "--json"]
-            done = subprocess.run(command, cwd=here.folder, env=here.environment(), capture_output=True, check=True)
-            status = json.loads(done.stdout)
+            status = json.loads(atoll(here, "status", swarm.address, "--json").stdout)
             return status["best"]["outer_step"] == 4 and status["offenders"] is not None
 
         nodes[0].wait("a status with the last commit", has_read_the_log, 120)

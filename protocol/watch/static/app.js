@@ -94,6 +94,11 @@ function drawLeaderboard(run) {
   setRows("leaderboard", rows.length ? rows : [empty("No tokens have been averaged yet.")]);
 }
 
+function clipping(peer) {
+  if (peer.clipped === null) return "–";
+  return `${Math.round(100 * peer.clipped)}%${peer.offender ? ", repeatedly" : ""}`;
+}
+
 function drawPeers(run) {
   setRows("peers", run.peers.map((peer) =>
     html("tr", {},
@@ -102,7 +107,8 @@ function drawPeers(run) {
       html("td", { class: "number" }, count(peer.role === "node" ? peer.tokens : null)),
       html("td", { class: "number" }, count(peer.role === "node" ? peer.tokens_per_second : null)),
       html("td", {}, clipped(peer.device ?? "–")),
-      html("td", {}, peer.connection))));
+      html("td", {}, peer.connection),
+      html("td", { class: peer.offender ? "number offender" : "number" }, clipping(peer)))));
   const end = offset + run.peers.length;
   const none = $("search").value ? "No peer matches." : "No peer is present.";
   setText("shown", run.peers.length ? `${offset + 1}–${end} of ${plural(run.peer_count, "peer")}` : none);

@@ -126,3 +126,13 @@ def test_an_unusable_history_causes_only_a_warning(tmp_path, fault):
         assert history.add_chain([commit(1)]) == [commit(1)]
     assert len(warnings) == 1
     assert (tmp_path / "history.old").exists() == (fault != "a folder")
+
+
+def test_a_peer_that_is_clipped_repeatedly_is_shown_until_a_fork_replaces_the_commits(board):
+    shares = {peer_id(0): 0.02, peer_id(1): 0.9}
+    board.apply(Update(PEERS, [[replace(commit(height), clipped=shares) for height in (1, 2, 3)]]))
+    view = board.view()
+    assert view["offenders"] == [{"peer": peer_id(1), "name": "node-1", "rounds": 3, "heavy_rounds": 3, "clipped": 0.9}]
+    assert [(row["clipped"], row["offender"]) for row in view["peers"]] == [(0.02, False), (0.9, True)]
+    board.apply(Update(PEERS, [[commit(height, fork="f") for height in (1, 2, 3, 4)]]))
+    assert (board.view()["offenders"], board.view()["peers"][1]["clipped"]) == ([], None)

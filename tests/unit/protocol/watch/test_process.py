@@ -136,6 +136,7 @@ def test_the_page_keeps_text_as_text_on_a_phone_and_works_by_keyboard(tmp_path):
             page, problems = open_page(browser, monitor.url, viewport={"width": 360, "height": 740})
             page.wait_for_selector("#chart polyline.validation")
             names = page.locator("#peers td:first-child").all_text_contents()
+            assert set(page.locator("#peers td:nth-child(7)").all_text_contents()) == {"–"}  # Nobody was clipped.
 
             def background():
                 return page.evaluate("getComputedStyle(document.body).backgroundColor")
