@@ -6,7 +6,7 @@ import contextlib
 import os
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -27,10 +27,6 @@ from .model_options import (
     TokenizerOption,
     TokensOption,
 )
-
-if TYPE_CHECKING:
-    pass
-
 
 SCALED = "follows the model, --tokens and --peers"
 
@@ -82,6 +78,21 @@ def _interval(every: str | float | None, *, is_tokens: bool) -> float | None:
             return value
     expected = "a number of tokens, such as 500k" if is_tokens else "a number of seconds, or of tokens with --by tokens"
     raise typer.BadParameter(f"{str(every)[:40]!r} is not {expected}", param_hint="'--every'")
+
+
+def _features(protocol: int | None, robust: bool | None, group_scaling: bool | None) -> tuple[bool, bool]:
+    """Return whether to use robust merging and group scaling. Each is on unless an option rules it out."""
+    from atoll.protocol.base.errors import UsageError
+    from atoll.protocol.rules.versions import MERGING_PROTOCOL, NEWEST_PROTOCOL
+
+    if protocol is not None and protocol > NEWEST_PROTOCOL:
+        raise UsageError(f"--protocol {protocol}: this atoll speaks versions 1 to {NEWEST_PROTOCOL}")
+    if protocol is None or protocol >= MERGING_PROTOCOL:
+        return robust is not False, group_scaling is not False
+    if robust or group_scaling:
+        option = "--robust" if robust else "--group-scaling"
+        raise UsageError(f"{option} needs protocol {MERGING_PROTOCOL}; leave out {option} or --protocol {protocol}")
+    return False, False
 
 
 def new(
@@ -140,7 +151,7 @@ def new(
     quorum: Annotated[int | None, typer.Option(help="Peers needed to start a round.", show_default="2")] = None,
     max_group: Annotated[
         int | None,
-        typer.Option(help="Maximum peers in a round, up to 256. Allow for all that may join.", show_default="16"),
+        typer.Option(help="Maximum peers in a round, up to 256. More nodes than this take turns.", show_default="16"),
     ] = None,
     average: Annotated[
         Average | None, typer.Option(help="How contributions are averaged.", show_default="mean")
@@ -189,6 +200,30 @@ def new(
             show_default="linear; cosine for the demo",
         ),
     ] = None,
+    robust: Annotated[
+        bool | None,
+        typer.Option(
+            "--robust/--no-robust",
+            help="Limit each peer's influence on the average. \\[default: on]",
+            show_default=False,
+        ),
+    ] = None,
+    group_scaling: Annotated[
+        bool | None,
+        typer.Option(
+            "--group-scaling/--no-group-scaling",
+            help="Shorten the outer steps when more than --max-group nodes train. \\[default: on]",
+            show_default=False,
+        ),
+    ] = None,
+    protocol: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="Use no feature beyond this protocol version, so that older nodes can join. Every release speaks 1.",
+        ),
+    ] = None,
 ) -> int:
     """Write a draft manifest with a comment on every field.
 
@@ -205,6 +240,7 @@ def new(
     from atoll.node.data.apart import check_apart, outside
     from atoll.node.data.pinning import absolute, as_list, sharded_table, survey_of
     from atoll.node.models.data_config import DataConfig
+    from atoll.node.organiser.manifest_defaults import protocol_needed
     from atoll.node.organiser.manifest_draft import Tables, draft, new_manifest
     from atoll.node.organiser.manifest_edit import write_manifest
     from atoll.node.organiser.model_choice import ModelChoice
@@ -216,6 +252,7 @@ def new(
         raise UsageError("--tokens and --rounds both set the length of the run; give only one of them")
     if os.path.lexists(output) and not force:
         raise UsageError(f"{output} exists; name another file with -o, or overwrite it with --force")
+    is_robust, is_scaled = _features(protocol, robust, group_scaling)
     interval = _interval(every, is_tokens=by is By.tokens)
     paths = source_names(as_list(data)) or ["stdlib"]
     is_named = paths in (["stdlib"], ["private"])
@@ -254,6 +291,12 @@ def new(
             scaled=True,
             digest=False,  # The draft leaves the digest to signing.
         )
+    if protocol is not None and manifest.protocol > protocol:
+        raise UsageError(
+            f"this run needs protocol {manifest.protocol}, but --protocol {protocol} was given; version 1 has only the "
+            "built-in byte-level models and small text folders, so choose those or leave out --protocol"
+        )
+    manifest = manifest.replace(round={"robust": is_robust}, outer={"group_scaling": is_scaled})
     if manifest.data["source"] == "text" and "|" not in absolute(paths)[0]:
         surveys = [survey_of(DataConfig.from_table(sharded_table(absolute(paths))), None)]
     write_manifest(output, draft(manifest))
@@ -269,8 +312,8 @@ def new(
         warn([f"--peers has no effect above --max-group, which is {manifest.round.max_group}; raise --max-group too"])
     for survey in surveys[-1:]:
         typer.echo(summary(survey))
-    if manifest.protocol > 1:
-        describe_model(manifest, Tables.of(manifest.model_dump()))
+    if protocol_needed(tables := Tables.of(manifest.model_dump())) > 1:
+        describe_model(manifest, tables)
     key = outside(next(iter(folders), None), Path("owner.key"))
     typer.echo(f"next: atoll manifest sign {shell_word(output)} --key {shell_word(key)}")
     return 0

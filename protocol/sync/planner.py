@@ -34,6 +34,7 @@ from atoll.protocol.rules.commits import (
     rank_before,
     verify_commit,
 )
+from atoll.protocol.rules.group_share import groups_before
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.anchor_proofs import MAX_LINEAGE, MAX_LINEAGE_BYTES
 from atoll.protocol.storage.checkpoints import digest_of
@@ -605,7 +606,8 @@ def position_before(body: Body, manifest: Manifest, layout: ChunkLayout) -> Posi
     tokens = body.tokens - averaged_tokens(body.seal, body.chunks, layout)
     if cursor < 0 or tokens < 0:
         raise PeerMisbehaved("a body whose cursor or tokens are less than its own share")
-    return Position(parent_of(body, manifest, layout), cursor, tokens, rank_before(body.seal, manifest))
+    rank = rank_before(body.seal, manifest)
+    return Position(parent_of(body, manifest, layout), cursor, tokens, rank, groups_before(body))
 
 
 class _Asked:

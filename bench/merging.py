@@ -1,0 +1,219 @@
+"""Measures how robust merging and group scaling learn, with a model of about 80,000 parameters.
+
+The peers are those of ``atoll compare``, so the reducer and the outer step are the protocol's own. A poisoning peer
+trains like the others and sends a multiple of its pseudo-gradient. All runs of a case train on the same tokens::
+
+    python -m bench.merging poisoned speeds crowded --seeds 2
+
+The case ``reducer`` measures the CPU time of merging a chunk instead.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+import numpy as np
+import torch
+
+from atoll.node.compare.jobs import job
+from atoll.node.compare.rows import Row
+from atoll.node.compare.scenario import Scenario
+from atoll.node.compare.scheduler import Round
+from atoll.node.compare.simulate import Simulation
+from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.protocol.averaging.aggregators import aggregator
+from atoll.protocol.averaging.replica import Applied, Replica
+from atoll.protocol.codecs import get_codec, kernels
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.diloco.merging import Merging
+from atoll.protocol.rules.group_share import group_share
+from atoll.protocol.rules.offenders import judged_of, standings
+from atoll.protocol.wire.messages import Body, Member
+
+MODEL = {"width": 48, "layers": 2, "heads": 2, "kv_heads": 2, "ffn": 128, "context": 64}
+INNER_STEPS, BATCH, CHUNK = 20, 4, 8192
+
+
+@dataclass(frozen=True)
+class Run:
+    """One row of a case. Its loss is compared with that of the case's first row."""
+
+    name: str
+    peers: int = 8
+    rounds: int = 8
+    """The length of the run, in rounds of ``INNER_STEPS`` steps per peer."""
+    robust: bool = False
+    scaling: bool = False
+    max_group: int = 16
+    poisoners: int = 0
+    factor: float = -10.0
+    overstated: int = 1
+    """The factor by which poisoning peers overstate their tokens and steps."""
+    speeds: tuple[float, ...] = ()
+    options: dict[str, Any] = field(default_factory=dict)
+
+
+def pair(run: Run) -> list[Run]:
+    return [replace(run, name=f"{run.name}, mean"), replace(run, name=f"{run.name}, robust", robust=True)]
+
+
+def variant(name: str, **options: Any) -> list[Run]:
+    run = Run(name, options=options)
+    return [*pair(run), replace(run, name=f"{name}, two send −10 times, robust", robust=True, poisoners=2)]
+
+
+FAST_PAIR = (4, 4, 1, 1, 1, 1, 1, 1)
+CASES = {
+    "poisoned": [
+        *pair(Run("honest")),
+        *pair(Run("two send −10 times", poisoners=2)),
+        Run("and state 8 times their tokens, robust", robust=True, poisoners=2, overstated=8),
+        Run("two send −1 times, robust", robust=True, poisoners=2, factor=-1.0),
+    ],
+    "speeds": pair(Run("four fast", speeds=(1, 1, 1, 1, 4, 4, 4, 4))),
+    "few-fast": [
+        *pair(Run("two fast", speeds=FAST_PAIR)),
+        Run("which send −10 times, robust", robust=True, speeds=FAST_PAIR, poisoners=2),
+        Run("which send −1 times, robust", robust=True, speeds=FAST_PAIR, poisoners=2, factor=-1.0),
+    ],
+    "few-fast-waiting": pair(Run("two fast, quorum 8", speeds=FAST_PAIR, options={"quorum": 8})),
+    "crowded": [
+        Run("one group of 16", peers=16),
+        Run("groups of 4", peers=16, max_group=4),
+        Run("groups of 4, scaled", peers=16, max_group=4, scaling=True),
+        Run("groups of 4, scaled, robust", peers=16, max_group=4, scaling=True, robust=True),
+    ],
+    "overflowing": [
+        Run("one group of 10", peers=10),
+        Run("groups of 8, scaled, robust", peers=10, max_group=8, scaling=True, robust=True),
+    ],
+    "sparse": variant("sparse", codec="sparse"),
+    "lowrank": variant("lowrank", codec="lowrank"),
+    "radial": variant("radial", average="radial"),
+}
+
+
+class Outcome(NamedTuple):
+    loss: float
+    clipped: list[dict[str, float]]
+    """For each commit, what it clipped from each peer."""
+    shares: list[float]
+    """For each commit, its group's share."""
+
+
+class Recording(Replica):
+    """An observer's replica that keeps the body of each commit."""
+
+    bodies: list[Body]
+
+    def apply(self, body: Body, *arguments: Any, **options: Any) -> Applied:
+        self.bodies.append(body)
+        return super().apply(body, *arguments, **options)
+
+
+class Poisoned(Simulation):
+    """A simulation in which the first peers scale their pseudo-gradients."""
+
+    settings: Run
+
+    def begin(self) -> None:
+        super().begin()
+        self.replica = self.recording = Recording(self.manifest, self.layout, self.codec, self.replica.state)
+        self.recording.bodies = []
+
+    def _encode(self, peer: Any, fragment: int, share: float) -> list[bytes]:
+        if any(peer is other for other in self.peers[: self.settings.poisoners]):
+            peer.theta[:] = self.params + np.float32(self.settings.factor) * (peer.theta - self.params)
+        return super()._encode(peer, fragment, share)
+
+    def _on_commit(self, fragment: int, flight: Round, arrived: list[int]) -> None:
+        times, entered = self.settings.overstated, dict(flight.entered)
+        for number in entered.keys() & range(self.settings.poisoners):
+            entry = entered[number]
+            entered[number] = replace(entry, steps=times * entry.steps, tokens=times * entry.tokens)
+        super()._on_commit(fragment, replace(flight, entered=entered), arrived)
+
+    def _point(self, now: int) -> None:
+        pass  # Only the final loss is reported.
+
+
+def train(run: Run, seed: int) -> Outcome:
+    manifest = new_manifest(
+        model=MODEL, inner_steps=INNER_STEPS, batch=BATCH, max_group=run.max_group, state={"chunk": CHUNK},
+        round={"robust": run.robust}, outer={"group_scaling": run.scaling}, **run.options,
+    )  # fmt: skip
+    scenario = Scenario(peers=run.peers, speeds=run.speeds)
+    tokens = run.peers * run.rounds * INNER_STEPS * BATCH * MODEL["context"]
+    planned = job(Row(run.name, manifest, scenario), seed, tokens)
+    simulation = Poisoned(planned.manifest, scenario, seed, lambda done, total: None)
+    simulation.settings = run
+    loss, bodies = simulation.run()["loss"], simulation.recording.bodies
+    judged = [judged_of(body, INNER_STEPS) for body in bodies]
+    return Outcome(loss, judged, [float(group_share(body, manifest)) for body in bodies])
+
+
+def describe(run: Run, outcomes: list[Outcome]) -> str:
+    """Summarise the clipping of honest and of poisoning peers, who was ever named, and the groups' shares."""
+    notes = []
+    pairs = [pair for outcome in outcomes for commit in outcome.clipped for pair in commit.items()]
+    for name, is_poisoner in (("honest", False), ("poisoners", True)):
+        if clipped := [share for peer, share in pairs if (int(peer) < run.poisoners) == is_poisoner]:
+            notes.append(f"{name} clipped by {np.median(clipped):.0%} ({min(clipped):.0%} to {max(clipped):.0%})")
+    if run.robust:
+        judged = (standings(each.clipped[: end + 1]) for each in outcomes for end in range(len(each.clipped)))
+        named = {int(peer) for found in judged for peer, standing in found.items() if standing.is_offender}
+        notes.append(f"ever named as offenders: {sorted(named)}")
+    if run.scaling:
+        notes.append(f"median share {np.median([share for each in outcomes for share in each.shares]):.2f}")
+    return "; ".join(notes)
+
+
+def time_reducer(count: int, size: int = 1 << 20) -> None:
+    """Print the CPU time of merging one int8 chunk from ``count`` members, with and without clipping."""
+    codec, random = get_codec("int8"), np.random.default_rng(0)
+    payloads = [codec.encode(random.standard_normal(size, np.float32)) for _ in range(count)]
+    members = [Member(str(number), bytes(16), 1, 1, 0, 0.0, 0.0, True) for number in range(count)]
+
+    def seconds(robust: bool) -> float:
+        merger = aggregator(Merging("tokens", 1, 1, robust=robust), codec, ChunkLayout(size, size), members)
+        began = time.process_time()
+        for number, payload in enumerate(payloads):
+            merger.add(number, 0, payload)
+        merger.finish(0, range(count))
+        return time.process_time() - began
+
+    plain, clipped = (min(seconds(robust) for _ in range(3)) for robust in (False, True))
+    print(
+        f"{count} members: {1000 * plain:.0f} ms for the mean, {1000 * clipped:.0f} ms robust ({clipped / plain:.1f}×)"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("cases", nargs="+", choices=[*CASES, "reducer"])
+    parser.add_argument("--seeds", type=int, default=1, help="the number of seeds to average")
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    for case in args.cases:
+        if case == "reducer":
+            kernels.warm_up()
+            for count in (16, 64):
+                time_reducer(count)
+            continue
+        reference = None
+        for run in CASES[case]:
+            outcomes = [train(run, seed) for seed in range(args.seeds)]
+            loss = float(np.mean([outcome.loss for outcome in outcomes]))
+            reference = reference or loss
+            notes = describe(run, outcomes)
+            print(f"{run.name:40} {loss:7.4f} {loss / reference - 1:+8.2%}  {notes}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
