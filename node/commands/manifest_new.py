@@ -252,7 +252,7 @@ def new(
         raise UsageError("--tokens and --rounds both set the length of the run; give only one of them")
     if os.path.lexists(output) and not force:
         raise UsageError(f"{output} exists; name another file with -o, or overwrite it with --force")
-    is_robust, is_scaled = _features(protocol, robust, group_scaling)
+    is_robust, scales_groups = _features(protocol, robust, group_scaling)
     interval = _interval(every, is_tokens=by is By.tokens)
     paths = source_names(as_list(data)) or ["stdlib"]
     is_named = paths in (["stdlib"], ["private"])
@@ -296,7 +296,7 @@ def new(
             f"this run needs protocol {manifest.protocol}, but --protocol {protocol} was given; version 1 has only the "
             "built-in byte-level models and small text folders, so choose those or leave out --protocol"
         )
-    manifest = manifest.replace(round={"robust": is_robust}, outer={"group_scaling": is_scaled})
+    manifest = manifest.replace(round={"robust": is_robust}, outer={"group_scaling": scales_groups})
     if manifest.data["source"] == "text" and "|" not in absolute(paths)[0]:
         surveys = [survey_of(DataConfig.from_table(sharded_table(absolute(paths))), None)]
     write_manifest(output, draft(manifest))
