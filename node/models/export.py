@@ -9,7 +9,9 @@ from __future__ import annotations
 import json
 import os
 import shutil
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +20,11 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from atoll.protocol.base.disk import TEMPORARY, replace_file
+from atoll.protocol.base.disk import TEMPORARY, Buffer, replace_file
 from atoll.protocol.base.errors import CheckpointError, ManifestError, ResourceError, why_unreadable
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.storage.checkpoints import MAX_HEADER, float32_pieces, safetensors_header
 
 from .catalog import spec_of
 from .config import AnyModelConfig, read_model_table
@@ -29,8 +32,6 @@ from .files import looking_in, obtain
 
 FORMAT = 1
 KEEP = 3
-MAX_HEADER = 100_000_000
-"""Bytes in the largest header that the safetensors format allows."""
 
 
 @dataclass(frozen=True)
@@ -96,19 +97,25 @@ def save(
     Raises:
         ResourceError: The disk is full or the folder is not writable.
     """
-    from safetensors.numpy import save as to_bytes
-
     header = {"run": metadata.run, "outer_step": str(metadata.outer_step)}
     if provenance is not None:
         header["provenance"] = msgspec.json.encode(provenance).decode()
-    data = to_bytes(spec_of(read_model_table(metadata.model)).unflatten(params), header)
-    record = {"format": FORMAT, **asdict(metadata), "bytes": len(data), "blake3": blake3(data).hexdigest()}
+    front = _front(spec_of(read_model_table(metadata.model)).unflatten(params), header)
+    hasher = blake3()
+
+    def hashed() -> Iterator[Buffer]:
+        for piece in chain([front], float32_pieces(params)):
+            hasher.update(piece)
+            yield piece
+
     target = folder / f"step-{metadata.outer_step:08d}.safetensors"
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for leftover in folder.glob(f".step-*{TEMPORARY}"):  # A process that exited during a write left these.
             leftover.unlink(missing_ok=True)
-        replace_file(target, data, durable=True)
+        replace_file(target, hashed(), durable=True)
+        record = {"format": FORMAT, **asdict(metadata), "bytes": len(front) + 4 * params.size}
+        record["blake3"] = hasher.hexdigest()
         replace_file(target.with_suffix(".json"), json.dumps(record, indent=2).encode() + b"\n", durable=True)
         steps = _steps(folder)
         now = steps.index(target.with_suffix(".json")) + 1
@@ -121,6 +128,16 @@ def save(
             f"cannot write the checkpoint {target}: {error.strerror}; free space or use another folder"
         ) from None
     return target
+
+
+def _front(tensors: dict[str, NDArray[np.float32]], metadata: dict[str, str]) -> bytes:
+    """Return the safetensors header for tensors that are stored in this order, so that the flat vector follows it."""
+    header: dict[str, object] = {"__metadata__": metadata}
+    at = 0
+    for name, tensor in tensors.items():
+        header[name] = {"dtype": "F32", "shape": tensor.shape, "data_offsets": [at, at + 4 * tensor.size]}
+        at += 4 * tensor.size
+    return safetensors_header(header)
 
 
 def load(path: Path, *, run: str | None = None, model: AnyModelConfig | None = None) -> Checkpoint:

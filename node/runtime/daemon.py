@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
@@ -15,12 +14,11 @@ from numpy.typing import NDArray
 import atoll
 from atoll.node.data.cache import FOLDER as DATA_FOLDER
 from atoll.node.data.loader import open_samples
-from atoll.node.models import export as checkpoint
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho
 from atoll.node.monitor.watch import NodeWatch
 from atoll.protocol.averaging.island import Island
-from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.shutdown import aside, ending, on_signals
 from atoll.protocol.engine.peer import Peer
@@ -33,6 +31,9 @@ from atoll.protocol.wire.transport import PeerId
 from .contribution_log import FOLDER, Contributions
 from .contributors import contributors_of, names_of
 from .data_feed import DataFeed, open_feed
+from .exporter import EXPORTS as EXPORTS
+from .exporter import LEAVING as LEAVING
+from .exporter import Exporter, Waiting
 from .names import public_name
 from .options import Finish, NodeOptions, ObserverOptions
 from .preflight import has_to_compile, prepare
@@ -40,12 +41,6 @@ from .session import Session, open_session, started, telling_failure
 
 PROGRESS_EVERY = 1.0
 """Seconds between two ``progress`` events."""
-EXPORTS = 4
-"""The maximum number of exports that wait to be written. On a slow disk the oldest are dropped."""
-MAX_CONTRIBUTORS = 10_000
-"""The most contributors that a checkpoint names."""
-LEAVING = 3.0
-"""Seconds that a stopping node waits for pending exports."""
 IN_ORDER = 5.0
 """Seconds that a peer gets to stop cleanly, so that Ctrl-C ends a node within ten.
 
@@ -54,11 +49,6 @@ initial weights.
 """
 CUT_OFF = 2.0
 """Seconds that a peer gets to clean up after it has been cancelled."""
-
-Waiting = Callable[["asyncio.Future[None]", float], Coroutine[Any, Any, bool]]
-"""Waits for a task without cancelling it, and returns whether it finished. A signal limits the wait to the given
-seconds.
-"""
 
 
 async def run_node(options: NodeOptions) -> int:
@@ -179,7 +169,7 @@ async def run_peer(
         on_peer: Called with the peer before it starts.
     """
     manifest = session.manifest
-    exporter = _Exporter(session, export) if export is not None else None
+    exporter = Exporter(session, export) if export is not None else None
     counted, use = 0, UseOfTime()
 
     def events(event: str, /, **fields: Any) -> None:
@@ -203,6 +193,10 @@ async def run_peer(
         if on_head is not None:
             await on_head(position, peer.replica.params)
 
+    def initial() -> NDArray[np.float32]:
+        spec = spec_of(session.model)
+        return spec.initial(session.store.vectors.zeros(spec.parameters))
+
     witnesses = None
     if keep_contributions:
         witnesses = Contributions(
@@ -210,7 +204,7 @@ async def run_peer(
         )
     peer = Peer(
         transport=session.transport, signer=session.signer, manifest=manifest, store=session.store,
-        theta0=spec_of(session.model).initial, events=events, island=island, name=name,
+        theta0=initial, events=events, island=island, name=name,
         version=atoll.__version__, reachable=reachable, on_head=head,
         linger=float("inf") if finish is Finish.stay else 30.0, keep_every=keep_every, witnesses=witnesses,
     )  # fmt: skip
@@ -346,67 +340,6 @@ class UseOfTime:
         return now
 
 
-class _Exporter:
-    """Exports the global weights as safetensors, every ``checkpoint_every`` outer steps and at the run's end."""
-
-    def __init__(self, session: Session, folder: Path) -> None:
-        self._session = session
-        self._folder = folder
-        self._waiting: dict[str, tuple[Position, NDArray[np.float32]]] = {}
-        self._digest = "", ""
-        """The last commit whose digest is known, and the digest."""
-        self._due: deque[tuple[Position, NDArray[np.float32], str]] = deque(maxlen=EXPORTS)
-        self._writing: asyncio.Task[None] | None = None
-        self._contributors = checkpoint.newest_provenance(folder).contributors
-
-    def credit(self, contributors: dict[str, str]) -> None:
-        """Record the contributors of a commit, for the model card."""
-        for peer, name in contributors.items():
-            if peer in self._contributors or len(self._contributors) < MAX_CONTRIBUTORS:
-                self._contributors[peer] = name or self._contributors.get(peer, "")
-
-    async def head(self, position: Position, params: NDArray[np.float32]) -> None:
-        """Copy ``params`` if this commit is due for export, because the next commit changes them in place."""
-        manifest, step = self._session.manifest, position.head.outer_step
-        if step and (step % manifest.state.checkpoint_every == 0 or step >= manifest.outer_steps):
-            # Copying a large model takes seconds, and must not block the event loop.
-            self._waiting[position.head.id.hex()] = (position, await asyncio.to_thread(params.copy))
-            self.digest(*self._digest)
-
-    def digest(self, commit: str, digest: str) -> None:
-        """Record a commit's digest, and start the export that was waiting for it."""
-        self._digest = commit, digest
-        waiting = self._waiting.pop(commit, None)
-        if waiting is not None:
-            self._due.append((*waiting, digest))
-            if self._writing is None or self._writing.done():
-                self._writing = asyncio.create_task(self._write_all())
-
-    async def _write_all(self) -> None:
-        while self._due:
-            await self._write(*self._due.popleft())
-
-    async def _write(self, position: Position, params: NDArray[np.float32], digest: str) -> None:
-        session = self._session
-        metadata = checkpoint.Metadata.at(session.manifest, position, digest)
-        provenance = checkpoint.Provenance(
-            position.head.id.hex(), dict(session.manifest.data), dict(self._contributors)
-        )
-        try:
-            path = await aside(partial(checkpoint.save, self._folder, params, metadata, provenance=provenance))
-            session.event("checkpoint", round=position.head.round, outer_step=position.head.outer_step, path=str(path))
-        except AtollError as error:
-            session.event("warning", message=str(error))
-
-    async def close(self, wait: Waiting) -> None:
-        """Wait for pending exports. After a signal the wait is short, since the node can resume without them."""
-        if self._writing is not None and not await wait(self._writing, LEAVING):
-            self._writing.cancel()
-            self._session.event(
-                "warning", message="the disk is slow: the newest weights were not exported to checkpoints/"
-            )
-
-
 async def _fetch_and_observe(session: Session, options: ObserverOptions) -> None:
     async with open_feed(session, RunAddress.parse(options.address).peer_ids, options.data_cache) as feed:
         if feed is not None:
@@ -425,7 +358,11 @@ async def _observe(session: Session, options: ObserverOptions) -> None:
     async def head(position: Position, params: NDArray[np.float32]) -> None:
         step = position.head.outer_step
         if step % every == 0 or step >= rounds:
-            copy = await asyncio.to_thread(params.copy)
+            try:
+                copy = await asyncio.to_thread(session.store.vectors.copy, params)
+            except REFUSED as error:
+                session.event("warning", message=f"outer step {step} is not evaluated: {error}")
+                return
             # Evaluation can lag behind a fast swarm, so drop the oldest entries to bound the queue.
             while due.qsize() > 2:
                 due.get_nowait()

@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base.digest import BytesLike
+from atoll.protocol.base.vectors import clear, release
 from atoll.protocol.codecs import MAX_MAGNITUDE, Codec, averages_codec
 from atoll.protocol.codecs.kernels import frozen, subnormals_on, table
 from atoll.protocol.diloco.global_state import GlobalState, spread
@@ -103,12 +104,19 @@ class Replica:
         x = np.empty(span.stop - span.start, np.float32) if out is None else out
         params, local = self.state.params[span], theta[span]
         if self.residual is None:
-            return np.subtract(params, local, out=x)
-        # A decay below 1 lets old quantization errors fade (arXiv 2508.15706).
-        decay = np.float32(self.manifest.codec.error_feedback)
-        subnormals_on()
-        table().contribution(frozen(params), frozen(local), frozen(self.residual[span]), decay, x)
+            np.subtract(params, local, out=x)
+        else:
+            # A decay below 1 lets old quantization errors fade (arXiv 2508.15706).
+            decay = np.float32(self.manifest.codec.error_feedback)
+            subnormals_on()
+            table().contribution(frozen(params), frozen(local), frozen(self.residual[span]), decay, x)
+        self._release(span, theta)
         return x
+
+    def _release(self, span: slice, *others: Floats | None) -> None:
+        """Unmap one chunk of the state, of the residual and of other whole-model vectors, if they live on disk."""
+        vectors = self.state.params, self.state.momentum, self.residual, *others
+        release(*(vector[span] for vector in vectors if vector is not None))
 
     def encode(
         self, index: int, theta: Floats, fragment: int = 0, out: bytearray | None = None
@@ -129,7 +137,9 @@ class Replica:
         if self._factors is None:
             return self.codec.encode(x, out)
         place = self.layout.place(fragment, index)
-        return self.codec.encode(self._factors.project(place, x, self.state.momentum, rank), out)
+        factors = self._factors.project(place, x, self.state.momentum, rank)
+        self._release(self.layout.span(place))
+        return self.codec.encode(factors, out)
 
     def _unpacked(self, codec: Codec, fragment: int, index: int, rank: int, payload: BytesLike, out: Floats) -> None:
         """Decode a validated payload into the chunk's elements, in ``out``."""
@@ -338,7 +348,12 @@ class Replica:
                 move(local[span], keep, out)
             return len(new) if mine else 0, Run(span.start, span.stop, keep)
 
-        done = spread(one, range(len(chunks)), 4 * self.layout.chunk, spare=shift is not None)
+        def one_released(index: int) -> tuple[int, Run]:
+            result = one(index)
+            self._release(part.span(index), frozen, local, shift)
+            return result
+
+        done = spread(one_released, range(len(chunks)), 4 * self.layout.chunk, spare=shift is not None)
         self._forget_factors()
         # Clear the digest before moving the position, because another round in flight may read both at any moment.
         self._digest = None
@@ -357,6 +372,7 @@ class Replica:
         def one(index: int) -> None:
             span = part.span(index)
             rule.start(frozen[span], self.state.params[span], out[span])
+            self._release(span, frozen, out)
 
         spread(one, range(part.count), 4 * self.layout.chunk)
 
@@ -369,7 +385,9 @@ class Replica:
             span = part.span(index)
             mine = frozen[span]
             start = rule.start(mine, self.state.params[span], np.empty_like(mine))
-            return Run(span.start, span.stop, rule.aborted(mine, start, mine))
+            keep = rule.aborted(mine, start, mine)
+            self._release(span, frozen)
+            return Run(span.start, span.stop, keep)
 
         return _joined(spread(one, range(part.count), 4 * self.layout.chunk, spare=1))
 
@@ -388,7 +406,7 @@ class Replica:
         self._forget_factors()
         self.rank = rank_in_force(self.manifest, self.layout, state, position) if rank is None else rank
         if self.residual is not None and not residual:
-            self.residual.fill(0)
+            clear(self.residual)
 
 
 def rank_in_force(manifest: Manifest, layout: ChunkLayout, state: GlobalState, position: Position) -> int:
@@ -402,7 +420,9 @@ def rank_in_force(manifest: Manifest, layout: ChunkLayout, state: GlobalState, p
     if head.outer_step == 0:
         return codec.rank
     if manifest.estimates(head.outer_step):
-        return estimate(layout, state.momentum, codec.kept)
+        rank = estimate(layout, state.momentum, codec.kept)
+        release(state.momentum)
+        return rank
     return position.rank
 
 

@@ -50,6 +50,22 @@ def free_memory() -> float:
     return least
 
 
+def available_memory() -> float:
+    """Return the number of bytes that can safely be allocated, within the machine's and the container's limits."""
+    return min(_machine_memory(), free_memory())
+
+
+def _machine_memory() -> int:
+    """Return the machine's available memory in bytes, or all of its memory on systems that do not report that."""
+    words = _words(Path("/proc/meminfo"))
+    if "MemAvailable:" in words:
+        return int(words[words.index("MemAvailable:") + 1]) * 1024
+    try:
+        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    except (ValueError, OSError):
+        return 1 << 62
+
+
 def _folders(controller: str) -> Iterator[Path]:
     """Yield the folders of this process's cgroup (v1 or v2) and of its ancestors, whose limits all apply.
 

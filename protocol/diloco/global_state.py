@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from atoll.protocol.base.digest import BytesLike, blake3_digest
 from atoll.protocol.base.errors import NonFinite, PeerMisbehaved
 from atoll.protocol.base.host_limits import cores
+from atoll.protocol.base.vectors import release
 from atoll.protocol.codecs.kernels import frozen, table
 
 from .layout import ChunkLayout
@@ -47,9 +48,10 @@ def spread(work: Callable[[int], T], items: Sequence[int], size: int, *, spare: 
 class GlobalState:
     """The global weights and outer momentum of one fragment, as two chunked float32 vectors.
 
-    ``params`` and ``momentum`` may be memory that the caller shares with a trainer. They are updated in place and never
-    replaced. Any other code that writes to them must call :meth:`forget`. The class is not thread-safe, except that one
-    thread may run :meth:`hashes` and :meth:`blob` while another only reads.
+    ``params`` and ``momentum`` may be memory that the caller shares with a trainer, or memory-mapped files
+    (:mod:`atoll.protocol.base.vectors`). They are updated in place. Any other code that changes their values must call
+    :meth:`forget`. The class is not thread-safe, except that one thread may run :meth:`hashes` and :meth:`blob` while
+    another only reads.
 
     For transfer and hashing, the state is a list of *blobs* of little-endian float32. Blob 2i is chunk i of the
     weights, and blob 2i + 1 is chunk i of the momentum.
@@ -127,6 +129,7 @@ class GlobalState:
             outer_step(params[:cut], momentum[:cut], mean[:cut], lr, mu, kind, phase=phase, period=period)
         if cut < len(params):
             outer_step(params[cut:], momentum[cut:], mean[cut:], 1.0, 0.0, "sgd")
+        release(params, momentum)
         self._hashes[2 * index] = self._hashes[2 * index + 1] = None
 
     @property
@@ -152,6 +155,7 @@ class GlobalState:
         if table().largest(frozen(values)) >= INFINITE_BITS:
             raise PeerMisbehaved(f"blob {index} of the state holds NaN or infinities")
         part[:] = values
+        release(part)
         self._hashes[index] = None
 
     def forget(self) -> None:
@@ -184,4 +188,7 @@ class GlobalState:
         return (self.momentum if index % 2 else self.params)[self.layout.span(index // 2)]
 
     def _hash(self, index: int) -> bytes:
-        return blake3_digest(self._part(index).astype("<f4", copy=False).view(np.uint8).data)
+        part = self._part(index)
+        digest = blake3_digest(part.astype("<f4", copy=False).view(np.uint8).data)
+        release(part)
+        return digest

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from atoll.protocol.averaging.replica import Replica, rank_in_force
 from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import NonFinite, PeerMisbehaved, StateError
+from atoll.protocol.base.vectors import copy_into
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.averaged_chunk import check_all
 from atoll.protocol.rules.commits import START, Position, check_child
@@ -60,16 +61,17 @@ class Restoring:
         position = loaded.position if loaded is not None else START
         if state is None:
             state = await self._transport.offload(self.fresh)
-        left = np.zeros(self._layout.parameters, np.float32) if residual else None
+        left = self._store.vectors.zeros(self._layout.parameters, "residual") if residual else None
         rank = await self.rank_of(state, position)
         replica = Replica(self._manifest, self._layout, self._codec, state, position, residual=left, rank=rank)
         self._core.replica = replica
+        await self.settle()
         await self.replay(replica, loaded.replay if loaded is not None else [])
         head = replica.position.head
         if left is not None and head != GENESIS:
             kept = await self._transport.offload(self._store.load_residual, head.id)
             if kept is not None:
-                left[:] = kept
+                copy_into(left, kept)
         owed = self._store.seen
         if self._store.prefers(owed, head):
             # The disk has lost a state that this peer once had. Fetch it from others, because continuing from an older
@@ -79,6 +81,21 @@ class Restoring:
             self._events("warning", message=f"the disk has lost {what}; fetching it from other peers")
         if head != GENESIS:
             self._events("resumed", round=head.round, outer_step=head.outer_step, height=head.height)
+
+    async def settle(self) -> None:
+        """Move a state that was built as a temporary copy to where this peer keeps its own.
+
+        Call this after the last reference to the previous state is gone, so that RAM never holds both. The values do
+        not change, so other threads may go on reading.
+        """
+        state, vectors = self._core.replica.state, self._store.vectors
+        try:
+            if not vectors.is_placed(state.params, "weights"):
+                state.params = await self._transport.offload(vectors.place, state.params, "weights")
+            if not vectors.is_placed(state.momentum, "momentum"):
+                state.momentum = await self._transport.offload(vectors.place, state.momentum, "momentum")
+        except REFUSED as error:
+            self._events("warning", message=f"the state stays in RAM instead of being offloaded: {error}")
 
     async def replay(self, replica: Replica, entries: Sequence[LogEntry]) -> None:
         """Apply logged commits to a replica, stopping at the first damaged one. Peers supply the rest later."""
@@ -99,13 +116,14 @@ class Restoring:
             except (PeerMisbehaved, NonFinite) as error:
                 self._events("warning", message=f"the log of round {commit.body.round} cannot be applied: {error}")
                 return
+            del chunks  # Otherwise they stay in memory while the next commit's are read.
 
     async def rebuild(self, head: Head) -> Replica | None:
         """Build a separate replica at ``head`` from the disk, or as close to it as the log allows.
 
         Returns None if the disk has no path to that head or its checkpoint is damaged.
         """
-        loaded = await self._transport.offload(self._store.load, head.id)
+        loaded = await self._transport.offload(self._store.load, head.id, is_temporary=True)
         if loaded is None:
             return None
         state = loaded.state if loaded.state is not None else await self._transport.offload(self.fresh)
@@ -144,7 +162,7 @@ class Restoring:
 
     def fresh(self) -> GlobalState:
         """Build the initial state. CPU-heavy. Raises StateError if its digest does not match the manifest."""
-        state = GlobalState.fresh(self._layout, self._theta0())
+        state = GlobalState(self._layout, self._theta0(), self._store.vectors.zeros(self._layout.parameters))
         if state.digest().hex() != self._manifest.state.theta0:
             raise StateError(
                 f"the initial parameters computed here have digest {state.digest().hex()[:16]}, the manifest says "
@@ -176,4 +194,5 @@ class Restoring:
             raise StateError("the state in memory was wrong again; check this machine's RAM, then restart the node")
         self._events("warning", message="the state in memory was wrong; it was reloaded from disk")
         mine.adopt(scratch.state, scratch.position, scratch.rank)
+        await self.settle()
         return True

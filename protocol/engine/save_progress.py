@@ -77,7 +77,7 @@ class Keeping:
         return self.every if 2 * took < self._core.silence else max(self.every, 50 * took)
 
     async def keep(self) -> None:
-        """Save the progress since the last commit. Training pauses for a copy in memory, but not for the disk."""
+        """Save the progress since the last commit. Training pauses for a copy, but not until it is durable."""
         island, began = self._island, self._transport.now()
         assert island is not None
         self.at = began + self._pause()
@@ -92,8 +92,9 @@ class Keeping:
         encoder, theta = self._core.encoder, None
         try:
             if snapshot.steps:
-                theta = await (encoder.theta() if encoder is not None else self._transport.offload(island.local.copy))
-        except ResourceError as error:
+                copy = self._store.vectors.copy
+                theta = await (encoder.theta() if encoder is not None else self._transport.offload(copy, island.local))
+        except REFUSED as error:
             self._warn(error)
         if theta is not None:
             told = island.keep()

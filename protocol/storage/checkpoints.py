@@ -22,8 +22,9 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from atoll.protocol.base.disk import Buffer, Disk
+from atoll.protocol.base.disk import REFUSED, Buffer, Disk
 from atoll.protocol.base.errors import AtollError, CheckpointError, DiskFull, PeerMisbehaved
+from atoll.protocol.base.vectors import Vectors, pieces
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.commits import Position
@@ -34,9 +35,9 @@ from .commit_log import set_aside
 FORMAT = 1
 INCOMING = "incoming"
 """The folder for incomplete state files (see :mod:`atoll.protocol.storage.partial_checkpoints`)."""
+MAX_HEADER = 100_000_000
+"""Bytes in the largest header that the safetensors format allows."""
 _HASH = 32
-_PIECE = 1 << 24
-"""Bytes to write at a time."""
 
 
 class Meta(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -238,15 +239,13 @@ class Checkpoints:
         """Read one blob without verifying it; the caller must check its hash. Raises :class:`OSError`."""
         return read_blob(self._disk, checkpoint.name, checkpoint.data_at, self.layout, index)
 
-    def read(self, checkpoint: Checkpoint) -> GlobalState:
-        """Read and verify the whole state.
+    def read(self, checkpoint: Checkpoint, into: GlobalState | None = None) -> GlobalState:
+        """Read and verify the whole state. It overwrites ``into``, or by default a new state in RAM.
 
         Raises:
             CheckpointError: The checkpoint is damaged, and has been set aside.
         """
-        params = np.empty(self.layout.parameters, np.float32)
-        momentum = np.empty(self.layout.parameters, np.float32)
-        state = GlobalState(self.layout, params, momentum)
+        state = into if into is not None else blank_state(self.layout, Vectors())
         wanted = split(checkpoint.hashes)
         try:
             for index in range(state.blob_count):
@@ -289,6 +288,40 @@ class Checkpoints:
             self._disk.remove(held.meta_name)
             self._disk.remove(held.name)
             self._disk.remove(_mark_of(held.name))
+
+
+def blank_state(layout: ChunkLayout, vectors: Vectors, *, is_temporary: bool = False) -> GlobalState:
+    """Allocate a state of zeros, either as the peer's own or as a temporary one beside that."""
+    params = vectors.zeros(layout.parameters, None if is_temporary else "weights")
+    return GlobalState(layout, params, vectors.zeros(layout.parameters, None if is_temporary else "momentum"))
+
+
+def read_vector(
+    disk: Disk, name: str, size: int, vectors: Vectors, is_wanted: Callable[[bytes], bool]
+) -> tuple[bytes, NDArray[np.float32]] | None:
+    """Read a file that consists of a header and ``size`` float32 values, piece by piece.
+
+    Args:
+        disk: The state folder.
+        name: The file.
+        size: The number of values.
+        vectors: Allocates the result, as a temporary copy.
+        is_wanted: Decides from the header whether to read the values.
+
+    Returns:
+        The header and the values, or None if the file is missing, unreadable or not wanted, or has no room.
+    """
+    try:
+        at = disk.size(name) - 4 * size
+        if not 0 < at <= MAX_HEADER or not is_wanted(header := disk.read(name, 0, at)):
+            return None
+        values = vectors.zeros(size)
+        for piece in pieces(values):
+            piece[:] = np.frombuffer(disk.read(name, at, piece.nbytes), "<f4", len(piece))
+            at += piece.nbytes
+    except (OSError, ValueError, *REFUSED):
+        return None
+    return header, values
 
 
 def state_header(run_id: bytes, commit_id: bytes, layout: ChunkLayout) -> bytes:
@@ -341,9 +374,8 @@ def split(hashes: bytes) -> list[bytes]:
 
 def float32_pieces(array: NDArray[np.float32]) -> Iterator[memoryview]:
     """Yield a float32 vector as little-endian bytes, in pieces of bounded size."""
-    flat = np.ascontiguousarray(array, dtype="<f4").view(np.uint8).reshape(-1)
-    for at in range(0, len(flat), _PIECE):
-        yield flat[at : at + _PIECE].data
+    for piece in pieces(array.reshape(-1)):
+        yield np.ascontiguousarray(piece, dtype="<f4").view(np.uint8).data
 
 
 def _pieces(front: bytes, *arrays: NDArray[np.float32]) -> Iterator[Buffer]:
