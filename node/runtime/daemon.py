@@ -37,6 +37,7 @@ from .exporter import Exporter, Waiting
 from .names import public_name
 from .options import Finish, NodeOptions, ObserverOptions
 from .preflight import has_to_compile, prepare
+from .resources import check_resources
 from .session import Session, open_session, started, telling_failure
 
 PROGRESS_EVERY = 1.0
@@ -60,6 +61,7 @@ async def run_node(options: NodeOptions) -> int:
             address=options.address, state=options.state, prefix="", listen=options.listen,
             announce=options.announce, client_mode=options.client_mode, seed=options.seed, timeout=options.timeout,
             data=options.data, val_data=options.val_data, echo=watch.on_event,
+            check=partial(check_resources, options),
         ) as session:  # fmt: skip
             name = options.name if options.name is not None else public_name(session.signer.peer_id)
             work = watch.during(
@@ -115,6 +117,7 @@ async def _train_on(feed: DataFeed | None, session: Session, options: NodeOption
             device=options.device, threads=options.threads or None, overlap=manifest.round.overlap > 0,
             fragments=manifest.round.fragments, coding=coding, several=manifest.round.in_flight > 1,
             folder=session.folder, log=lambda event, fields: session.event(event, **fields), feed=feed,
+            offload=session.host is not None and session.host.shares_on_disk,
         )  # fmt: skip
     except BaseException:
         prepared.cancel()

@@ -14,6 +14,7 @@ from pathlib import Path
 
 ROOT = Path("/sys/fs/cgroup")
 OWN = Path("/proc/self/cgroup")
+MOUNTS = Path("/proc/self/mountinfo")
 UNLIMITED = 1 << 60
 """In cgroup v1, a memory limit of at least this many bytes means that there is no limit."""
 
@@ -53,6 +54,17 @@ def free_memory() -> float:
 def available_memory() -> float:
     """Return the number of bytes that can safely be allocated, within the machine's and the container's limits."""
     return min(_machine_memory(), free_memory())
+
+
+def is_in_memory(path: Path) -> bool:
+    """Return whether an existing path is on a file system that keeps its files in RAM. Only Linux can tell."""
+    device = path.stat().st_dev
+    try:
+        mounts = [line.split() for line in MOUNTS.read_text("ascii", "replace").splitlines()]
+    except OSError:
+        return False
+    kinds = (words[words.index("-") + 1] for words in mounts if words[2] == f"{os.major(device)}:{os.minor(device)}")
+    return next(kinds, "") in ("tmpfs", "ramfs")
 
 
 def _machine_memory() -> int:

@@ -1,0 +1,109 @@
+"""``atoll doctor``: checks whether this machine can run a node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from atoll.node.runtime.options import Encode, NodeOptions, Offload
+from atoll.protocol.base.printable import printable
+from atoll.protocol.base.shutdown import run_to_end
+
+from .arguments import (
+    DEFAULT_LISTEN,
+    DataOption,
+    DeviceOption,
+    JsonOption,
+    ListenOption,
+    OffloadOption,
+    StateOption,
+    TimeoutOption,
+    print_json,
+    read_address,
+    run_state,
+    where_to_listen,
+)
+
+if TYPE_CHECKING:
+    from atoll.node.runtime.resources import Finding
+
+
+def doctor(
+    address: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[ADDRESS]",
+            envvar="ATOLL_ADDRESS",
+            help="The run address, or @FILE. Without it, only this machine is checked.",
+            show_default=False,
+        ),
+    ] = None,
+    state: StateOption = None,
+    device: DeviceOption = "auto",
+    offload: OffloadOption = Offload.auto,
+    encode: Annotated[
+        Encode, typer.Option("--encode", envvar="ATOLL_ENCODE", help="Where the node would encode contributions.")
+    ] = Encode.auto,
+    data: DataOption = None,
+    listen: ListenOption = None,
+    client: Annotated[
+        bool, typer.Option("--client", envvar="ATOLL_CLIENT", help="The node would accept no connections.")
+    ] = False,
+    timeout: TimeoutOption = 20.0,
+    self_test: Annotated[
+        bool, typer.Option("--self-test/--no-self-test", help="Test a GPU, which takes about a minute.")
+    ] = True,
+    json: JsonOption = False,
+) -> int:
+    """Check whether this machine can run a node, and say how to fix what is wrong.
+
+    The command checks the device, its driver, memory, disk space, the clock, ports and reachability. Give it the
+    options that you would give `atoll node`. It does not take part in the run, downloads no weights, and does not
+    disturb a running node. Its output is suitable for a bug report.
+
+    The exit code is 0 if a node can join, even with warnings. Otherwise it is the code with which the node would
+    exit, such as 4 for the network and 7 for the device, memory, disk or a port.
+
+    Examples:
+
+      atoll doctor
+
+      atoll doctor @address --state /var/lib/atoll --json
+    """
+    from atoll.protocol.base.disk import temporary_folder
+    from atoll.protocol.base.state_folder import state_home
+
+    if address is None:
+        folder, places = state or state_home(), tuple(listen or DEFAULT_LISTEN)
+    else:
+        address = read_address(address)
+        folder, places = run_state(address, state, data=data), where_to_listen(address, listen, client)
+    options = NodeOptions(
+        address=address or "", state=folder, device=device, encode=encode, data=data or None, listen=places,
+        client_mode=client, timeout=timeout, offload=offload,
+    )  # fmt: skip
+    from atoll.node.runtime.doctor import Report, describe_system, examine
+
+    report = Report() if json else Report(_print_finding)
+
+    async def run() -> int:
+        await examine(options, scratch, report, self_test=self_test)
+        if json:
+            print_json(report.to_json())
+        elif address is None:
+            typer.echo(f"This machine {'cannot' if report.exit_code else 'can'} run a node.")
+        else:
+            typer.echo(f"A node on this machine {'cannot' if report.exit_code else 'can'} join the run.")
+        return report.exit_code
+
+    if not json:
+        typer.echo(describe_system())
+    with temporary_folder("atoll-doctor-") as scratch:
+        return run_to_end(run())
+
+
+def _print_finding(finding: Finding) -> None:
+    typer.echo(f"{finding.status:<8} {finding.check:<14} {printable(finding.message)}")
+    if finding.fix:
+        typer.echo(f"{'':<8} {'fix:':>14} {printable(finding.fix)}")

@@ -1,0 +1,299 @@
+"""The checks of ``atoll doctor``: whether this machine can run a node, and whether that node can join a given run.
+
+The doctor talks to a run as a DHT client with a temporary identity, and publishes nothing. It neither locks nor writes
+the state folder, so a node that is running there does not notice it.
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import os
+import platform
+import shutil
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+import atoll
+from atoll.node.models.files import MissingFile
+from atoll.node.models.module_config import require_known_model
+from atoll.node.monitor.console import human_bytes, several
+from atoll.node.monitor.run_client import RunClient
+from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.base.errors import AtollError, NetworkError, StateError
+from atoll.protocol.base.host_limits import available_memory, cores
+from atoll.protocol.base.shutdown import aside
+from atoll.protocol.base.state_folder import LOCK_FILE
+from atoll.protocol.libp2p.ports import reserve
+from atoll.protocol.libp2p.reachability import Answer, ReachabilityWatch, judge
+from atoll.protocol.libp2p.transport import HivemindTransport
+from atoll.protocol.membership.clock_skew import POSSIBLE, TOLERANCE, ClockWatch, correction
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import load_or_create_identity
+from atoll.protocol.wire.peer_records import RecordGate
+
+from .device_survey import Survey, survey_devices
+from .options import NodeOptions
+from .preflight import prepare
+from .resources import Finding, Needs, assess, nearest_existing
+from .session import IDENTITY_FILE, data_of
+
+LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
+LOCKS = Path("/proc/locks")
+SET_CLOCK = "set the system clock, for example with `timedatectl set-ntp true`"
+
+
+@dataclass
+class Report:
+    """The findings so far.
+
+    Args:
+        on_finding: Called with each finding when it is added.
+    """
+
+    on_finding: Callable[[Finding], None] = lambda finding: None
+    findings: list[Finding] = field(default_factory=list)
+    needs: Needs | None = None
+    survey: Survey = field(default_factory=Survey)
+
+    def add(self, finding: Finding) -> None:
+        self.findings.append(finding)
+        self.on_finding(finding)
+
+    @property
+    def exit_code(self) -> int:
+        """0 if a node can join, and otherwise the exit code of the first error."""
+        return next((finding.code for finding in self.findings if finding.status == "error"), 0)
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "can_join": not self.exit_code,
+            "system": describe_system(),
+            "devices": msgspec.to_builtins(self.survey),
+            "needs": self.needs.to_json() if self.needs is not None else None,
+            "findings": [
+                {"check": one.check, "status": one.status, "message": one.message, "fix": one.fix}
+                for one in self.findings
+            ],
+        }
+
+
+def describe_system() -> str:
+    """Return the versions and the hardware in one line, for a bug report."""
+    return (
+        f"atoll {atoll.__version__}, torch {importlib.metadata.version('torch')}, Python {platform.python_version()}, "
+        f"{platform.system()} {platform.release()} {platform.machine()}, {several(cores(), 'core')}"
+    )
+
+
+async def examine(options: NodeOptions, scratch: Path, report: Report, *, self_test: bool = True) -> None:
+    """Run all checks and add their findings to ``report``.
+
+    Args:
+        options: The options of the node in question. With an empty address, only the machine is checked.
+        scratch: An empty folder for the temporary identity.
+        report: Receives the findings.
+        self_test: Whether to test a GPU.
+    """
+    folder = options.state
+    assert folder is not None
+    is_running = _is_locked(folder / LOCK_FILE)
+
+    def add_shared(finding: Finding) -> None:
+        """Add a finding about something of which a running node holds its part already."""
+        if is_running and finding.status == "error":
+            finding = replace(finding, status="warning", fix="this does not count what the running node uses")
+        report.add(finding)
+
+    report.add(_check_folder(folder, is_running))
+    try:
+        report.survey = await aside(survey_devices)
+    except AtollError as error:
+        report.add(Finding.of_error("device", error))
+    else:
+        for finding in check_devices(report.survey, options.device):
+            report.add(finding)
+    ports = _check_ports(options)
+    add_shared(ports)
+    if options.address:
+        can_listen = ports.status == "ok" and not is_running
+        manifest = await _check_network(options, scratch, report, can_listen=can_listen)
+        if manifest is not None:
+            for finding in await aside(partial(_check_run, manifest, options, report)):
+                add_shared(finding)
+    else:
+        free = shutil.disk_usage(nearest_existing(folder)).free
+        report.add(Finding("memory", "ok", f"{human_bytes(available_memory())} of RAM are available"))
+        report.add(Finding("disk", "ok", f"{human_bytes(free)} are free on the disk of {folder}"))
+        report.add(_check_clock_alone())
+        report.add(Finding("run", "skipped", "give a run's address to check its needs and the network"))
+    try:
+        await aside(prepare)
+        report.add(Finding("arithmetic", "ok", "the outer step and the codecs give the same bits as on other peers"))
+    except AtollError as error:
+        report.add(Finding.of_error("arithmetic", error))
+
+
+def check_devices(survey: Survey, device: str) -> list[Finding]:
+    """Return the findings about the driver, each GPU, and the device that ``--device`` selects."""
+    findings = []
+    if survey.problem:
+        findings.append(Finding("driver", "warning", survey.problem, survey.fix))
+    elif survey.gpus:
+        driver = f" on driver {survey.driver}" if survey.driver else ""
+        findings.append(Finding("driver", "ok", f"torch {survey.torch} for {survey.build} works{driver}"))
+    for gpu in survey.gpus:
+        name, memory = f"{gpu.device} ({gpu.name})", f"{human_bytes(gpu.free)} of {human_bytes(gpu.total)} free"
+        if gpu.problem and gpu.problem != survey.problem:
+            findings.append(Finding("device", "warning", f"{name}: {gpu.problem}", gpu.fix))
+        elif not gpu.problem:
+            findings.append(Finding("device", "ok", f"{name} has {memory} and trains in {gpu.precision}"))
+    if survey.usable(device):
+        return findings
+    if device in ("auto", "cpu"):
+        return [*findings, Finding("device", "ok", f"the node trains on the CPU (torch is built for {survey.build})")]
+    message = f"this machine has no usable device {device} (torch is built for {survey.build})"
+    return [*findings, Finding("device", "error", message, survey.fix or "use --device auto or cpu")]
+
+
+def _check_folder(folder: Path, is_running: bool) -> Finding:
+    if is_running:
+        return Finding("state", "warning", f"a node is running in {folder}", "a second one needs its own --state")
+    existing, fix = nearest_existing(folder), "choose another folder with --state"
+    if not existing.is_dir():
+        return Finding("state", "error", f"{existing} is not a folder", fix, StateError.exit_code)
+    if not os.access(existing, os.W_OK | os.X_OK):
+        return Finding("state", "error", f"this user cannot write to {existing}", fix, StateError.exit_code)
+    return Finding("state", "ok", f"{folder} can be written")
+
+
+def _is_locked(path: Path) -> bool:
+    """Return whether a process holds a lock file. Trying the lock could make a starting node fail."""
+    try:
+        pid, inode = int(path.read_bytes()[:20]), path.stat().st_ino
+        if LOCKS.exists():
+            return any("FLOCK" in line and f":{inode} " in line for line in LOCKS.read_text().splitlines())
+        return pid > 0 and os.getpgid(pid) >= 0
+    except (OSError, ValueError, OverflowError):
+        return False
+
+
+def _check_ports(options: NodeOptions) -> Finding:
+    try:
+        reserve(list(options.listen)).release()
+    except AtollError as error:
+        return Finding.of_error("ports", error)
+    return Finding("ports", "ok", f"the node can listen at {' and '.join(options.listen)}")
+
+
+def _check_clock_alone() -> Finding:
+    now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
+    if POSSIBLE[0] <= time.time() <= POSSIBLE[1]:
+        return Finding("clock", "skipped", f"it is {now} here, and no peer was there to compare with")
+    return Finding("clock", "warning", f"the clock shows {now}, which cannot be right", SET_CLOCK)
+
+
+async def _check_network(options: NodeOptions, scratch: Path, report: Report, *, can_listen: bool) -> Manifest | None:
+    """Check the connection to the run, the clock and reachability. Return the manifest if a peer sent it."""
+    address = RunAddress.parse(options.address)
+    signer = load_or_create_identity(scratch / IDENTITY_FILE)
+    transport = manifest = None
+    try:
+        transport = await HivemindTransport.create(
+            identity_path=scratch / IDENTITY_FILE, run_id=address.run_id, seeds=list(address.peers),
+            validator=RecordGate(address.run_id, signer), listen=list(options.listen if can_listen else LOOPBACK),
+            client_mode=True,
+        )  # fmt: skip
+        await transport.wait_joined(options.timeout)
+        manifest = await RunClient(address, transport, signer).manifest(options.timeout)
+        message = f"{manifest.name} answers, and averages {manifest.state.parameters:,} parameters"
+        report.add(Finding("run", "ok", message))
+        report.add(await _check_clock(transport))
+        report.add(await _check_reachability(transport, options, can_listen=can_listen))
+    except AtollError as error:
+        report.add(Finding.of_error("run", error))
+    finally:
+        if transport is not None:
+            await transport.close()
+    return manifest
+
+
+async def _check_clock(transport: HivemindTransport) -> Finding:
+    clock = ClockWatch(transport, lonely=lambda: True, corrected=lambda: None, warn=lambda _: None, admits=bool)
+    offsets = await clock.offsets()
+    if not offsets:
+        return _check_clock_alone()
+    if not (offset := correction(offsets)):
+        return Finding("clock", "ok", f"it agrees with {several(len(offsets), 'peer')} within {TOLERANCE:.0f} s")
+    message = f"it is {abs(offset):,.0f} s {'behind' if offset > 0 else 'ahead of'} {several(len(offsets), 'peer')}"
+    return Finding("clock", "warning", message, SET_CLOCK)
+
+
+async def _check_reachability(transport: HivemindTransport, options: NodeOptions, *, can_listen: bool) -> Finding:
+    if options.client_mode or not can_listen:
+        why = "--client accepts no connections" if options.client_mode else "the node's port is not free for a test"
+        return Finding("reachability", "skipped", why)
+    if not transport.listening():
+        return Finding("reachability", "skipped", "the node listens only on this machine")
+
+    async def ignore(_: object) -> None:
+        pass
+
+    watch = ReachabilityWatch(transport, list, ignore)
+    return reachability_finding(await watch.check(), watch.ports)
+
+
+def reachability_finding(answers: list[Answer], ports: tuple[int, ...]) -> Finding:
+    """Return the finding for the answers of the peers that were asked to dial these ports."""
+    is_reachable, where = judge(answers), f"TCP port {' and '.join(map(str, ports))}"
+    if is_reachable is None:
+        return Finding("reachability", "skipped", "no peer outside this machine's network tried to connect")
+    if is_reachable:
+        return Finding("reachability", "ok", f"other peers can connect to {where}")
+    return Finding(
+        "reachability", "warning", f"other peers cannot connect to {where} at {answers[0].seen}",
+        "the node takes part anyway. To share the averaging, choose a port with --listen /ip4/0.0.0.0/tcp/31337, "
+        "forward it in the router and open it in the firewall",
+    )  # fmt: skip
+
+
+def _check_run(manifest: Manifest, options: NodeOptions, report: Report) -> list[Finding]:
+    """Add the findings about admission and data to ``report``, and return those about memory and disk space."""
+    assert options.state is not None
+    if manifest.access.admit == "list":
+        report.add(_check_admission(manifest, options.state / IDENTITY_FILE))
+    try:
+        require_known_model(manifest.model)
+        data_of(manifest, options.data, options.val_data, may_download=True)
+    except AtollError as error:
+        report.add(Finding.of_error("run", error))
+    try:
+        try:
+            shape = ModelShape.from_manifest(manifest)
+        except MissingFile:
+            return [Finding("memory", "skipped", "only a node can fetch the size of this run's frozen model")]
+        report.needs = assess(manifest, shape, options, options.state, report.survey)
+    except AtollError as error:
+        report.add(Finding.of_error("model", error))
+        return []
+    return list(report.needs.findings)
+
+
+def _check_admission(manifest: Manifest, key: Path) -> Finding:
+    code, fix = NetworkError.exit_code, "ask the run's organiser to add the peer id"
+    if not os.path.exists(key):
+        message = f"the run admits only listed peers, and {key.parent} has no identity yet"
+        return Finding("admission", "error", message, f"start the node once to get one, and {fix}", code)
+    try:
+        peer = load_or_create_identity(key).peer_id
+    except AtollError as error:
+        return Finding.of_error("admission", error)
+    if manifest.admits(peer):
+        return Finding("admission", "ok", f"the run lists the peer {peer}")
+    return Finding("admission", "error", f"the run does not list the peer {peer}", fix, code)

@@ -1,0 +1,244 @@
+"""Compares a run's need for device memory, RAM and disk space with this machine, before anything is downloaded.
+
+``atoll node`` and ``atoll doctor`` share these checks. The calculations are in :mod:`atoll.node.sizing`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal, cast
+
+from atoll.node.islands.device_encoder import coding_of
+from atoll.node.models.config import AnyModelConfig, InnerConfig, read_model_table
+from atoll.node.models.files import listing, stored
+from atoll.node.models.hub import cache_home
+from atoll.node.monitor.console import human_bytes
+from atoll.node.sizing import host
+from atoll.node.sizing.device import Fit, Precision, Settings, fit
+from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.base.errors import AtollError, ResourceError
+from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.base.host_limits import available_memory, is_in_memory
+from atoll.protocol.base.shutdown import aside
+from atoll.protocol.base.vectors import Vectors
+from atoll.protocol.rules.manifest import Manifest
+
+from .device_survey import Card, Survey, may_have_gpu, survey_devices
+from .options import NodeOptions, Offload
+
+if TYPE_CHECKING:
+    from atoll.protocol.storage.store import Store
+
+Status = Literal["ok", "warning", "error", "skipped"]
+
+
+@dataclass(frozen=True)
+class Finding:
+    """The result of one check."""
+
+    check: str
+    status: Status
+    message: str
+    fix: str = ""
+    code: int = ResourceError.exit_code
+    """The exit code of a node that fails for this reason. It applies only to an error."""
+
+    @classmethod
+    def of_error(cls, check: str, error: AtollError) -> Finding:
+        """Return the finding for an error, whose message has the form "cause; fix"."""
+        message, _, fix = str(error).partition("; ")
+        return cls(check, "error", message, fix, error.exit_code)
+
+    def __str__(self) -> str:
+        return f"{self.message}; {self.fix}" if self.fix else self.message
+
+
+@dataclass(frozen=True)
+class Needs:
+    """What a node would use on this machine, and whether the machine has it."""
+
+    settings: host.HostSettings
+    memory: host.HostMemory
+    disk: host.DiskSpace
+    device: Fit | None
+    """How training fits on the GPU, or None on a CPU."""
+    findings: tuple[Finding, ...]
+
+    def to_json(self) -> dict[str, object]:
+        """Return the needs in bytes."""
+        return {
+            "offload": "disk" if self.settings.is_offloaded else "none",
+            "memory": self.memory.total,
+            "node_memory": self.memory.node,
+            "device_memory": self.device.memory.total if self.device is not None else None,
+            "disk": self.disk.total,
+        }
+
+
+async def check_resources(options: NodeOptions, manifest: Manifest, store: Store, log: EventLog) -> host.HostSettings:
+    """Check the machine before a node joins, log the result, and tell the store which vectors go on disk.
+
+    Raises:
+        ResourceError: The run cannot fit, and the user has not asked to skip the check.
+    """
+    survey = Survey()
+    if options.device != "cpu" and (options.device != "auto" or may_have_gpu()):
+        with contextlib.suppress(ResourceError):  # The trainer reports a broken device, with more detail.
+            survey = await aside(survey_devices)
+    shape = await aside(partial(ModelShape.from_manifest, manifest))
+    assert store.vectors.folder is not None
+    needs = await aside(partial(assess, manifest, shape, options, store.vectors.folder.parent, survey))
+    errors = [finding for finding in needs.findings if finding.status == "error"]
+    if errors and not options.skip_check:
+        raise ResourceError(f"{'. Also, '.join(map(str, errors))}. To try anyway, add --skip-check")
+    log.write("resources", **needs.to_json())
+    for finding in needs.findings:
+        if finding.status != "ok":
+            log.write("warning", message=str(finding))
+    store.vectors = Vectors(store.vectors.folder, needs.settings.on_disk)
+    return needs.settings
+
+
+def assess(manifest: Manifest, shape: ModelShape, options: NodeOptions, folder: Path, survey: Survey) -> Needs:
+    """Return what a node with these options would need. Nothing is written or downloaded.
+
+    Args:
+        manifest: The run's manifest.
+        shape: The run's model.
+        options: The node's options.
+        folder: The state folder, which need not exist.
+        survey: The machine's GPUs.
+    """
+    model, inner = read_model_table(manifest.model), InnerConfig.from_table(manifest.inner)
+    is_pretrained, cards = "weights" in model.pins(), survey.usable(options.device)
+    coding, _ = coding_of(manifest, options.encode, options.device if cards else "cpu")
+    training = Settings(
+        micro_batch=inner.batch,
+        optimizer=inner.optimizer,
+        encoding_vectors=0 if coding is None else 1 + (coding.decay is not None),
+        snapshot_share=(manifest.round.overlap > 0) / manifest.round.fragments,
+    )
+    findings, fitted = [], None
+    if cards:
+        fitted, finding = _check_device(shape, training, cards)
+        findings.append(finding)
+        training = fitted.settings
+    settings = host.HostSettings.from_manifest(
+        manifest, on_gpu=bool(cards), encodes_on_device=training.encoding_vectors > 0, processes=training.shards
+    )
+    free, is_volatile = available_memory(), is_in_memory(nearest_existing(folder))
+    if options.offload is Offload.disk:
+        settings = host.offloaded(settings)
+    elif options.offload is Offload.auto and not is_volatile:
+        least = replace(training, micro_batch=1)
+        settings = host.choose_offload(shape, settings, free, least, is_pretrained=is_pretrained)
+    memory = _fitted_memory(shape, settings, training, is_pretrained, free)
+    disk = host.disk_space(shape, settings, is_pretrained=is_pretrained)
+    findings.append(_check_memory(memory, settings, free))
+    findings += _check_disks(disk, _missing_model_bytes(model, shape), folder)
+    if is_volatile and (settings.is_offloaded or memory.total + disk.state_folder > free):
+        message = f"{folder} is on a file system in RAM, so its {human_bytes(disk.state_folder)} of files take memory"
+        findings.append(Finding("disk", "warning", message, "choose a folder on a disk with --state"))
+    return Needs(settings, memory, disk, fitted, tuple(findings))
+
+
+def _check_device(shape: ModelShape, wanted: Settings, cards: list[Card]) -> tuple[Fit, Finding]:
+    card = cards[0]
+    fitted = fit(shape, card.free, replace(wanted, precision=cast(Precision, card.precision)))
+    name = f"{card.device} ({card.name})"
+    if not fitted.fits:
+        return fitted, Finding.of_error("device memory", fitted.error(name))
+    return fitted, Finding("device memory", "ok", f"{name} with {fitted}")
+
+
+def _fitted_memory(
+    shape: ModelShape, settings: host.HostSettings, training: Settings, is_pretrained: bool, free: float
+) -> host.HostMemory:
+    """Return the RAM with the largest micro-batch that fits, because a trainer on the CPU halves it until it does."""
+    while True:
+        memory = host.host_memory(shape, settings, training, is_pretrained=is_pretrained)
+        if memory.total <= free or training.micro_batch == 1:
+            return memory
+        training = replace(training, micro_batch=(training.micro_batch + 1) // 2)
+
+
+def _check_memory(memory: host.HostMemory, settings: host.HostSettings, free: float) -> Finding:
+    where = " with its state on disk" if settings.is_offloaded else ""
+    message = (
+        f"the node needs about {human_bytes(memory.total)} of RAM{where} ({human_bytes(memory.trainer)} of it for the "
+        f"trainer), and {human_bytes(free)} are available"
+    )
+    if memory.total <= free:
+        return Finding("memory", "ok", message)
+    fixes = ["use --offload disk with --state on a disk"] * (not settings.is_offloaded) + ["free some memory"]
+    fixes += ["train on a GPU"] * (not settings.on_gpu)
+    return Finding("memory", "error", message, f"{', '.join(fixes)}, or join a run with a smaller model")
+
+
+def _check_disks(disk: host.DiskSpace, model: int, folder: Path) -> list[Finding]:
+    """Check the disk of the state folder and, if it is another one, that of the cache with ``model`` bytes to come."""
+    findings = []
+    if model and (cache := nearest_existing(cache_home())).stat().st_dev != nearest_existing(folder).stat().st_dev:
+        free = shutil.disk_usage(cache).free
+        message = f"the model needs about {human_bytes(model)} in {cache_home()}, and {human_bytes(free)} are free"
+        fix = "free some space, or choose another disk with ATOLL_CACHE and HF_HOME"
+        findings.append(Finding("disk", "ok", message) if model <= free else Finding("disk", "error", message, fix))
+        model = 0
+    used = _bytes_in(folder / "store") + _bytes_in(folder / "checkpoints")
+    # A node keeps running on a full disk, so it must be able to restart there too.
+    least = model + (disk.offloaded if _bytes_in(folder / "store" / "log") else disk.to_join)
+    whole, free = model + max(disk.state_folder - used, 0), shutil.disk_usage(nearest_existing(folder)).free
+    message = (
+        f"the node needs up to {human_bytes(max(whole, least))}{' more' * (used > 1e6)} on the disk of {folder}, and "
+        f"{human_bytes(free)} are free"
+    )
+    fix = "free some space, or choose another folder with --state"
+    if least > free:
+        return [*findings, Finding("disk", "error", f"{message}, but it cannot start below {human_bytes(least)}", fix)]
+    if whole > free:
+        return [*findings, Finding("disk", "warning", f"{message}, so it will skip checkpoints when it is full", fix)]
+    return [*findings, Finding("disk", "ok", message)]
+
+
+def _missing_model_bytes(model: AnyModelConfig, shape: ModelShape) -> int:
+    """Return about how many bytes of weights the cache still lacks. Unlisted weights count in half precision."""
+    missing = 0
+    for part, pin in model.pins().items():
+        if part not in ("weights", "initial"):
+            continue
+        if stored(pin.digest).exists():
+            missing += sum(file.size for file in listing(pin) if not stored(file.sha256).exists())
+        elif part == "initial":
+            missing += 4 * shape.trained
+        else:
+            missing += 4 * shape.trained * (not shape.frozen)  # This is the float32 copy of the initial weights.
+            missing += 0 if _is_in_hub_cache(pin.repository, pin.revision) else 2 * shape.total
+    return missing
+
+
+def _is_in_hub_cache(repository: str | None, revision: str | None) -> bool:
+    if repository is None or revision is None:
+        return False
+    from huggingface_hub import constants
+
+    folder = Path(constants.HF_HUB_CACHE, f"models--{repository.replace('/', '--')}", "snapshots", revision)
+    return any(folder.glob("model*.safetensors"))
+
+
+def nearest_existing(path: Path) -> Path:
+    """Return ``path`` or its nearest ancestor that exists."""
+    return next(place for place in (path.absolute(), *path.absolute().parents) if os.path.exists(place))
+
+
+def _bytes_in(folder: Path) -> int:
+    total = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with contextlib.suppress(OSError):  # A running node removes old files.
+                total += Path(parent, name).stat().st_size
+    return total

@@ -1,0 +1,233 @@
+"""The RAM and the disk space that a node needs, and which of its vectors it keeps on disk.
+
+N is the number of trained parameters. The vectors and files are counted exactly. The fixed parts were measured with
+``bench/offload.py``, except for :data:`GPU_TRAINER`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import astuple, dataclass, replace
+
+from atoll.protocol.base.vectors import ROLES, SMALL, Role
+from atoll.protocol.codecs import averages_codec, get_codec
+from atoll.protocol.rules.manifest import Manifest
+
+from .device import Settings, device_memory
+from .shape import ModelShape
+
+FIXED = 250_000_000
+"""The bytes of a node's interpreter, libraries, chunk buffers and p2p daemon."""
+CPU_TRAINER = 350_000_000
+"""The bytes of a trainer process on the CPU, without its tensors."""
+GPU_TRAINER = 2_000_000_000
+"""The bytes of RAM assumed for a trainer process that has loaded the libraries of a GPU."""
+LIMIT = 18
+"""The most bytes per parameter that a node keeps in RAM, unless its user forbids offloading."""
+HEADROOM = 0.9
+"""The share of the available RAM above which a node offloads by itself."""
+EVENTS = 128_000_000
+"""The bytes of the event log and its predecessor at most."""
+_SAMPLE = 1 << 18
+"""The number of values from which a codec's bytes per value are calculated."""
+
+
+@dataclass(frozen=True)
+class HostSettings:
+    """The settings of a run and of a node that determine its RAM and disk space."""
+
+    codec: str = "int8"
+    error_feedback: bool = True
+    group: int = 8
+    """The largest number of members in a round. Averages of the ``sparse`` codec grow with it."""
+    fragments: int = 1
+    in_flight: int = 1
+    """The number of rounds that may be in flight at once."""
+    overlap: bool = False
+    checkpoint_every: int = 10
+    on_gpu: bool = True
+    encodes_on_device: bool = False
+    processes: int = 1
+    """The number of trainer processes on this machine."""
+    on_disk: frozenset[Role] = frozenset()
+    """The permanent vectors that are memory-mapped. :func:`offloaded` and :func:`within_limit` choose them."""
+
+    @classmethod
+    def from_manifest(
+        cls, manifest: Manifest, *, on_gpu: bool = True, encodes_on_device: bool = False, processes: int = 1
+    ) -> HostSettings:
+        """Return the settings of a node in this run that keeps everything in RAM."""
+        rules = manifest.round
+        return cls(
+            manifest.codec.name, manifest.codec.error_feedback > 0, rules.max_group, rules.fragments, rules.in_flight,
+            rules.overlap > 0, manifest.state.checkpoint_every, on_gpu, encodes_on_device, processes,
+        )  # fmt: skip
+
+    @property
+    def has_residual(self) -> bool:
+        """Whether the run has an error-feedback residual, on the host or on the device."""
+        return self.error_feedback and not get_codec(self.codec).lossless
+
+    @property
+    def roles(self) -> tuple[Role, ...]:
+        """The permanent vectors that the host keeps."""
+        return tuple(role for role in ROLES if role != "residual" or (self.has_residual and not self.encodes_on_device))
+
+    @property
+    def is_offloaded(self) -> bool:
+        """Whether all permanent vectors are on disk."""
+        return self.on_disk.issuperset(ROLES)
+
+    @property
+    def shares_on_disk(self) -> bool:
+        """Whether the memory shared with the trainer is on disk. A CPU trains in it, so there it never is."""
+        return self.is_offloaded and self.on_gpu
+
+
+@dataclass(frozen=True)
+class HostMemory:
+    """The peak bytes of RAM, by purpose. File cache, which the kernel can reclaim, is not counted."""
+
+    state: int
+    """The global weights, the outer momentum and the residual, unless they are on disk."""
+    shared: int
+    """The copy of a GPU's weights, and its snapshot or encoded contribution. On a CPU it is part of ``trainer``."""
+    rounds: int
+    """The averaged chunks of the rounds in flight."""
+    fixed: int
+    trainer: int
+    """The trainer's processes. On a CPU this includes the weights, gradients, optimizer state and activations."""
+
+    @property
+    def node(self) -> int:
+        """The bytes without the trainer."""
+        return self.total - self.trainer
+
+    @property
+    def total(self) -> int:
+        return sum(astuple(self))
+
+
+@dataclass(frozen=True)
+class DiskSpace:
+    """The peak bytes on disk, by purpose. The cache of training data has its own limit and is not counted."""
+
+    checkpoints: int
+    """Two checkpoints of the state, and a third that is being written."""
+    log: int
+    """The commits since the older checkpoint, and the event log."""
+    saved: int
+    """The residual and the uncommitted progress, and the replacement of one of them."""
+    exports: int
+    """Three exported models, and a fourth that is being written."""
+    temporary: int
+    """Two scratch copies of the weights at a time, or the second state while the node catches up."""
+    offloaded: int
+    model: int
+    """The pretrained weights in half precision and the initial weights, which are in the cache."""
+
+    @property
+    def state_folder(self) -> int:
+        """The bytes in the state folder."""
+        return self.total - self.model
+
+    @property
+    def to_join(self) -> int:
+        """The bytes in the state folder without which a node cannot download one checkpoint and load it."""
+        return self.offloaded + self.checkpoints // 3 + self.temporary
+
+    @property
+    def total(self) -> int:
+        return sum(astuple(self))
+
+
+def host_memory(
+    shape: ModelShape, settings: HostSettings, training: Settings | None = None, *, is_pretrained: bool = False
+) -> HostMemory:
+    """Return the peak RAM of a node.
+
+    Args:
+        shape: The model.
+        settings: The run's and the node's settings.
+        training: The trainer's settings. They matter only on a CPU, and default to one sequence at a time.
+        is_pretrained: Whether the trainer loads a Hugging Face model, which passes through RAM.
+    """
+    vector, shared = 4 * shape.trained, _shared_bytes(shape, settings)
+    loading = 4 * shape.trained if is_pretrained and not shape.frozen else 0
+    if settings.on_gpu:
+        loading += {"nf4": 0, "float32": 4}.get(shape.frozen_dtype or "", 2) * shape.frozen
+        trainer = settings.processes * (GPU_TRAINER + loading)
+    else:
+        on_cpu = replace(training or Settings(), precision="float32", runtime=0, shards=settings.processes)
+        tensors = device_memory(shape, on_cpu)
+        # A single process trains directly in the shared weights.
+        own = tensors.total - tensors.weights * (settings.processes == 1 and not settings.encodes_on_device)
+        trainer = shared + settings.processes * (CPU_TRAINER + max(own, loading))
+    return HostMemory(
+        state=vector * len(set(settings.roles) - settings.on_disk),
+        shared=shared if settings.on_gpu and not settings.shares_on_disk else 0,
+        rounds=settings.in_flight * commit_bytes(shape, settings),
+        fixed=FIXED,
+        trainer=trainer,
+    )
+
+
+def disk_space(shape: ModelShape, settings: HostSettings, *, is_pretrained: bool = False) -> DiskSpace:
+    """Return the peak disk space of a node. ``is_pretrained`` says that the model comes from Hugging Face files."""
+    vector = 4 * shape.trained
+    offloaded = vector * len(settings.on_disk.intersection(settings.roles))
+    if settings.shares_on_disk:  # The file also has room for the snapshot, in case encoding moves to the host.
+        offloaded += _shared_bytes(shape, settings) + vector * (settings.overlap and settings.encodes_on_device)
+    saved = settings.has_residual + (settings.fragments == 1)
+    return DiskSpace(
+        checkpoints=3 * 2 * vector,
+        log=2 * settings.checkpoint_every * commit_bytes(shape, settings) + EVENTS,
+        saved=vector * (saved + (saved > 0)),
+        exports=4 * vector,
+        temporary=2 * vector if shape.trained > SMALL else 0,
+        offloaded=offloaded,
+        model=2 * shape.total + vector * (not shape.frozen) if is_pretrained else 0,
+    )
+
+
+def commit_bytes(shape: ModelShape, settings: HostSettings) -> int:
+    """Return the bytes of one commit's averaged chunks. Low-rank factors count as if they were whole matrices."""
+    per_value = averages_codec(settings.codec).average_size(_SAMPLE, settings.group) / _SAMPLE
+    return int(per_value * shape.trained / settings.fragments)
+
+
+def offloaded(settings: HostSettings) -> HostSettings:
+    """Return the settings of ``--offload disk``."""
+    return replace(settings, on_disk=frozenset(ROLES))
+
+
+def within_limit(shape: ModelShape, settings: HostSettings) -> HostSettings:
+    """Return the settings with the fewest vectors on disk under which the node stays within :data:`LIMIT`.
+
+    Only a GPU node that encodes on the host in a run with overlap exceeds it with everything in RAM.
+    """
+    role: Role
+    for role in ("residual", "momentum"):
+        if shape.trained > SMALL and host_memory(shape, settings).node > LIMIT * shape.trained + FIXED:
+            settings = replace(settings, on_disk=settings.on_disk | {role})
+    return settings
+
+
+def choose_offload(
+    shape: ModelShape, settings: HostSettings, available: float, training: Settings | None = None, *,
+    is_pretrained: bool = False,
+) -> HostSettings:  # fmt: skip
+    """Return the settings of ``--offload auto`` on a machine with ``available`` bytes of RAM.
+
+    The other arguments are those of :func:`host_memory`.
+    """
+    in_ram = within_limit(shape, settings)
+    needed = host_memory(shape, in_ram, training, is_pretrained=is_pretrained).total
+    return in_ram if needed <= HEADROOM * available or shape.trained <= SMALL else offloaded(settings)
+
+
+def _shared_bytes(shape: ModelShape, settings: HostSettings) -> int:
+    """Return the bytes that the node shares with its trainer."""
+    if settings.encodes_on_device:
+        encoded = get_codec(settings.codec).encoded_size(_SAMPLE) / _SAMPLE / settings.fragments
+        return int((4 + encoded) * shape.trained)
+    return 4 * shape.trained * (1 + settings.overlap)
