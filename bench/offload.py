@@ -123,14 +123,11 @@ def main() -> int:
             rows.append((f"Node {meter.folder.name}", meter.total, meter.node, meter.disk, ", ".join(seconds)))
         for label, total, node, disk, rounds in rows:
             each = (node - FIXED) / parameters
-            print(
-                f"| {label} | {total / 1e9:.2f} GB | {node / 1e9:.2f} GB | {each:.1f} | {disk / 1e9:.1f} GB | {rounds} |"
-            )
+            cells = label, f"{total / 1e9:.2f} GB", f"{node / 1e9:.2f} GB", f"{each:.1f}", f"{disk / 1e9:.1f} GB"
+            print(f"| {' | '.join(cells)} | {rounds} |")
         digests = {meter.events("digest")[-1]["digest"] for meter in meters}
     error = max(abs(needs["memory"] / meter.total - 1) for meter in meters)
-    print(
-        f"\nThe prediction is off by {error:.1%}. The final digests are {'equal' if len(digests) == 1 else 'different'}."
-    )
+    print(f"\nThe prediction is off by {error:.1%}. The final digests {'agree' if len(digests) == 1 else 'differ'}.")
     is_small = all(meter.node <= limit * parameters + FIXED for meter in meters)
     return int(not (error <= TOLERANCE and is_small and len(digests) == 1))
 

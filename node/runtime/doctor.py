@@ -35,7 +35,7 @@ from atoll.protocol.libp2p.transport import HivemindTransport
 from atoll.protocol.membership.clock_skew import POSSIBLE, TOLERANCE, ClockWatch, correction
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.identity import load_or_create_identity
+from atoll.protocol.wire.identity import load_identity, load_or_create_identity
 from atoll.protocol.wire.peer_records import RecordGate
 
 from .device_survey import Survey, survey_devices
@@ -291,7 +291,7 @@ def _check_admission(manifest: Manifest, key: Path) -> Finding:
         message = f"the run admits only listed peers, and {key.parent} has no identity yet"
         return Finding("admission", "error", message, f"start the node once to get one, and {fix}", code)
     try:
-        peer = load_or_create_identity(key).peer_id
+        peer = load_identity(key).peer_id
     except AtollError as error:
         return Finding.of_error("admission", error)
     if manifest.admits(peer):

@@ -16,7 +16,7 @@ from typing import Literal, get_args
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.protocol.base.vectors import PIECE, pieces
+from atoll.protocol.base.vectors import pieces
 from atoll.protocol.codecs.kernels import subnormals_on, table
 
 Floats = NDArray[np.float32]
@@ -100,7 +100,9 @@ def theta0(run_seed: int, specs: Sequence[TensorSpec], out: Floats | None = None
         raise ValueError(f"expected a contiguous float32 vector of {total}, found {out.dtype} of shape {out.shape}")
     start = 0
     for index, spec in enumerate(specs):
-        for number, piece in enumerate(pieces(out[start : start + spec.size])):
-            fill(run_seed, index, spec, piece, number * PIECE)
+        done = 0
+        for piece in pieces(out[start : start + spec.size]):
+            fill(run_seed, index, spec, piece, done)
+            done += len(piece)
         start += spec.size
     return out

@@ -1,0 +1,157 @@
+"""The check of a machine against a run's needs, and the findings of ``atoll doctor``."""
+
+import asyncio
+import json
+import socket
+from types import SimpleNamespace
+
+import pytest
+
+from atoll.__main__ import run
+from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.runtime import doctor, model_download, resources
+from atoll.node.runtime.device_survey import Card, Survey
+from atoll.node.runtime.options import NodeOptions, Offload
+from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.state_folder import StateFolder
+from atoll.protocol.base.vectors import ROLES, Vectors
+from atoll.protocol.libp2p.reachability import Answer
+
+GB = 10**9
+SHAPE = ModelShape.from_preset("1b")
+
+
+@pytest.fixture(scope="module")
+def manifest():
+    return new_manifest("sizes")
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    """A machine whose free RAM and disk space a test sets."""
+    free = SimpleNamespace(memory=100 * GB, disk=1000 * GB, is_tmpfs=False)
+    monkeypatch.setattr(resources, "available_memory", lambda: free.memory)
+    monkeypatch.setattr(resources, "is_in_memory", lambda path: free.is_tmpfs)
+    monkeypatch.setattr(resources.shutil, "disk_usage", lambda path: SimpleNamespace(free=free.disk))
+    monkeypatch.setattr(ModelShape, "from_manifest", lambda manifest: SHAPE)
+    return free
+
+
+def gpus(*free):
+    return Survey(gpus=tuple(Card(f"cuda:{i}", "Card", 80 * GB, n * GB, "bfloat16") for i, n in enumerate(free)))
+
+
+def assess(manifest, folder, survey=None, **options):
+    needs = resources.assess(manifest, SHAPE, NodeOptions("", **options), folder, survey or gpus(80))
+    return needs, {finding.check: finding for finding in needs.findings if finding.status != "ok"}
+
+
+def test_short_ram_leads_to_offloading_and_then_to_an_error(manifest, machine, tmp_path):
+    needs, problems = assess(manifest, tmp_path)
+    assert (needs.settings.on_disk, needs.settings.encodes_on_device, problems) == (set(), True, {})
+    machine.memory = 8 * GB
+    needs, problems = assess(manifest, tmp_path)
+    assert (needs.settings.shares_on_disk, problems) == (True, {})
+    assert "--offload disk" in assess(manifest, tmp_path, offload=Offload.none)[1]["memory"].fix
+    assert "8.0 GB are available" in assess(manifest, tmp_path, device="cpu")[1]["memory"].message
+
+
+def test_a_folder_in_ram_is_no_place_to_offload_to(manifest, machine, tmp_path):
+    machine.memory, machine.is_tmpfs = 8 * GB, True
+    needs, problems = assess(manifest, tmp_path)
+    assert (needs.settings.is_offloaded, problems["memory"].status) == (False, "error")
+    assert "file system in RAM" in problems["disk"].message
+
+
+def test_the_card_that_the_node_would_use_is_checked(manifest, machine, tmp_path):
+    assert assess(manifest, tmp_path, gpus(2, 40))[1] == {}
+    assert "cuda:0" in assess(manifest, tmp_path, gpus(2, 40), device="cuda:0")[1]["device memory"].message
+
+
+def test_a_small_disk_warns_and_a_full_one_refuses_only_a_new_node(manifest, machine, tmp_path):
+    machine.disk = 30 * GB
+    assert assess(manifest, tmp_path / "new")[1]["disk"].status == "warning"
+    machine.disk = GB
+    assert assess(manifest, tmp_path / "new")[1]["disk"].status == "error"
+    (tmp_path / "store" / "log").mkdir(parents=True)
+    (tmp_path / "store" / "log" / "1.commit").write_text("x")
+    assert assess(manifest, tmp_path)[1]["disk"].status == "warning"
+    assert assess(manifest, tmp_path, offload=Offload.disk)[1]["disk"].status == "error"
+
+
+def test_a_node_refuses_in_one_line_unless_it_is_told_to_try(manifest, machine, tmp_path):
+    machine.memory, events = GB, []
+    store = SimpleNamespace(vectors=Vectors(tmp_path / "store"))
+    log = SimpleNamespace(write=lambda event, **fields: events.append(event))
+    with pytest.raises(ResourceError, match=r"^the node needs about [^\n]* 1\.0 GB are available[^\n]*--skip-check$"):
+        asyncio.run(resources.check_resources(NodeOptions("", device="cpu"), manifest, store, log))
+    asyncio.run(resources.check_resources(NodeOptions("", device="cpu", skip_check=True), manifest, store, log))
+    assert (events, store.vectors.on_disk) == (["resources", "warning"], set(ROLES))
+
+
+def test_only_the_configuration_is_downloaded_before_the_check(monkeypatch, tmp_path):
+    fetched = []
+    monkeypatch.setattr(model_download, "obtain", lambda pin, on_progress: fetched.append(pin))
+    model = SimpleNamespace(unpinned=list, pins=lambda: {part: part for part in ("weights", "config", "tokenizer")})
+
+    async def check():
+        raise ResourceError("too large")
+
+    with pytest.raises(ResourceError):
+        asyncio.run(model_download.fetch_model(model, None, [], tmp_path, None, 1.0, check))
+    assert fetched == ["config"]
+
+
+@pytest.fixture
+def examine(monkeypatch, capsys):
+    """Run ``atoll doctor --json`` without torch and the kernels, and return its exit code and its findings."""
+
+    def examine(*arguments, survey=None):
+        monkeypatch.setattr(doctor, "survey_devices", lambda: survey or Survey(build="CPU"))
+        monkeypatch.setattr(doctor, "prepare", lambda: None)
+        code = run(["doctor", "--json", "--listen", "/ip4/127.0.0.1/tcp/0", *map(str, arguments)])
+        report = json.loads(capsys.readouterr().out)
+        assert report["can_join"] is (code == 0)
+        return code, {finding["check"]: finding for finding in report["findings"]}
+
+    return examine
+
+
+def test_the_doctor_creates_nothing_and_exits_with_the_code_of_the_node(examine, tmp_path):
+    assert examine("--state", tmp_path / "new")[0] == 0
+    assert list(tmp_path.iterdir()) == []
+    (tmp_path / "file").touch()
+    assert examine("--state", tmp_path / "file" / "new")[0] == 6
+    assert examine("--state", tmp_path, "--device", "cuda:3")[0] == 7
+
+
+def test_a_taken_port_is_an_error_unless_the_node_is_running(examine, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        options = "--state", tmp_path, "--listen", f"/ip4/127.0.0.1/tcp/{server.getsockname()[1]}"
+        with StateFolder(tmp_path):
+            code, findings = examine(*options)
+        assert (code, findings["state"]["status"], findings["ports"]["status"]) == (0, "warning", "warning")
+        code, findings = examine(*options)
+        assert (code, findings["state"]["status"], findings["ports"]["status"]) == (7, "ok", "error")
+
+
+def test_an_old_driver_is_reported_with_its_fix(examine, tmp_path):
+    survey = Survey(build="CUDA 13.0", problem="the driver is too old", fix="pip install another torch")
+    code, findings = examine("--state", tmp_path, survey=survey)
+    assert (code, findings["driver"]["fix"]) == (0, survey.fix)
+    assert examine("--state", tmp_path, "--device", "cuda", survey=survey)[0] == 7
+
+
+@pytest.mark.parametrize(("found", "status"), [([], "skipped"), ([True], "ok"), ([False, False], "warning")])
+def test_reachability_never_prevents_joining(found, status):
+    assert doctor.reachability_finding([Answer(one, "203.0.113.7") for one in found], (31337,)).status == status
+
+
+@pytest.mark.parametrize(("offset", "words"), [(0.4, "agrees"), (90.0, "90 s behind"), (-90.0, "90 s ahead")])
+def test_the_clock_is_compared_with_the_peers(monkeypatch, offset, words):
+    async def offsets(self):
+        return [offset]
+
+    monkeypatch.setattr(doctor.ClockWatch, "offsets", offsets)
+    assert words in asyncio.run(doctor._check_clock(None)).message
