@@ -41,6 +41,12 @@ def doctor(
     ] = None,
     state: StateOption = None,
     device: DeviceOption = "auto",
+    gpus: Annotated[
+        int | None,
+        typer.Option(
+            "--gpus", envvar="ATOLL_GPUS", min=1, help="The number of GPUs that the node would use. \\[default: all]"
+        ),
+    ] = None,
     offload: OffloadOption = Offload.auto,
     encode: Annotated[
         Encode, typer.Option("--encode", envvar="ATOLL_ENCODE", help="Where the node would encode contributions.")
@@ -85,10 +91,10 @@ def doctor(
     )  # fmt: skip
     from atoll.node.runtime.doctor import Report, describe_system, examine
 
-    report = Report() if json else Report(_print_finding)
+    report = Report(on_wait=_print_wait) if json else Report(_print_finding, _print_wait)
 
     async def run() -> int:
-        await examine(options, scratch, report, self_test=self_test)
+        await examine(options, scratch, report, self_test=self_test, gpus=gpus)
         if json:
             print_json(report.to_json())
         elif address is None:
@@ -101,6 +107,10 @@ def doctor(
         typer.echo(describe_system())
     with temporary_folder("atoll-doctor-") as scratch:
         return run_to_end(run())
+
+
+def _print_wait(what: str) -> None:
+    typer.echo(f"atoll: {what}", err=True)
 
 
 def _print_finding(finding: Finding) -> None:

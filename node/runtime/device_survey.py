@@ -1,6 +1,7 @@
 """Looks at the machine's GPUs from a short-lived process, so that the caller never holds torch in its own memory.
 
-``python -m atoll.node.runtime.device_survey`` prints the survey as JSON.
+``python -m atoll.node.runtime.device_survey`` prints the survey as JSON. With a device as its argument, it prints the
+results of that device's self-test.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import os
 import platform
 import shutil
+import signal
 import subprocess
 import sys
 from typing import TypeVar
@@ -53,6 +55,14 @@ class Survey(msgspec.Struct, frozen=True):
         return sorted((gpu for gpu in allowed if not gpu.problem), key=lambda gpu: -gpu.free)
 
 
+class Check(msgspec.Struct, frozen=True):
+    """The JSON form of :class:`atoll.node.islands.selftest.Check`."""
+
+    name: str
+    ok: bool
+    detail: str
+
+
 def may_have_gpu() -> bool:
     """Return whether the machine shows any sign of a GPU. Without one, a survey would only cost seconds."""
     is_apple = sys.platform == "darwin" and platform.machine() == "arm64"
@@ -62,6 +72,11 @@ def may_have_gpu() -> bool:
 def survey_devices() -> Survey:
     """Return the machine's GPUs. This blocks for seconds. Raises :class:`ResourceError` if the process fails."""
     return _ask(Survey)
+
+
+def run_self_test(device: str) -> list[Check]:
+    """Test a device, which blocks for about a minute. Raises :class:`ResourceError` if the process fails."""
+    return _ask(list[Check], device, timeout=2 * TIMEOUT)
 
 
 def _ask(kind: type[T], *arguments: str, timeout: float = TIMEOUT) -> T:
@@ -79,12 +94,17 @@ def _ask(kind: type[T], *arguments: str, timeout: float = TIMEOUT) -> T:
         ) from None
 
 
-def _main() -> None:
-    prctl(PR_SET_PDEATHSIG, 9)
-    from atoll.node.training.device import describe_devices
+def _main(device: str | None = None) -> None:
+    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    if device is None:
+        from atoll.node.training.device import describe_devices
 
-    print(msgspec.json.encode(describe_devices()).decode())
+        print(msgspec.json.encode(describe_devices()).decode())
+    else:
+        from atoll.node.islands.selftest import self_test
+
+        print(msgspec.json.encode(self_test(device).checks).decode())
 
 
 if __name__ == "__main__":
-    _main()
+    _main(*sys.argv[1:])

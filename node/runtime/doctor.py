@@ -38,14 +38,15 @@ from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity, load_or_create_identity
 from atoll.protocol.wire.peer_records import RecordGate
 
-from .device_survey import Survey, survey_devices
+from .device_survey import Survey, run_self_test, survey_devices
 from .options import NodeOptions
-from .preflight import prepare
+from .preflight import has_to_compile, prepare
 from .resources import Finding, Needs, assess, nearest_existing
 from .session import IDENTITY_FILE, data_of
 
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 LOCKS = Path("/proc/locks")
+REPORT = "report this output as a bug"
 SET_CLOCK = "set the system clock, for example with `timedatectl set-ntp true`"
 
 
@@ -55,9 +56,11 @@ class Report:
 
     Args:
         on_finding: Called with each finding when it is added.
+        on_wait: Called with a description of a step that takes long.
     """
 
     on_finding: Callable[[Finding], None] = lambda finding: None
+    on_wait: Callable[[str], None] = lambda what: None
     findings: list[Finding] = field(default_factory=list)
     needs: Needs | None = None
     survey: Survey = field(default_factory=Survey)
@@ -92,7 +95,9 @@ def describe_system() -> str:
     )
 
 
-async def examine(options: NodeOptions, scratch: Path, report: Report, *, self_test: bool = True) -> None:
+async def examine(
+    options: NodeOptions, scratch: Path, report: Report, *, self_test: bool = True, gpus: int | None = None
+) -> None:
     """Run all checks and add their findings to ``report``.
 
     Args:
@@ -100,6 +105,7 @@ async def examine(options: NodeOptions, scratch: Path, report: Report, *, self_t
         scratch: An empty folder for the temporary identity.
         report: Receives the findings.
         self_test: Whether to test a GPU.
+        gpus: The number of GPUs that the node would use. None means all of the same kind as the best one.
     """
     folder = options.state
     assert folder is not None
@@ -119,13 +125,18 @@ async def examine(options: NodeOptions, scratch: Path, report: Report, *, self_t
     else:
         for finding in check_devices(report.survey, options.device):
             report.add(finding)
+    cards = report.survey.usable(options.device)
+    alike = 1 if options.encode == "device" else sum(card.name == cards[0].name for card in cards)
+    if gpus is not None and gpus > len(cards):
+        message = f"--gpus {gpus} was given, but this machine has {several(len(cards), 'usable GPU')}"
+        report.add(Finding("device", "error", message, "leave the option out"))
     ports = _check_ports(options)
     add_shared(ports)
     if options.address:
         can_listen = ports.status == "ok" and not is_running
         manifest = await _check_network(options, scratch, report, can_listen=can_listen)
         if manifest is not None:
-            for finding in await aside(partial(_check_run, manifest, options, report)):
+            for finding in await aside(partial(_check_run, manifest, options, report, gpus or max(alike, 1))):
                 add_shared(finding)
     else:
         free = shutil.disk_usage(nearest_existing(folder)).free
@@ -133,11 +144,37 @@ async def examine(options: NodeOptions, scratch: Path, report: Report, *, self_t
         report.add(Finding("disk", "ok", f"{human_bytes(free)} are free on the disk of {folder}"))
         report.add(_check_clock_alone())
         report.add(Finding("run", "skipped", "give a run's address to check its needs and the network"))
+    if has_to_compile():
+        report.on_wait("compiling kernels, which happens once per machine")
     try:
         await aside(prepare)
         report.add(Finding("arithmetic", "ok", "the outer step and the codecs give the same bits as on other peers"))
     except AtollError as error:
         report.add(Finding.of_error("arithmetic", error))
+    if cards and (is_running or not self_test):
+        why = "it would take memory from the running node" if is_running else "--no-self-test was given"
+        report.add(Finding("self-test", "skipped", why))
+    elif cards:
+        report.on_wait(f"testing {cards[0].device}, which takes about a minute")
+        for finding in await aside(partial(_test_device, cards[0].device)):
+            report.add(finding)
+
+
+def _test_device(device: str) -> list[Finding]:
+    try:
+        checks = run_self_test(device)
+    except AtollError as error:
+        return [Finding.of_error("self-test", error)]
+    findings = []
+    for check in checks:
+        message = f"{check.name}: {check.detail}"
+        if check.ok:
+            findings.append(Finding("self-test", "ok", message))
+        elif check.name.startswith("codec"):
+            findings.append(Finding("self-test", "warning", message, f"use --encode host, and {REPORT}"))
+        else:
+            findings.append(Finding("self-test", "error", message, f"try another --device, and {REPORT}"))
+    return findings
 
 
 def check_devices(survey: Survey, device: str) -> list[Finding]:
@@ -195,7 +232,7 @@ def _check_ports(options: NodeOptions) -> Finding:
 def _check_clock_alone() -> Finding:
     now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
     if POSSIBLE[0] <= time.time() <= POSSIBLE[1]:
-        return Finding("clock", "skipped", f"it is {now} here, and no peer was there to compare with")
+        return Finding("clock", "skipped", f"it is {now} here, and no peer told its time")
     return Finding("clock", "warning", f"the clock shows {now}, which cannot be right", SET_CLOCK)
 
 
@@ -263,7 +300,7 @@ def reachability_finding(answers: list[Answer], ports: tuple[int, ...]) -> Findi
     )  # fmt: skip
 
 
-def _check_run(manifest: Manifest, options: NodeOptions, report: Report) -> list[Finding]:
+def _check_run(manifest: Manifest, options: NodeOptions, report: Report, processes: int) -> list[Finding]:
     """Add the findings about admission and data to ``report``, and return those about memory and disk space."""
     assert options.state is not None
     if manifest.access.admit == "list":
@@ -278,7 +315,7 @@ def _check_run(manifest: Manifest, options: NodeOptions, report: Report) -> list
             shape = ModelShape.from_manifest(manifest)
         except MissingFile:
             return [Finding("memory", "skipped", "only a node can fetch the size of this run's frozen model")]
-        report.needs = assess(manifest, shape, options, options.state, report.survey)
+        report.needs = assess(manifest, shape, options, options.state, report.survey, processes)
     except AtollError as error:
         report.add(Finding.of_error("model", error))
         return []

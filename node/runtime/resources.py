@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import os
 import shutil
 from dataclasses import dataclass, replace
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
     from atoll.protocol.storage.store import Store
 
 Status = Literal["ok", "warning", "error", "skipped"]
+UNCERTAINTY = 0.15
+"""The share by which the calculated RAM may be too high. A smaller shortage is only a warning."""
 
 
 @dataclass(frozen=True)
@@ -80,8 +83,12 @@ class Needs:
         }
 
 
-async def check_resources(options: NodeOptions, manifest: Manifest, store: Store, log: EventLog) -> host.HostSettings:
+async def check_resources(
+    options: NodeOptions, manifest: Manifest, store: Store, log: EventLog, *, processes: int = 1, machines: int = 1
+) -> host.HostSettings:
     """Check the machine before a node joins, log the result, and tell the store which vectors go on disk.
+
+    ``processes`` and ``machines`` are those of :func:`assess`.
 
     Raises:
         ResourceError: The run cannot fit, and the user has not asked to skip the check.
@@ -92,7 +99,8 @@ async def check_resources(options: NodeOptions, manifest: Manifest, store: Store
             survey = await aside(survey_devices)
     shape = await aside(partial(ModelShape.from_manifest, manifest))
     assert store.vectors.folder is not None
-    needs = await aside(partial(assess, manifest, shape, options, store.vectors.folder.parent, survey))
+    folder = store.vectors.folder.parent
+    needs = await aside(partial(assess, manifest, shape, options, folder, survey, processes, machines))
     errors = [finding for finding in needs.findings if finding.status == "error"]
     if errors and not options.skip_check:
         raise ResourceError(f"{'. Also, '.join(map(str, errors))}. To try anyway, add --skip-check")
@@ -104,7 +112,15 @@ async def check_resources(options: NodeOptions, manifest: Manifest, store: Store
     return needs.settings
 
 
-def assess(manifest: Manifest, shape: ModelShape, options: NodeOptions, folder: Path, survey: Survey) -> Needs:
+def assess(
+    manifest: Manifest,
+    shape: ModelShape,
+    options: NodeOptions,
+    folder: Path,
+    survey: Survey,
+    processes: int = 1,
+    machines: int = 1,
+) -> Needs:
     """Return what a node with these options would need. Nothing is written or downloaded.
 
     Args:
@@ -113,25 +129,31 @@ def assess(manifest: Manifest, shape: ModelShape, options: NodeOptions, folder: 
         options: The node's options.
         folder: The state folder, which need not exist.
         survey: The machine's GPUs.
+        processes: The number of trainer processes on each machine of the island, one for each GPU.
+        machines: The number of machines in the island.
     """
     model, inner = read_model_table(manifest.model), InnerConfig.from_table(manifest.inner)
     is_pretrained, cards = "weights" in model.pins(), survey.usable(options.device)
-    coding, _ = coding_of(manifest, options.encode, options.device if cards else "cpu")
+    is_cuda, shards = bool(cards) and cards[0].device != "mps", processes * machines
+    coding, _ = coding_of(manifest, options.encode if shards == 1 else "host", options.device if is_cuda else "cpu")
     training = Settings(
         micro_batch=inner.batch,
         optimizer=inner.optimizer,
+        shards=shards,
         encoding_vectors=0 if coding is None else 1 + (coding.decay is not None),
         snapshot_share=(manifest.round.overlap > 0) / manifest.round.fragments,
     )
     findings, fitted = [], None
     if cards:
-        fitted, finding = _check_device(shape, training, cards)
+        fitted, finding = _check_device(shape, training, cards[:processes][-1])
         findings.append(finding)
         training = fitted.settings
     settings = host.HostSettings.from_manifest(
-        manifest, on_gpu=bool(cards), encodes_on_device=training.encoding_vectors > 0, processes=training.shards
+        manifest, on_gpu=bool(cards), encodes_on_device=training.encoding_vectors > 0, processes=processes
     )
     free, is_volatile = available_memory(), is_in_memory(nearest_existing(folder))
+    if fitted is not None and not is_cuda:
+        free = max(free - fitted.memory.total, 0)  # An Apple GPU uses the machine's RAM.
     if options.offload is Offload.disk:
         settings = host.offloaded(settings)
     elif options.offload is Offload.auto and not is_volatile:
@@ -147,13 +169,15 @@ def assess(manifest: Manifest, shape: ModelShape, options: NodeOptions, folder: 
     return Needs(settings, memory, disk, fitted, tuple(findings))
 
 
-def _check_device(shape: ModelShape, wanted: Settings, cards: list[Card]) -> tuple[Fit, Finding]:
-    card = cards[0]
-    fitted = fit(shape, card.free, replace(wanted, precision=cast(Precision, card.precision)))
+def _check_device(shape: ModelShape, wanted: Settings, card: Card) -> tuple[Fit, Finding]:
+    """Check one card as the trainer will: if only the estimated parts do not fit, its first step decides."""
+    allow_8bit = wanted.optimizer == "muon" or importlib.util.find_spec("bitsandbytes") is not None
+    fitted = fit(shape, card.free, replace(wanted, precision=cast(Precision, card.precision)), allow_8bit=allow_8bit)
     name = f"{card.device} ({card.name})"
-    if not fitted.fits:
-        return fitted, Finding.of_error("device memory", fitted.error(name))
-    return fitted, Finding("device memory", "ok", f"{name} with {fitted}")
+    if fitted.fits:
+        return fitted, Finding("device memory", "ok", f"{name} with {fitted}")
+    finding = Finding.of_error("device memory", fitted.error(name))
+    return fitted, finding if fitted.memory.state > card.free else replace(finding, status="warning")
 
 
 def _fitted_memory(
@@ -177,7 +201,8 @@ def _check_memory(memory: host.HostMemory, settings: host.HostSettings, free: fl
         return Finding("memory", "ok", message)
     fixes = ["use --offload disk with --state on a disk"] * (not settings.is_offloaded) + ["free some memory"]
     fixes += ["train on a GPU"] * (not settings.on_gpu)
-    return Finding("memory", "error", message, f"{', '.join(fixes)}, or join a run with a smaller model")
+    status: Status = "error" if (1 - UNCERTAINTY) * memory.total > free else "warning"
+    return Finding("memory", status, message, f"{', '.join(fixes)}, or join a run with a smaller model")
 
 
 def _check_disks(disk: host.DiskSpace, model: int, folder: Path) -> list[Finding]:

@@ -157,10 +157,11 @@ def host_memory(
         loading += {"nf4": 0, "float32": 4}.get(shape.frozen_dtype or "", 2) * shape.frozen
         trainer = settings.processes * (GPU_TRAINER + loading)
     else:
-        on_cpu = replace(training or Settings(), precision="float32", runtime=0, shards=settings.processes)
+        training = training or Settings(shards=settings.processes)
+        on_cpu = replace(training, precision="float32", runtime=0, chunked_loss=False)
         tensors = device_memory(shape, on_cpu)
         # A single process trains directly in the shared weights.
-        own = tensors.total - tensors.weights * (settings.processes == 1 and not settings.encodes_on_device)
+        own = tensors.total - tensors.weights * (on_cpu.shards == 1 and not settings.encodes_on_device)
         trainer = shared + settings.processes * (CPU_TRAINER + max(own, loading))
     return HostMemory(
         state=vector * len(set(settings.roles) - settings.on_disk),

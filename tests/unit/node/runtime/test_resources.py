@@ -10,7 +10,7 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.organiser.manifest_draft import new_manifest
 from atoll.node.runtime import doctor, model_download, resources
-from atoll.node.runtime.device_survey import Card, Survey
+from atoll.node.runtime.device_survey import Card, Check, Survey
 from atoll.node.runtime.options import NodeOptions, Offload
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
@@ -67,6 +67,13 @@ def test_a_folder_in_ram_is_no_place_to_offload_to(manifest, machine, tmp_path):
 def test_the_card_that_the_node_would_use_is_checked(manifest, machine, tmp_path):
     assert assess(manifest, tmp_path, gpus(2, 40))[1] == {}
     assert "cuda:0" in assess(manifest, tmp_path, gpus(2, 40), device="cuda:0")[1]["device memory"].message
+
+
+def test_the_ranks_of_an_island_share_the_model(manifest, machine, tmp_path):
+    def status(*island):
+        return resources.assess(manifest, SHAPE, NodeOptions(""), tmp_path, gpus(6, 6), *island).findings[0].status
+
+    assert (status(), status(2, 2)) == ("error", "ok")
 
 
 def test_a_small_disk_warns_and_a_full_one_refuses_only_a_new_node(manifest, machine, tmp_path):
@@ -141,6 +148,18 @@ def test_an_old_driver_is_reported_with_its_fix(examine, tmp_path):
     code, findings = examine("--state", tmp_path, survey=survey)
     assert (code, findings["driver"]["fix"]) == (0, survey.fix)
     assert examine("--state", tmp_path, "--device", "cuda", survey=survey)[0] == 7
+
+
+@pytest.mark.parametrize(("name", "status", "code"), [("codec int8", "warning", 0), ("training step", "error", 7)])
+def test_a_failed_self_test_prevents_joining_unless_the_host_can_do_that_part(
+    examine, monkeypatch, tmp_path, name, status, code
+):
+    monkeypatch.setattr(doctor, "run_self_test", lambda device: [Check(name, False, f"wrong on {device}")])
+    found, findings = examine("--state", tmp_path, survey=gpus(2, 40))
+    assert (found, findings["self-test"]["status"]) == (code, status)
+    assert findings["self-test"]["message"] == f"{name}: wrong on cuda:1"
+    with StateFolder(tmp_path):
+        assert examine("--state", tmp_path, survey=gpus(40))[1]["self-test"]["status"] == "skipped"
 
 
 @pytest.mark.parametrize(("found", "status"), [([], "skipped"), ([True], "ok"), ([False, False], "warning")])
