@@ -75,7 +75,7 @@ def measure(folder: Path, arguments: argparse.Namespace) -> tuple[int, dict[str,
     """Run the nodes to the end. Return the number of parameters, the doctor's prediction and the meters."""
     manifest = new_manifest(
         "offload", model={"preset": arguments.preset, "context": 32}, budget={"rounds": arguments.rounds},
-        inner={"optimizer": "adamw", "lr": 1e-4, "batch": 1}, round={"inner_steps": 2, "quorum": 2, "silence": 60},
+        inner={"optimizer": "adamw", "lr": 1e-4, "batch": 1}, round={"inner_steps": 2, "quorum": 2, "silence": 30},
     ).sign(Ed25519Signer.from_seed(bytes(32)))  # fmt: skip
     (folder / "run.toml").write_text(manifest.to_toml())
     with contextlib.ExitStack() as stack:

@@ -20,7 +20,9 @@ from atoll.node.monitor.watch import NodeWatch
 from atoll.protocol.averaging.island import Island
 from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.host_limits import cores
+from atoll.protocol.base.process_limits import return_freed_memory
 from atoll.protocol.base.shutdown import aside, ending, on_signals
+from atoll.protocol.base.vectors import SMALL
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.peer_cache import PeerBook
 from atoll.protocol.libp2p.reachability import Finding, ReachabilityWatch
@@ -187,6 +189,8 @@ async def run_peer(
         session.event(event, **fields)
         if event == "digest" and exporter is not None:
             exporter.digest(fields["commit"], fields["digest"])
+        if event == "digest" and manifest.state.parameters > SMALL:
+            asyncio.get_running_loop().run_in_executor(None, return_freed_memory)  # The round's chunks are free now.
         if over is not None and event == "state" and fields["state"] == "finished":
             over()
 

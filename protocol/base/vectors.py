@@ -28,7 +28,7 @@ ROLES: tuple[Role, ...] = get_args(Role)
 
 SMALL = 1 << 21
 """A temporary copy of at most this many elements stays in RAM."""
-PIECE = 1 << 21
+PIECE = 1 << 20
 """The number of elements to process at a time."""
 _PAGE_TABLE = 2 << 20
 """The bytes that one page table covers. A page fault may map any cached neighbours within this range."""
