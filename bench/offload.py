@@ -87,12 +87,12 @@ def measure(folder: Path, arguments: argparse.Namespace) -> tuple[int, dict[str,
 
         bootstrap = start("bootstrap", "-m", "run.toml", "--state", "bootstrap", *LISTEN, stdout=subprocess.PIPE)
         assert bootstrap.stdout is not None
-        options = (bootstrap.stdout.readline().decode().strip(), "--device", "cpu", "--offload", arguments.offload)
+        options = [bootstrap.stdout.readline().decode().strip(), "--device", "cpu", "--offload", arguments.offload]
         doctor = start("doctor", *options, "--state", "a", "--json", stdout=subprocess.PIPE)
         needs = json.loads(doctor.communicate()[0])["needs"]
         if doctor.returncode:
             raise SystemExit("this machine cannot run the nodes; see `atoll doctor`")
-        options += ("--threads", "1", "--log", "plain", *LISTEN)
+        options += ["--threads", "1", "--log", "plain", *LISTEN]
         meters = [Meter(start("node", *options, "--state", name, stdout=sys.stderr), folder / name) for name in "ab"]
         while any(meter.process.poll() is None for meter in meters):
             for meter in meters:

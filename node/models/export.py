@@ -11,7 +11,6 @@ import os
 import shutil
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -104,7 +103,9 @@ def save(
     hasher = blake3()
 
     def hashed() -> Iterator[Buffer]:
-        for piece in chain([front], float32_pieces(params)):
+        hasher.update(front)
+        yield front
+        for piece in float32_pieces(params):
             hasher.update(piece)
             yield piece
 

@@ -35,6 +35,7 @@ from .contributors import contributors_of, names_of
 from .data_feed import DataFeed, open_feed
 from .exporter import EXPORTS as EXPORTS
 from .exporter import LEAVING as LEAVING
+from .exporter import MAX_CONTRIBUTORS as MAX_CONTRIBUTORS
 from .exporter import Exporter, Waiting
 from .names import public_name
 from .options import Finish, NodeOptions, ObserverOptions

@@ -132,8 +132,8 @@ class DiskSpace:
 
     @property
     def to_join(self) -> int:
-        """The bytes in the state folder without which a node cannot download one checkpoint and load it."""
-        return self.offloaded + self.checkpoints // 3 + self.temporary
+        """The bytes in the state folder that a newcomer needs: for a large model, a checkpoint and its loaded copy."""
+        return self.offloaded + 2 * self.temporary
 
     @property
     def total(self) -> int:
