@@ -1,7 +1,7 @@
 """The RAM and the disk space that a node needs, and which of its vectors it keeps on disk.
 
-N is the number of trained parameters. The vectors and files are counted exactly. The fixed parts were measured with
-``bench/offload.py``, except for :data:`GPU_TRAINER`.
+N is the number of trained parameters. The vectors and files are counted exactly. The fixed parts are estimates, and
+``bench/offload.py`` compares the total with real nodes on a CPU.
 """
 
 from __future__ import annotations
