@@ -14,6 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, cast
 
+import msgspec
+
 from atoll.node.islands.device_encoder import coding_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig, read_model_table
 from atoll.node.models.files import listing, stored
@@ -145,7 +147,9 @@ def assess(
     )
     findings, fitted = [], None
     if cards:
-        fitted, finding = _check_device(shape, training, cards[:processes][-1])
+        card = cards[:processes][-1]  # Each rank takes the same share, so the card with the least free memory decides.
+        card = msgspec.structs.replace(card, free=min(card.free, options.device_memory or card.free))
+        fitted, finding = _check_device(shape, training, card)
         findings.append(finding)
         training = fitted.settings
     settings = host.HostSettings.from_manifest(
