@@ -11,6 +11,7 @@ import typer
 from .anchor import anchor
 from .compare import compare
 from .data import data_app
+from .doctor import doctor
 from .export import export
 from .generate import generate
 from .lenient import LenientGroup
@@ -26,6 +27,7 @@ def register(app: typer.Typer) -> None:
     app.info.cls = LenientGroup
     app.command(rich_help_panel="Take part")(node)
     app.command(rich_help_panel="Take part")(status)
+    app.command(rich_help_panel="Take part")(doctor)
     app.command(rich_help_panel="Try it")(swarm)
     app.command(rich_help_panel="Try it")(compare)
     app.command(rich_help_panel="Try it")(generate)

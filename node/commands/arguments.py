@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from atoll.node.monitor.console import LogStyle
+from atoll.node.runtime.options import Offload
 from atoll.protocol.base.errors import UsageError, why_unreadable
 from atoll.protocol.libp2p.ports import ALL_INTERFACES
 
@@ -49,6 +50,14 @@ DeviceOption = Annotated[
         metavar="NAME",
         help="The device to use: auto, cpu, mps, cuda or cuda:N. auto takes the GPU with the most free memory.",
         callback=_device,
+    ),
+]
+OffloadOption = Annotated[
+    Offload,
+    typer.Option(
+        "--offload",
+        envvar="ATOLL_OFFLOAD",
+        help="Keep the run's state in memory-mapped files (disk) or in RAM (none). auto uses the disk if RAM is short.",
     ),
 ]
 ThreadsOption = Annotated[

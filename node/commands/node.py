@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from atoll.node.monitor.console import LogStyle
-from atoll.node.runtime.options import Encode, Finish, NodeOptions
+from atoll.node.runtime.options import Encode, Finish, NodeOptions, Offload
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.watch.options import WatchOptions
@@ -19,6 +19,7 @@ from .arguments import (
     DeviceOption,
     ListenOption,
     LogOption,
+    OffloadOption,
     SeedOption,
     StateOption,
     ThreadsOption,
@@ -104,6 +105,13 @@ def node(
     http: HttpOption = None,
     tensorboard: TensorboardOption = None,
     wandb: WandbOption = None,
+    offload: OffloadOption = Offload.auto,
+    skip_check: Annotated[
+        bool,
+        typer.Option(
+            "--skip-check", envvar="ATOLL_SKIP_CHECK", help="Start even if the run seems too large for this machine."
+        ),
+    ] = False,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -153,6 +161,8 @@ def node(
         keep_every=keep_every,
         keep_contributions=keep_contributions,
         log=log,
+        offload=offload,
+        skip_check=skip_check,
         watch=WatchOptions(http, tensorboard, wandb),
     )
     from atoll.node.runtime.daemon import run_node

@@ -18,6 +18,7 @@ from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.base.digest import BytesLike
 from atoll.protocol.base.disk import disk_error
 from atoll.protocol.base.errors import ConfigError, ResourceError
+from atoll.protocol.base.vectors import Vectors, copy_into
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.layout import ChunkLayout
@@ -216,12 +217,12 @@ class TrainerEncoder(protocol.Encoder):
             raise disk_error(folder or Path(tempfile.gettempdir()), error) from None
 
     async def theta(self) -> Floats:
-        values = np.empty(self._trainer._supervisor.setup.parameters, np.float32)
+        values = Vectors(self._trainer.folder).zeros(self._trainer._supervisor.setup.parameters)
 
         def take(start: int, piece: Floats) -> None:
-            values[start : start + len(piece)] = piece
+            copy_into(values[start : start + len(piece)], piece)
 
-        await self._read("theta", None, take)  # Read into RAM, because training is paused meanwhile.
+        await self._read("theta", None, take)
         if self._trainer._orders.last_freeze[1] != self._trainer.life:
             # A restarted child loads its weights only when it is resumed, so the values are invalid.
             raise ResourceError("the trainer has died since it was frozen")
@@ -284,7 +285,7 @@ class TrainerEncoder(protocol.Encoder):
 
         def work() -> None:
             for part in parts:
-                local[part] = values[part]
+                copy_into(local[part], values[part])
 
         async with self._trainer._supervisor.write_lock:
             await asyncio.to_thread(work)

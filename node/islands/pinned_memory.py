@@ -13,6 +13,8 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 
+from atoll.protocol.base.vectors import is_on_disk
+
 PORTABLE = 1
 """``cudaHostRegisterPortable``, which locks the pages for every CUDA context of the process."""
 
@@ -34,6 +36,8 @@ def lock(memory: Sequence[NDArray[Any]], device: torch.device) -> str:
             for array in memory:
                 if not array.nbytes:
                     continue  # CUDA refuses empty ranges.
+                if is_on_disk(array):
+                    continue  # Offloaded pages must remain reclaimable.
                 error = int(runtime.cudaHostRegister(array.ctypes.data, array.nbytes, PORTABLE))
                 if error:
                     _forget_error(device)

@@ -75,6 +75,7 @@ class TrainerProcess(Island):
         log: Log | None = None,
         feed: Feed | None = None,
         options: DeviceOptions | None = None,
+        offload: bool = False,
     ) -> None:
         """Allocate the shared memory. Use :meth:`start`, which also starts the child."""
         self.device = device
@@ -85,7 +86,8 @@ class TrainerProcess(Island):
         self.encoder: TrainerEncoder | None = None
         spec = spec_of(model)
         encoded = encoded_bytes(spec.parameters, fragments, coding) if coding is not None else 0
-        self._memory = SharedMemory.create(spec.parameters, frozen=overlap, encoded=encoded)
+        scratch = folder if offload else None
+        self._memory = SharedMemory.create(spec.parameters, frozen=overlap, encoded=encoded, folder=scratch)
         self.local = self._memory.array
         self.frozen = self._memory.frozen
         setup = Setup(
@@ -151,6 +153,7 @@ class TrainerProcess(Island):
         log: Log | None = None,
         feed: Feed | None = None,
         options: DeviceOptions | None = None,
+        offload: bool = False,
     ) -> TrainerProcess:
         """Start a child and wait until it is ready, which takes 2 to 10 seconds because it imports torch.
 
@@ -172,6 +175,7 @@ class TrainerProcess(Island):
             log: Called with an event's name (``warning``, ``reading``, ``trainer`` or ``ended``) and fields.
             feed: Prepares sharded data in the background. Without it, the child reads the data itself.
             options: Whether to compile, and how much device memory to plan for.
+            offload: Whether the memory shared with the child is a scratch file in ``folder``. This suits only a GPU.
 
         Raises:
             DataError: The data is missing or differs from the pinned data.
@@ -194,6 +198,7 @@ class TrainerProcess(Island):
             log=log,
             feed=feed,
             options=options,
+            offload=offload,
         )
         try:
             await self._supervisor.start()

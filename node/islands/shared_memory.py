@@ -5,7 +5,8 @@ device instead needs a window for reading vectors piece by piece, and room for e
 known which kind of child will run, those regions are allocated only when they are reserved.
 
 The memory is anonymous (``memfd_create``, or else an unlinked, fully allocated file) and is passed as a descriptor. It
-needs no room in /dev/shm, has no name to clean up, and disappears with the last process that holds it.
+needs no room in /dev/shm, has no name to clean up, and disappears with the last process that holds it. A node
+that offloads and trains on a GPU uses a scratch file instead (:mod:`atoll.protocol.base.vectors`).
 
 The counters have one writer. From its first order on, that is the child, and the parent sends changes as orders. The
 parent writes only between two children. Each write fills the unused one of two slots and then switches to it. The
@@ -20,15 +21,19 @@ import os
 import tempfile
 import time
 from dataclasses import astuple, dataclass, fields
+from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base.errors import ResourceError
-from atoll.protocol.base.host_limits import free_memory
+from atoll.protocol.base.host_limits import available_memory
+from atoll.protocol.base.vectors import FileMapping, scratch_file
 from atoll.protocol.diloco.overlap import left
 
 PAGE = 4096
+_ON_DISK = 8
+"""The offset of the header byte that is 1 if the memory is a scratch file."""
 
 
 @dataclass
@@ -127,7 +132,8 @@ class SharedMemory:
         self._parameters, self._frozen, self._encoded = parameters, frozen, encoded
         self._reserved: bool | None = None
         """The ``encodes`` argument of the last :meth:`reserve`, or None before the first."""
-        self._map = mmap.mmap(fd, _size(parameters, frozen, encoded))
+        self._is_on_disk = os.pread(fd, 1, _ON_DISK) == b"\1"
+        self._map = (FileMapping if self._is_on_disk else mmap.mmap)(fd, _size(parameters, frozen, encoded))
         self._writes = np.frombuffer(self._map, np.int64, 1)
         # Every counter is stored as float64, which is exact for integers below 2**53.
         self._slots = [np.frombuffer(self._map, np.float64, _FIELDS, SLOT * (1 + slot)) for slot in range(2)]
@@ -143,25 +149,33 @@ class SharedMemory:
             self.encoded = np.frombuffer(self._map, np.uint8, encoded, _whole_pages(end) + _whole_pages(4 * window))
 
     @classmethod
-    def create(cls, parameters: int, *, frozen: bool = False, encoded: int = 0) -> SharedMemory:
+    def create(
+        cls, parameters: int, *, frozen: bool = False, encoded: int = 0, folder: Path | None = None
+    ) -> SharedMemory:
         """Allocate zeroed shared memory.
 
-        With ``encoded``, only the counters and weights are allocated now, and :meth:`reserve` allocates the rest.
+        With ``encoded``, only the counters and weights are allocated now, and :meth:`reserve` allocates the rest. With
+        a ``folder``, the memory is a scratch file there.
 
         Raises:
             ResourceError: There is not enough memory.
         """
         size = _size(parameters, frozen, encoded)
-        # A child needs either the snapshot or the encoding regions, never both.
-        _check_room(parameters, max(_size(parameters, frozen, 0), _size(parameters, False, encoded)))
-        if hasattr(os, "memfd_create"):
+        if folder is None:
+            # A child needs either the snapshot or the encoding regions, never both.
+            _check_room(parameters, max(_size(parameters, frozen, 0), _size(parameters, False, encoded)))
+        if folder is not None:
+            fd = scratch_file(folder, size)
+        elif hasattr(os, "memfd_create"):
             fd = os.memfd_create("atoll", os.MFD_CLOEXEC)
         else:
             fd, path = tempfile.mkstemp(prefix="atoll-")
             os.unlink(path)
         try:
             os.ftruncate(fd, size)
-            if hasattr(os, "posix_fallocate"):
+            if folder is not None:
+                os.pwrite(fd, b"\1", _ON_DISK)
+            elif hasattr(os, "posix_fallocate"):
                 os.posix_fallocate(fd, 0, _size(parameters, False, 0) if encoded else size)
             memory = cls(fd, parameters, frozen=frozen, encoded=encoded)
         except (OSError, ValueError) as error:
@@ -180,6 +194,8 @@ class SharedMemory:
         stop = _size(self._parameters, self._frozen, self._encoded) if encodes else end
         if not self._encoded or start >= stop or encodes == self._reserved or not hasattr(os, "posix_fallocate"):
             return
+        if self._is_on_disk:
+            return  # All of the file was reserved when it was created.
         _check_room(self._parameters, stop - start)
         try:
             os.posix_fallocate(self.fd, start, stop - start)
@@ -247,22 +263,7 @@ def _check_room(parameters: int, size: int) -> None:
 
 def available() -> float:
     """Return the number of bytes that can safely be allocated, within the machine's and the container's limits."""
-    return min(_free(), free_memory())
-
-
-def _free() -> int:
-    """Return the machine's available memory in bytes."""
-    try:
-        with open("/proc/meminfo") as lines:
-            for text in lines:
-                if text.startswith("MemAvailable:"):
-                    return int(text.split()[1]) * 1024
-    except OSError:
-        pass
-    try:
-        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    except (ValueError, OSError):
-        return 1 << 62
+    return available_memory()
 
 
 _INTEGER = [field.type == "int" for field in fields(Counters)]

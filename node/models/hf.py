@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import numpy as np
 
+from atoll.protocol.base.vectors import pieces
 from atoll.protocol.diloco.initial_weights import TensorSpec
 
 from .config import HFModelConfig
@@ -136,18 +137,24 @@ class HFSpec(ModelSpec):
         total = sum(parameter.numel() for parameter in model.parameters())
         return Description([layers[key] for key in sorted(layers)], embeddings, total, vocab, limit)
 
-    def _default_initial(self) -> Floats:
+    def _default_initial(self, out: Floats) -> Floats:
         path = self._initial_file
-        if path.exists() and path.stat().st_size == 4 * self.parameters:
-            return np.fromfile(path, np.float32)
+        if not (path.exists() and path.stat().st_size == 4 * self.parameters):
+            self._write_initial(path)
+        with cache_errors(), path.open("rb") as file:
+            for piece in pieces(out):
+                file.readinto(piece.data)
+        return out
+
+    def _write_initial(self, path: Path) -> None:
         from .hf_network import load_pretrained, trained_parameters
 
         check_space(path.parent, 4 * self.parameters, "the float32 copy of the initial weights")
         trained = trained_parameters(load_pretrained(self.weights_folder()))
-        params = self.flatten({name: parameter.detach().numpy() for name, parameter in trained.items()})
-        with cache_errors(), new_file(path) as temporary:
-            params.tofile(temporary)
-        return params
+        self._check_shapes({name: tuple(parameter.shape) for name, parameter in trained.items()})
+        with cache_errors(), new_file(path) as temporary, temporary.open("wb") as file:
+            for tensor in self.tensors:
+                file.write(np.ascontiguousarray(trained[tensor.name].detach().numpy(), np.float32).data)
 
     @property
     def _description_file(self) -> Path:

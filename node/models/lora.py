@@ -86,5 +86,5 @@ class LoraSpec(HFSpec):
             TensorSpec(name, shape, "normal", 1.0) if ".lora_embedding_B" in name else TensorSpec(name, shape, "zeros")
         )
 
-    def _default_initial(self) -> Floats:
-        return theta0(self.config.seed, self.tensors)
+    def _default_initial(self, out: Floats) -> Floats:
+        return theta0(self.config.seed, self.tensors, out)

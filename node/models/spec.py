@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base.errors import CheckpointError
+from atoll.protocol.base.vectors import copy_into
 from atoll.protocol.diloco.initial_weights import TensorSpec, elements, theta0
 
 from .config import AnyModelConfig
@@ -114,21 +115,31 @@ class ModelSpec(ABC):
         pin = self.config.pins().get("tokenizer")
         return folder_of(pin) if pin is not None else None
 
-    def initial(self) -> Floats:
-        """Return the flat vector that the run starts from. It has the same bits on every machine."""
-        from safetensors import SafetensorError
-        from safetensors.numpy import load_file
+    def initial(self, out: Floats | None = None) -> Floats:
+        """Return the flat vector that the run starts from. It has the same bits on every machine.
 
+        Args:
+            out: A vector to fill and return. Only one tensor at a time is held beside it.
+        """
+        from safetensors import SafetensorError, safe_open
+
+        out = np.empty(self.parameters, np.float32) if out is None else out
         pin = self.config.pins().get("initial")
         if pin is None:
-            return self._default_initial()
+            return self._default_initial(out)
+        path = folder_of(pin) / INITIAL_FILE
         try:
-            return self.flatten(load_file(folder_of(pin) / INITIAL_FILE))
+            with safe_open(path, "numpy") as file:
+                names = file.keys()
+                self._check_shapes({name: tuple(file.get_slice(name).get_shape()) for name in names})
+                for name, tensor in self.unflatten(out).items():
+                    copy_into(tensor.reshape(-1), file.get_tensor(name).reshape(-1))
         except (SafetensorError, TypeError) as error:
             raise CheckpointError(f"the run's initial weights cannot be read: {error}") from None
+        return out
 
-    def _default_initial(self) -> Floats:
-        return theta0(self.config.seed, self.tensors)
+    def _default_initial(self, out: Floats) -> Floats:
+        return theta0(self.config.seed, self.tensors, out)
 
     def flatten(self, tensors: Mapping[str, NDArray[Any]]) -> Floats:
         """Return named tensors as the flat vector.
@@ -136,16 +147,19 @@ class ModelSpec(ABC):
         Raises:
             CheckpointError: They are not the model's tensors. The message names the first difference.
         """
+        self._check_shapes({name: tensor.shape for name, tensor in tensors.items()})
+        return np.concatenate([tensors[tensor.name].ravel() for tensor in self.tensors], dtype=np.float32)
+
+    def _check_shapes(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         expected = {tensor.name: tensor.shape for tensor in self.tensors}
-        for name in (*expected, *tensors):
-            shape = tensors[name].shape if name in tensors else None
+        for name in (*expected, *shapes):
+            shape = shapes.get(name)
             if shape != expected.get(name):
                 found = f"has shape {list(shape)}" if shape is not None else "is missing"
                 wanted = f"shape {list(expected[name])}" if name in expected else "no such tensor"
                 raise CheckpointError(
                     f"the weights do not fit the model: {name[:200]} {found}, and the model has {wanted}"
                 )
-        return np.concatenate([tensors[name].ravel() for name in expected], dtype=np.float32)
 
     def unflatten(self, params: Floats) -> dict[str, Floats]:
         """Return the named tensors as views into the flat vector."""

@@ -96,6 +96,10 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         reason = event.get("reason")
         means = f"; {BELOW_QUORUM}" if below_quorum(event) else ""
         return f"now {event.get('state')}" + (f": {reason}{means}" if reason else "")
+    if kind == "resources":
+        memory, disk = (human_bytes(event.get(name) or 0) for name in ("memory", "disk"))
+        where = "; the run's state is kept on disk" if event.get("offload") == "disk" else ""
+        return f"this node needs about {memory} of RAM and up to {disk} of disk space{where}"
     if kind == "web":
         return f"watch the run at {event.get('url')}"
     if kind == "resumed":

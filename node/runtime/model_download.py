@@ -9,7 +9,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -37,6 +37,7 @@ async def fetch_model(
     folder: Path,
     log: EventLog,
     timeout: float,
+    check: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
     """Download and verify every file that ``model`` pins, and prepare its tensor list and initial weights.
 
@@ -47,13 +48,23 @@ async def fetch_model(
         folder: The state folder, which holds unfinished downloads.
         log: Receives ``download`` and ``state`` events.
         timeout: Seconds without progress after which a file counts as unavailable.
+        check: Awaited when the model's configuration is here, before any other file is downloaded.
     """
     if missing := model.unpinned():
         raise ManifestError(f"model.{missing[0]} is missing, so nodes could train different models; sign the run again")
     on_progress = _reporter(log)
-    for pin in model.pins().values():
+
+    async def fetch(pin: Pin) -> None:
         while (file := await aside(partial(_first_missing, pin, on_progress))) is not None:
             await _fetch_from_peers(file, transport, bootstrap, folder / "downloads", on_progress, timeout)
+
+    pins = model.pins()
+    if "config" in pins:
+        await fetch(pins.pop("config"))
+    if check is not None:
+        await check()
+    for pin in pins.values():
+        await fetch(pin)
     if not spec_of(model).is_prepared:
         log.write("state", state="starting", reason="it is preparing the model, which happens once on each machine")
         await _prepare(model)

@@ -32,6 +32,17 @@ class Encode(StrEnum):
     """On the trainer's device, of whatever type."""
 
 
+class Offload(StrEnum):
+    """Where a node keeps the global weights, the outer momentum and the residual. The bits are the same."""
+
+    auto = "auto"
+    """On disk if RAM is short, and otherwise in RAM."""
+    disk = "disk"
+    """In memory-mapped files in the state folder."""
+    none = "none"
+    """In RAM."""
+
+
 @dataclass(frozen=True)
 class NodeOptions:
     """A node's options; the defaults are those of the command line."""
@@ -75,6 +86,9 @@ class NodeOptions:
     """Whether to compile the model with ``torch.compile``."""
     device_memory: int | None = None
     """The bytes of each device to fit the training into. None means all that is free on a GPU."""
+    offload: Offload = Offload.auto
+    skip_check: bool = False
+    """Start even if the calculated need for device memory, RAM or disk space exceeds what is free."""
 
 
 @dataclass(frozen=True)

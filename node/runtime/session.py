@@ -7,7 +7,7 @@ import contextlib
 import importlib
 import os
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -37,6 +37,7 @@ from .model_download import fetch_model
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from atoll.node.sizing.host import HostSettings
     from atoll.protocol.libp2p.transport import HivemindTransport
     from atoll.protocol.storage.store import Store
 
@@ -60,6 +61,8 @@ class Session:
     log: EventLog
     files: FileServer | None = None
     """Serves the files that the manifest pins to other peers."""
+    host: HostSettings | None = None
+    """How a node uses this machine's RAM and disk, if that has been checked."""
 
     def event(self, event: str, /, **fields: Any) -> None:
         """Log an event. A field named ``peer`` refers to another peer, and is stored as ``from``."""
@@ -71,10 +74,12 @@ async def open_session(
     *, address: str, state: Path | None, prefix: str, listen: tuple[str, ...], announce: tuple[str, ...],
     client_mode: bool, seed: int | None, timeout: float, data: Paths | None,
     echo: Callable[[dict[str, Any]], None] | None, needs_data: bool = True, val_data: Paths | None = None,
+    check: Callable[[Manifest, Store, EventLog], Awaitable[HostSettings]] | None = None,
 ) -> AsyncIterator[Session]:  # fmt: skip
     """Lock the folder, join the network, fetch the manifest and the model, and open the store.
 
-    If a step fails, its error is raised and the existing contents of the folder stay intact.
+    If a step fails, its error is raised and the existing contents of the folder stay intact. ``check`` compares the
+    machine with the run's needs before the model's weights are downloaded.
     """
     run = RunAddress.parse(address)
     folder = state if state is not None else default_state(run.run_id, prefix)
@@ -133,12 +138,18 @@ async def open_session(
                 replace_file(folder / MANIFEST_FILE, to_toml(manifest).encode())
             files = FileServer(transport, manifest.admits)
             await files.start()
-            await fetch_model(model, transport, run.peer_ids, folder, log, timeout)
+            host = None
+
+            async def check_host() -> None:
+                nonlocal host
+                host = await check(manifest, store, log) if check is not None else None
+
+            await fetch_model(model, transport, run.peer_ids, folder, log, timeout, check_host)
             for digest in served_digests(model.pins().values()):
                 files.add(digest, stored(digest))
         yield Session(
             folder, run.run_id, manifest, model, source, InnerConfig.from_table(manifest.inner), signer, transport,
-            store, log, files,
+            store, log, files, host=host,
         )  # fmt: skip
 
 

@@ -203,7 +203,7 @@ class FolderDisk(Disk):
             flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
             descriptor = os.open(self.path / name, flags, 0o600)
             try:
-                _reserve(descriptor, size)
+                reserve_space(descriptor, size)
             except BaseException:
                 with contextlib.suppress(OSError):
                     (self.path / name).unlink()
@@ -344,7 +344,7 @@ def disk_error(path: Path, error: OSError) -> AtollError:
     return folder_error(path, error)
 
 
-def replace_file(target: Path, data: bytes, *, durable: bool = False) -> None:
+def replace_file(target: Path, data: bytes | Iterator[Buffer], *, durable: bool = False) -> None:
     """Write a file atomically, so that readers always see either the old or the complete new content.
 
     Symbolic links and permissions are preserved. A target that is not a regular file, such as ``/dev/stdout`` or a
@@ -352,7 +352,7 @@ def replace_file(target: Path, data: bytes, *, durable: bool = False) -> None:
 
     Args:
         target: The file to create or replace.
-        data: The new content.
+        data: The new content, whole or in pieces.
         durable: Sync the file so that it also survives a power cut.
 
     Raises:
@@ -362,13 +362,14 @@ def replace_file(target: Path, data: bytes, *, durable: bool = False) -> None:
         found = target.stat()
     except FileNotFoundError:
         found = None
-    if found is not None and _write_into(target, found, data):
+    pieces = data if isinstance(data, Iterator) else iter([data])
+    if found is not None and _write_into(target, found, pieces):
         return
     target = Path(os.path.realpath(target))
     temporary = target.with_name(f".{target.name}.{os.getpid()}{TEMPORARY}")
     try:
         with temporary.open("wb") as file:
-            file.write(data)
+            file.writelines(pieces)
             if found is not None:
                 with contextlib.suppress(OSError):
                     os.fchmod(file.fileno(), stat.S_IMODE(found.st_mode))
@@ -384,16 +385,18 @@ def replace_file(target: Path, data: bytes, *, durable: bool = False) -> None:
         sync_folder(target.parent)
 
 
-def _write_into(target: Path, found: os.stat_result, data: bytes) -> bool:
+def _write_into(target: Path, found: os.stat_result, pieces: Iterable[Buffer]) -> bool:
     """Write directly to a target that must not be replaced. Return False, without writing, for an ordinary file."""
     for number in (1, 2):
         if os.path.samestat(found, os.fstat(number)):  # Our own stdout or stderr, which may be a regular file.
-            _write_all(number, data)
+            for piece in pieces:
+                _write_all(number, piece)
             return True
     if stat.S_ISREG(found.st_mode):
         return False
     with target.open("wb", buffering=0) as file:
-        _write_all(file.fileno(), data)
+        for piece in pieces:
+            _write_all(file.fileno(), piece)
     return True
 
 
@@ -433,7 +436,7 @@ def _write_all(descriptor: int, piece: Buffer) -> None:
         view = view[os.write(descriptor, view[: 1 << 30]) :]
 
 
-def _reserve(descriptor: int, size: int) -> None:
+def reserve_space(descriptor: int, size: int) -> None:
     """Extend a file to ``size`` bytes and, if possible, reserve its blocks so that a full disk is noticed now."""
     if size and hasattr(os, "posix_fallocate"):
         try:

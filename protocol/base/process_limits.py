@@ -37,6 +37,15 @@ def keep_freed_memory() -> bool:
     return bool(mallopt(_MMAP_THRESHOLD, LARGEST) and mallopt(_TRIM_THRESHOLD, KEPT))
 
 
+def return_freed_memory() -> None:
+    """Give the heaps' free pages back to the system, if glibc is in use.
+
+    Each thread has a heap of its own, which otherwise stays as large as the most chunks that it has ever held.
+    """
+    with contextlib.suppress(OSError, AttributeError, TypeError):
+        ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
+
+
 def allow_descriptors() -> None:
     """Raise the soft limit on open files towards :data:`ENOUGH`, for this process and its children.
 

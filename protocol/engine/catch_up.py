@@ -391,6 +391,8 @@ class CatchingUp:
             self._island.revoke()
             self._keeping.carried = False
             await self._training.reload()
+        del params
+        await self._restoring.settle()
         self._flights.leave(self._core.head)
         await self._arrived()
 

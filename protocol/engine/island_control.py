@@ -12,6 +12,7 @@ from atoll.protocol.averaging.device_encoder import Encoded, Encoder
 from atoll.protocol.averaging.in_flight import Brought, Entering
 from atoll.protocol.averaging.island import Progress, Run, Snapshot
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.vectors import copy_into
 from atoll.protocol.diloco.overlap import Merge, Overlap
 from atoll.protocol.diloco.staleness import HALF, shorten
 from atoll.protocol.rules.round_slots import place
@@ -63,8 +64,8 @@ class Training:
         assert self._island is not None
         encoding = self._core.encoder is not None and await self._begin_encoding(self._core.encoder, theta)
         if not encoding:
-            anew = theta is None or self._core.encoder is not None
-            self._island.local[:] = self._core.replica.params if anew else theta
+            saved = theta if self._core.encoder is None else None
+            copy_into(self._island.local, self._core.replica.params if saved is None else saved)
         self.frozen = False
         self.accounts.inner_steps = self._manifest.inner_steps(self._core.replica.rank)
         outer_step = self._core.head.outer_step
@@ -100,7 +101,7 @@ class Training:
         self._life = self._island.life
         self.accounts.clear(self._core.fragment)
         if self.lossy and self._core.encoder is None and self._core.replica.residual is None:
-            self._core.replica.residual = np.zeros(self._layout.parameters, np.float32)
+            self._core.replica.residual = self._core.store.vectors.zeros(self._layout.parameters, "residual")
 
     def complain(self, message: str) -> None:
         """Warn of an island failure, unless the island is waiting for a resource, which the peer's state already
@@ -301,7 +302,7 @@ class Training:
                 await self.freeze()
             except ResourceError as error:
                 self.complain(f"the island did not freeze: {error}")
-        self._island.local[:] = self._core.replica.params
+        copy_into(self._island.local, self._core.replica.params)
         if self._core.replica.residual is not None and not residual:
             self._core.replica.residual.fill(0)
         self._flights.ground()

@@ -14,6 +14,7 @@ from atoll.protocol.averaging.in_flight import Brought
 from atoll.protocol.averaging.island import Island, Snapshot
 from atoll.protocol.averaging.replica import CARRY, Applied
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.vectors import release
 from atoll.protocol.diloco.overlap import STRETCH, Merge, Overlap, left
 from atoll.protocol.rules.commits import contributed, number_of
 from atoll.protocol.wire.messages import Body
@@ -168,6 +169,7 @@ class HandingOver:
         if stake.lost or way.dropped:
             for span in map(part.span, range(part.count)):
                 island.local[span] = replica.params[span]
+                release(replica.params[span])
             spent, of, total = 1.0, None, None
         if way.dropped:
             training.run_ahead(False)
@@ -260,3 +262,4 @@ def _moved_along(theta: Floats, before: Floats, now: Floats) -> None:
     for at in range(0, len(theta), STRETCH):
         part = slice(at, at + STRETCH)
         theta[part] += now[part] - before[part]
+        release(theta[part], now[part], before[part])

@@ -16,7 +16,9 @@ from atoll.protocol.averaging.in_flight import Flight, Limbo
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.averaging.round_state import Surroundings
+from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, PeerSlow, RoundVoid
+from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.commits import check_seal
 from atoll.protocol.rules.round_slots import place_of
@@ -345,7 +347,8 @@ class Rounds:
         # Copy the frozen weights. If the round commits after all, exactly this pseudo-gradient has been averaged.
         theta = current.theta if not flight.grounded else None
         if theta is not None and not isinstance(theta, Encoded):
-            theta = await self._transport.offload(_copied, theta, self._layout.fragment(seal.fragment))
+            vectors = self._core.store.vectors
+            theta = await self._transport.offload(_copied, theta, self._layout.fragment(seal.fragment), vectors)
         committed = self._incoming.rosters()
         others = [limbo for limbo in self._flights.limbo if limbo.round.place != current.place]
         # A round without a contribution or votes, such as a lease-only one, must not displace one that has them.
@@ -390,10 +393,9 @@ class Rounds:
         self._strikes.pop(peer, None)
 
 
-def _copied(theta: Floats, part: ChunkLayout) -> Floats:
-    """Copy a fragment's elements into a full-size array. The other elements are never touched, so they use no
-    memory."""
-    copy = np.empty_like(theta)
-    for stretch in part.stretches():
-        copy[stretch] = theta[stretch]
-    return copy
+def _copied(theta: Floats, part: ChunkLayout, vectors: Vectors) -> Floats | None:
+    """Copy a fragment's elements into a full-size array, or return None if neither the disk nor RAM has room."""
+    try:
+        return vectors.copy(theta, part.stretches())
+    except REFUSED:
+        return None

@@ -106,12 +106,16 @@ class ClockWatch:
             # Keep checking a corrected clock, because someone may fix the system time.
             pause = PAUSE[1] if self.applied else min(2 * pause, PAUSE[1]) if why else PAUSE[0]
 
-    async def measure(self) -> bool:
-        """Ask other peers for the time and update the correction. Returns whether any peer answered."""
+    async def offsets(self) -> list[float]:
+        """Ask other peers for the time, and return the seconds by which each answer is ahead of the system clock."""
         peers = [peer for peer in self._transport.contacts() if self._admits(peer)]
         if len(peers) > ASKED:  # sample at random, so that no peer can arrange to be asked by everyone
             peers = self._transport.random.sample(peers, ASKED)
-        offsets = [o for o in await asyncio.gather(*(self._ask(peer) for peer in peers)) if o is not None]
+        return [o for o in await asyncio.gather(*(self._ask(peer) for peer in peers)) if o is not None]
+
+    async def measure(self) -> bool:
+        """Ask other peers for the time and update the correction. Returns whether any peer answered."""
+        offsets = await self.offsets()
         if not offsets:
             return False
         wanted = correction(offsets)

@@ -35,13 +35,14 @@ from numpy.typing import NDArray
 
 from atoll.protocol.base.disk import REFUSED, Buffer, Disk, FolderDisk
 from atoll.protocol.base.errors import CheckpointError, DiskFull, PeerMisbehaved, ResourceError, StateError
+from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.commits import START, Position
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Body, Commit, Head, better, decode, encode, hash_of
 
 from .anchor_proofs import Lineage, keep_quietly
-from .checkpoints import Checkpoint, Checkpoints, float32_pieces, safetensors_header
+from .checkpoints import Checkpoint, Checkpoints, blank_state, float32_pieces, read_vector, safetensors_header
 from .commit_log import CommitLog, LogEntry, Unlogged, set_aside
 from .partial_checkpoints import Download, bytes_missing, remove_up_to
 
@@ -92,6 +93,8 @@ class Store:
         self.disk = disk
         self.run_id = run_id
         self.layout = layout
+        self.vectors = Vectors(disk.path if isinstance(disk, FolderDisk) else None)
+        """Allocates the state and its temporary copies. Replace it before :meth:`load` to keep the state on disk."""
         self._warn = warn or (lambda message: None)
         self._is_run_file_missing = False
         self._guard_run()
@@ -439,13 +442,14 @@ class Store:
         self.checkpoints.drop(held, reason)
         return None
 
-    def load(self, target: bytes | None = None) -> Loaded | None:
+    def load(self, target: bytes | None = None, *, is_temporary: bool = False) -> Loaded | None:
         """Load the newest intact checkpoint on the chain to a head, and list the commits to replay on it.
 
         A damaged checkpoint is set aside, and an older one is used instead.
 
         Args:
             target: The id of the commit to restore, for example on another fork. The default is the best head.
+            is_temporary: Whether the state is needed beside the peer's own, so that it should not take RAM.
 
         Returns:
             None if the head cannot be restored, or if the store has nothing beyond the initial state.
@@ -471,7 +475,9 @@ class Store:
                 self.checkpoints.drop(checkpoint, "the commit after it attests another state")
                 continue
             try:
-                state = self.checkpoints.read(checkpoint)
+                state = self.checkpoints.read(
+                    checkpoint, blank_state(self.layout, self.vectors, is_temporary=is_temporary)
+                )
             except CheckpointError:
                 continue
             return Loaded(checkpoint.position, state, replay)
@@ -500,10 +506,7 @@ class Store:
 
     def save_residual(self, commit_id: bytes, residual: NDArray[np.float32]) -> None:
         """Save the error-feedback residual for a head, replacing the previous one."""
-        hasher = blake3()
-        for piece in float32_pieces(residual):
-            hasher.update(piece)
-        header = self._residual_header(commit_id, hasher.hexdigest())
+        header = self._residual_header(commit_id, _check_of(residual))
 
         def pieces() -> Iterator[Buffer]:
             yield header
@@ -513,15 +516,15 @@ class Store:
 
     def load_residual(self, commit_id: bytes) -> NDArray[np.float32] | None:
         """Return the saved residual, or None if it is missing, damaged or belongs to another head."""
-        try:
-            data = self.disk.read(RESIDUAL_FILE)
-        except OSError:
-            return None
-        front = len(data) - 4 * self.layout.parameters
-        payload = memoryview(data)[max(front, 0) :]
-        if front > 0 and data[:front] == self._residual_header(commit_id, blake3(payload).hexdigest()):
-            return np.frombuffer(payload, "<f4").astype(np.float32)
-        return None
+        header, residual = self._read_vector(RESIDUAL_FILE, commit_id)
+        is_intact = residual is not None and header == self._residual_header(commit_id, _check_of(residual))
+        return residual if is_intact else None
+
+    def _read_vector(self, name: str, commit_id: bytes) -> tuple[bytes, NDArray[np.float32] | None]:
+        """Return a file's header and unverified vector. The vector is None unless the header names the commit."""
+        commit = commit_id.hex().encode()
+        found = read_vector(self.disk, name, self.layout.parameters, self.vectors, lambda header: commit in header)
+        return found or (b"", None)
 
     # -- uncommitted progress
 
@@ -533,10 +536,7 @@ class Store:
             theta: The local weights (float32, one element per parameter).
             island: The island's own metadata about the weights.
         """
-        hasher = blake3(island.encode())
-        for piece in float32_pieces(theta):
-            hasher.update(piece)
-        header = self._progress_header(commit_id, island, hasher.hexdigest())
+        header = self._progress_header(commit_id, island, _check_of(theta, island))
 
         def pieces() -> Iterator[Buffer]:
             yield header
@@ -546,20 +546,15 @@ class Store:
 
     def load_progress(self, commit_id: bytes) -> tuple[NDArray[np.float32], str] | None:
         """Return the saved local weights and metadata, or None if they are missing, damaged or of another head."""
-        try:
-            data = self.disk.read(PROGRESS_FILE)
-        except OSError:
+        header, theta = self._read_vector(PROGRESS_FILE, commit_id)
+        if theta is None:
             return None
-        front = len(data) - 4 * self.layout.parameters
-        payload = memoryview(data)[max(front, 0) :]
         try:
-            island = json.loads(data[8 : max(front, 8)])["__metadata__"]["island"]
-            check = blake3(island.encode()).update(payload).hexdigest()
+            island = json.loads(header[8:])["__metadata__"]["island"]
+            check = _check_of(theta, island)
         except (ValueError, LookupError, TypeError, AttributeError):
             return None
-        if data[: max(front, 0)] != self._progress_header(commit_id, island, check):
-            return None
-        return np.frombuffer(payload, "<f4").astype(np.float32), island
+        return (theta, island) if header == self._progress_header(commit_id, island, check) else None
 
     def _progress_header(self, commit_id: bytes, island: str, check: str) -> bytes:
         metadata = {"format": "atoll progress 1", "commit": commit_id.hex(), "island": island, "blake3": check}
@@ -578,6 +573,13 @@ class Store:
                 },
             }
         )
+
+
+def _check_of(vector: NDArray[np.float32], prefix: str = "") -> str:
+    hasher = blake3(prefix.encode())
+    for piece in float32_pieces(vector):
+        hasher.update(piece)
+    return hasher.hexdigest()
 
 
 def _run_file(run: str) -> bytes:

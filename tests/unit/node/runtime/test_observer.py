@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from atoll.node.runtime import daemon
+from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.wire.messages import Head
 
@@ -71,6 +72,7 @@ def test_an_observer_that_is_told_to_leave_after_the_run_scores_no_more(monkeypa
     told: list[str] = []
     manifest = SimpleNamespace(outer_steps=2, round=SimpleNamespace(fragments=1))
     session: Any = SimpleNamespace(manifest=manifest, event=lambda name, **_: told.append(name))
+    session.store = SimpleNamespace(vectors=Vectors())
     options: Any = SimpleNamespace(device="cpu", every=1)
 
     async def run() -> None:

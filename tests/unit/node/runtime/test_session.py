@@ -13,11 +13,12 @@ import numpy as np
 import pytest
 
 from atoll.bootstrap.entry import load_run
-from atoll.node.runtime import daemon
+from atoll.node.runtime import daemon, exporter
 from atoll.node.runtime.daemon import saving_every
 from atoll.node.runtime.session import data_of
 from atoll.node.swarm.launch import text_of
 from atoll.protocol.base.errors import DataError, ManifestError, UsageError
+from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer
@@ -67,15 +68,16 @@ class Exports:
         self.go, self.written = threading.Event(), list[int]()
         self.events: list[str] = []
         model = SimpleNamespace(to_table=dict)
-        state = SimpleNamespace(checkpoint_every=1)
+        state = SimpleNamespace(checkpoint_every=1, parameters=1)
         manifest = SimpleNamespace(name="x", outer_steps=99, state=state, run_id=bytes(32), model={}, data={})
         session = SimpleNamespace(
             run_id=bytes(32), model=model, manifest=manifest, event=lambda name, **_: self.events.append(name)
         )
-        monkeypatch.setattr(daemon.checkpoint, "save", self._save)
-        monkeypatch.setattr(daemon, "LEAVING", 0.05)
+        session.store = SimpleNamespace(vectors=Vectors())
+        monkeypatch.setattr(exporter.checkpoint, "save", self._save)
+        monkeypatch.setattr(exporter, "LEAVING", 0.05)
         self.told = asyncio.Event()
-        self.exporter = daemon._Exporter(cast(Any, session), Path("unused"))
+        self.exporter = exporter.Exporter(cast(Any, session), Path("unused"))
 
     def _save(self, folder: Path, params: Any, metadata: Any, provenance: Any) -> Path:
         assert self.go.wait(20)

@@ -66,6 +66,6 @@ def test_as_many_threads_as_use_up_the_share(monkeypatch: pytest.MonkeyPatch, al
 
 def test_a_model_too_large_for_the_container_is_refused_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
     """Allocating beyond the container's limit would make the kernel kill the node."""
-    monkeypatch.setattr(sharedmem, "free_memory", lambda: 1 << 20)
+    monkeypatch.setattr(cgroup, "free_memory", lambda: 1 << 20)
     with pytest.raises(ResourceError, match="smaller model"):
         sharedmem.SharedMemory.create(1 << 20)
