@@ -8,7 +8,7 @@ import typer
 
 from atoll.node.islands.world_options import DEFAULT_TIMEOUT, Endpoint, WorldOptions
 from atoll.node.monitor.console import LogStyle
-from atoll.node.runtime.options import Encode, Finish, NodeOptions
+from atoll.node.runtime.options import Encode, Finish, NodeOptions, Offload
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.watch.options import WatchOptions
@@ -20,6 +20,7 @@ from .arguments import (
     DeviceOption,
     ListenOption,
     LogOption,
+    OffloadOption,
     SeedOption,
     StateOption,
     ThreadsOption,
@@ -121,6 +122,13 @@ def node(
     rdzv_endpoint: RdzvEndpointOption = None,
     rdzv_id: RdzvIdOption = "",
     rdzv_timeout: RdzvTimeoutOption = DEFAULT_TIMEOUT,
+    offload: OffloadOption = Offload.auto,
+    skip_check: Annotated[
+        bool,
+        typer.Option(
+            "--skip-check", envvar="ATOLL_SKIP_CHECK", help="Start even if the run seems too large for this machine."
+        ),
+    ] = False,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -174,6 +182,8 @@ def node(
         keep_every=keep_every,
         keep_contributions=keep_contributions,
         log=log,
+        offload=offload,
+        skip_check=skip_check,
         watch=WatchOptions(http, tensorboard, wandb),
         world=world,
     )

@@ -79,6 +79,7 @@ class TrainerProcess(Island):
         feed: Feed | None = None,
         options: DeviceOptions | None = None,
         world: World | None = None,
+        offload: bool = False,
     ) -> None:
         """Allocate the shared memory. Use :meth:`start`, which also starts the child."""
         self.device = device
@@ -91,7 +92,8 @@ class TrainerProcess(Island):
         coding = coding if world is None else None  # No rank has the whole model.
         spec = spec_of(model)
         encoded = encoded_bytes(spec.parameters, fragments, coding) if coding is not None else 0
-        self._memory = SharedMemory.create(spec.parameters, frozen=overlap, encoded=encoded)
+        scratch = folder if offload else None
+        self._memory = SharedMemory.create(spec.parameters, frozen=overlap, encoded=encoded, folder=scratch)
         self.local = self._memory.array
         self.frozen = self._memory.frozen
         setup = Setup(
@@ -158,6 +160,7 @@ class TrainerProcess(Island):
         feed: Feed | None = None,
         options: DeviceOptions | None = None,
         world: World | None = None,
+        offload: bool = False,
     ) -> TrainerProcess:
         """Start a child and wait until it is ready, which takes 2 to 10 seconds because it imports torch.
 
@@ -180,6 +183,7 @@ class TrainerProcess(Island):
             feed: Prepares sharded data in the background. Without it, the child reads the data itself.
             options: Whether to compile, and how much device memory to plan for.
             world: The devices and machines over which the model is sharded. It overrides ``device`` and ``coding``.
+            offload: Whether the memory shared with the child is a scratch file in ``folder``. This suits only a GPU.
 
         Raises:
             DataError: The data is missing or differs from the pinned data.
@@ -204,6 +208,7 @@ class TrainerProcess(Island):
             feed=feed,
             options=options,
             world=world,
+            offload=offload,
         )
         try:
             await self._supervisor.start()
