@@ -26,6 +26,7 @@ from atoll.protocol.base.event_log import EVENT_FILE, EventLog
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.state_folder import StateFolder, default_state
 from atoll.protocol.libp2p.peer_cache import PeerBook
+from atoll.protocol.membership.admission import Role, open_admission
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.files import FileServer
 from atoll.protocol.sync.server import manifest_of
@@ -71,10 +72,12 @@ async def open_session(
     *, address: str, state: Path | None, prefix: str, listen: tuple[str, ...], announce: tuple[str, ...],
     client_mode: bool, seed: int | None, timeout: float, data: Paths | None,
     echo: Callable[[dict[str, Any]], None] | None, needs_data: bool = True, val_data: Paths | None = None,
+    role: Role = "member",
 ) -> AsyncIterator[Session]:  # fmt: skip
     """Lock the folder, join the network, fetch the manifest and the model, and open the store.
 
-    If a step fails, its error is raised and the existing contents of the folder stay intact.
+    If a step fails, its error is raised and the existing contents of the folder stay intact. In a run with
+    tickets, ``role`` says whether this peer takes one of its ticket's seats.
     """
     run = RunAddress.parse(address)
     folder = state if state is not None else default_state(run.run_id, prefix)
@@ -123,6 +126,10 @@ async def open_session(
                 source = data_of(manifest, data, val_data, may_download=True)
             from atoll.protocol.sync.server import serve_manifest
 
+            await open_admission(
+                transport, signer, manifest, role, run.peer_ids, invitation=run.invitation, folder=folder,
+                events=log.write, timeout=timeout,
+            )  # fmt: skip
             await serve_manifest(transport, to_toml(manifest).encode())
             store = Store.open(
                 folder / "store", run.run_id, manifest.layout, warn=lambda text: log.write("warning", message=text)

@@ -233,6 +233,8 @@ class Directory:
     def _take(self, peer: PeerId, data: bytes) -> None:
         if peer == self._transport.peer_id or not self._manifest.admits(peer):
             return
+        if not self._transport.admission.admits(peer):
+            return
         known = self.known.get(peer)
         if known is not None and known.record is not None and known.raw == data:
             if known.record.expires >= self._transport.wall():

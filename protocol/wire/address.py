@@ -1,7 +1,8 @@
 """Multiaddresses of peers, and the one-line run address that users copy and paste.
 
 A run address has the form ``atoll:<run id>@<multiaddr>[,<multiaddr>…]``. The run id has 64 hex digits, and each
-multiaddress names a bootstrap peer and ends with its peer id. The address needs no quoting in a shell.
+multiaddress names a bootstrap peer and ends with its peer id. The address needs no quoting in a shell. An
+invitation is a run address with ``+<ticket>`` after the run id.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import ipaddress
 import json
 import re
 import string
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from atoll.protocol.base.errors import AddressError
 from atoll.protocol.base.printable import repair_text
 
 from .identity import is_peer_id, public_key_of
+from .ticket import Invitation
 from .transport import PeerId
 
 MAX_MULTIADDR = 256
@@ -183,8 +185,10 @@ class RunAddress:
     """The 32-byte run id."""
     peers: tuple[str, ...]
     """The multiaddresses of the bootstrap peers, each ending in ``/p2p/ID``."""
+    invitation: Invitation | None = field(repr=False)
+    """The ticket and its secret, if the address is an invitation. ``str`` omits it; see :meth:`with_secret`."""
 
-    def __init__(self, run_id: bytes, peers: list[str] | tuple[str, ...]) -> None:
+    def __init__(self, run_id: bytes, peers: list[str] | tuple[str, ...], invitation: Invitation | None = None) -> None:
         if len(run_id) != 32:
             raise AddressError(f"run address: expected a run id of 32 bytes, found {len(run_id)}")
         if not peers:
@@ -203,10 +207,11 @@ class RunAddress:
             raise AddressError(f"run address: expected at most {MAX_PEERS} multiaddresses, found {len(distinct)}")
         object.__setattr__(self, "run_id", run_id)
         object.__setattr__(self, "peers", distinct)
+        object.__setattr__(self, "invitation", invitation)
 
     @classmethod
     def parse(cls, text: str) -> RunAddress:
-        """Parse a run address, ignoring the punctuation around it that :func:`trim_address` removes.
+        """Parse a run address or an invitation, ignoring the punctuation that :func:`trim_address` removes.
 
         Raises:
             AddressError: The text is malformed. The message names the bad part.
@@ -229,13 +234,19 @@ class RunAddress:
         run, at, rest = text[len(SCHEME) :].partition("@")
         if not at:
             raise AddressError(f"run address: expected {form}; there is no '@' after the run id: is it cut short?")
+        run, plus, token = run.partition("+")
         if re.fullmatch(r"[0-9a-fA-F]{64}", run) is None:
             found = f"{len(run)} characters" if len(run) != 64 else repr(run)
             raise AddressError(f"run address: expected a run id of 64 hex digits before '@', found {found}")
-        return cls(bytes.fromhex(run), [part.strip() for part in rest.split(",")])
+        invitation = Invitation.parse(token) if plus else None
+        return cls(bytes.fromhex(run), [part.strip() for part in rest.split(",")], invitation)
 
     def __str__(self) -> str:
         return f"{SCHEME}{self.run_id.hex()}@{','.join(self.peers)}"
+
+    def with_secret(self) -> str:
+        """Return the text that :meth:`parse` reads, including any ticket's secret. Never log it."""
+        return str(self) if self.invitation is None else str(self).replace("@", f"+{self.invitation.token()}@", 1)
 
     @property
     def peer_ids(self) -> tuple[PeerId, ...]:

@@ -23,6 +23,7 @@ class Places:
 
 PLACES = {
     Standing.STRANGER: Places(2, 32),
+    Standing.APPLICANT: Places(8, 256),
     Standing.UNKNOWN: Places(8, 256),
     Standing.KNOWN: Places(32, 1024),
     Standing.MEMBER: Places(64, 4096),
@@ -35,10 +36,16 @@ class StreamQuota:
     Args:
         standing: Returns a peer's current standing. It is called for each new stream, and for all peers when a quota is
             full, so that a peer that has become known stops using the quota of unknown peers.
+        overruled: Returns the standing that applies instead, or None if ``standing`` decides.
     """
 
-    def __init__(self, standing: Callable[[PeerId], Standing] = lambda peer: Standing.KNOWN) -> None:
+    def __init__(
+        self,
+        standing: Callable[[PeerId], Standing] = lambda peer: Standing.KNOWN,
+        overruled: Callable[[PeerId], Standing | None] = lambda peer: None,
+    ) -> None:
         self.standing = standing
+        self._overruled = overruled
         self._held: Counter[PeerId] = Counter()
         self._counted: dict[PeerId, Standing] = {}
         """The standing under which each peer's streams are currently counted."""
@@ -68,7 +75,7 @@ class StreamQuota:
 
     def _count(self, peer: PeerId) -> Standing:
         """Move a peer's streams to the quota of its current standing, and return that standing."""
-        standing, held = self.standing(peer), self._held.get(peer, 0)
+        standing, held = self._overruled(peer) or self.standing(peer), self._held.get(peer, 0)
         before = self._counted.get(peer)
         if before is not None and before is not standing:
             self._total[before] -= held

@@ -18,13 +18,13 @@ import logging
 import math
 import random
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from atoll.protocol.libp2p.hivemind_import import DHTID, P2P, DHTNode, P2PDaemonError, PeerID, dht_pb2
 from atoll.protocol.libp2p.run_handshake import NOT_SERVED
 from atoll.protocol.wire.messages import encode
-from atoll.protocol.wire.transport import Dht, PeerId
+from atoll.protocol.wire.transport import DHT_WRITE, Dht, PeerId
 
 from .messages import KEYS_A_CALL
 from .rate_limit import Allowance
@@ -90,6 +90,7 @@ class HivemindDht(Dht):
         client: Only query other nodes, without storing or answering. Use this for a peer that others cannot reach.
         seeds: The bootstrap peers. They are accepted as nodes even if the run does not admit them, and are included in
             every read and write.
+        allows: See :meth:`~atoll.protocol.wire.transport.Admission.allows`. It also applies to ``seeds``.
     """
 
     def __init__(
@@ -101,7 +102,9 @@ class HivemindDht(Dht):
         validator: Validate | Gate,
         client: bool,
         seeds: Collection[PeerId] = (),
+        allows: Callable[[PeerId, str], bool] = lambda peer, service: True,
     ) -> None:
+        self._allows = allows
         self._peer_id = peer_id
         self._node_id = node_id_of(PeerID.from_base58(peer_id))
         self._client = client
@@ -110,7 +113,7 @@ class HivemindDht(Dht):
         self._node: Any = None
         self._corrected = 0.0
         held = [key.to_bytes() for key in self._ids.values()]
-        self._records = DhtRecords(peer_id, held, validator, self._wall, random.choice)
+        self._records = DhtRecords(peer_id, held, validator, self._wall, random.choice, self._may_write)
         self.joined = asyncio.Event()
         """Set while at least one other node is known."""
         self._watched: dict[str, float] = {}
@@ -268,6 +271,8 @@ class HivemindDht(Dht):
 
     async def publish(self, key: str, value: bytes, expires_in: float) -> bool:
         key_id = self._id(key)
+        if not self._may_write(self._peer_id):
+            return False
         expires = self._records.publish(key_id.to_bytes(), value, expires_in)
         if expires is None:
             log.warning("this peer's record under %s is invalid (%d bytes) and was not published", key, len(value))
@@ -360,12 +365,19 @@ class HivemindDht(Dht):
             "records": self._records,
             "nodes": NodeTable(self._node_id),
             "allowance": Allowance(BURST, RATE),
-            "admits": staticmethod(lambda peer: peer in self._seeds or self._records.admits(peer)),
+            "admits": staticmethod(self._is_node),
+            "allows": staticmethod(self._allows),
             "met": staticmethod(self._met),
             "wall": staticmethod(self._wall),
             "asking": set(),
         }
         return type(f"atoll/1/{run_id.hex()[:16]}/dht", (DhtCalls,), attributes)
+
+    def _may_write(self, peer: PeerId) -> bool:
+        return self._allows(peer, DHT_WRITE)
+
+    def _is_node(self, peer: PeerId) -> bool:
+        return self._may_write(peer) if peer in self._seeds else self._records.admits(peer)
 
     def _met(self, who: PeerID) -> None:
         """Record that a node has responded, and remove it from hivemind's blacklist."""

@@ -16,7 +16,7 @@ from typing import Any
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.libp2p.hivemind_import import DHTID, DHTProtocol, P2PContext, PeerID, dht_pb2
 from atoll.protocol.wire.identity import is_peer_id
-from atoll.protocol.wire.transport import PeerId
+from atoll.protocol.wire.transport import DHT_READ, PeerId
 
 from .messages import KEYS_A_CALL, NEIGHBOURS, Bounded
 from .rate_limit import Allowance
@@ -50,6 +50,8 @@ class DhtCalls(DHTProtocol):  # type: ignore[misc]
     allowance: Allowance
     admits: Callable[[PeerId], bool]
     """Tells whether a peer may enter the routing table."""
+    allows: Callable[[PeerId, str], bool]
+    """Tells whether a peer may use a service. A peer that may not read the DHT gets empty replies."""
     met: Callable[[PeerID], None]
     """Called whenever an admitted node is heard from."""
     wall: Callable[[], float]
@@ -101,8 +103,13 @@ class DhtCalls(DHTProtocol):  # type: ignore[misc]
         if len(set(request.keys)) != len(request.keys) or len(request.keys) > KEYS_A_CALL:
             raise PeerMisbehaved(f"expected up to {KEYS_A_CALL} different keys, found {len(request.keys)}")
         answer = dht_pb2.FindResponse(peer=self.node_info)
+        # An error would make a newcomer drop this node just before it shows its ticket.
+        may_read = self.allows(PeerId(str(context.remote_id)), DHT_READ)
         for key in request.keys:
             result = dht_pb2.FindResult(type=dht_pb2.NOT_FOUND)
+            if not may_read:
+                answer.results.append(result)
+                continue
             if (held := self.records.held(key)) is not None:
                 result = dht_pb2.FindResult(type=dht_pb2.FOUND_DICTIONARY, value=held[0], expiration_time=held[1])
                 self.allowance.charge(PeerId(str(context.remote_id)), len(held[0]) / BYTES_A_CALL, time.monotonic())

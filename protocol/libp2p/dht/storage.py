@@ -44,12 +44,15 @@ class DhtRecords:
         validator: Decides which values are valid records.
         wall: Returns Unix time in seconds.
         draw: Picks a peer at random; see :class:`~atoll.protocol.wire.record_bucket.Shelf`.
+        may_write: Returns whether a peer may have a record now. A stored record is hidden while it may not.
     """
 
     def __init__(
         self, own: PeerId, keys: Iterable[bytes], validator: Validate | Gate,
         wall: Callable[[], float], draw: Callable[[Sequence[PeerId]], PeerId],
+        may_write: Callable[[PeerId], bool] = lambda peer: True,
     ) -> None:  # fmt: skip
+        self._may_write = may_write
         self._own = own
         self._gate: Gate | None = validator if isinstance(validator, Gate) else None
         self._function: Validate | None = None if isinstance(validator, Gate) else validator
@@ -58,8 +61,8 @@ class DhtRecords:
         self._found = {key: Shelf(MAX_SUBKEYS, own, draw) for key in keys}
 
     def admits(self, peer: PeerId) -> bool:
-        """Return whether the run admits ``peer``. Without a :class:`Gate`, every peer is admitted."""
-        return self._gate is None or self._gate.admits(peer)
+        """Return whether the run admits ``peer`` now."""
+        return (self._gate is None or self._gate.admits(peer)) and self._may_write(peer)
 
     def publish(self, key: bytes, value: bytes, expires_in: float) -> float | None:
         """Store our own record, and return its expiry time, or None if other nodes would reject it."""
@@ -76,7 +79,7 @@ class DhtRecords:
         ``subkey`` and ``value`` are in hivemind's encoding, and ``stated`` is the expiry time that the peer claims.
         """
         shelf = self._held.get(key)
-        if shelf is None or len(value) > MAX_VALUE:
+        if shelf is None or len(value) > MAX_VALUE or not self._may_write(peer):
             return False
         try:
             if unpack(subkey, str) != peer:
@@ -93,7 +96,7 @@ class DhtRecords:
         """Return the records stored under ``key`` as (encoded dictionary, latest expiry), or None if there are none."""
         shelf = self._held.get(key)
         live = () if shelf is None else shelf.live(self._wall())
-        items = [(peer, value, term.expires) for peer, value, term in live]
+        items = [(peer, value, term.expires) for peer, value, term in live if self._may_write(peer)]
         return (pack_dictionary(items), max(expires for _, _, expires in items)) if items else None
 
     async def take(self, key: bytes, dictionary: bytes) -> None:
@@ -127,7 +130,7 @@ class DhtRecords:
             for peer, value, term in shelf.live(now):
                 if peer not in newest or term.newer(newest[peer][0], now):
                     newest[peer] = term, value
-        return {peer: value for peer, (_, value) in newest.items()}
+        return {peer: value for peer, (_, value) in newest.items() if self._may_write(peer)}
 
     def _term(self, key: bytes, peer: PeerId, value: bytes, stated: float) -> Term | None:
         """Return a record's period of validity, or None if the record is invalid."""

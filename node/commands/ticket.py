@@ -1,0 +1,183 @@
+"""``atoll ticket``: the owner of a run issues, lists and revokes its tickets."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.printable import printable, repair_text
+from atoll.protocol.base.shutdown import run_to_end
+
+from .arguments import AddressArgument, JsonOption, TimeoutOption, print_json, read_address
+
+if TYPE_CHECKING:
+    from atoll.node.organiser.tickets import Row, TicketOffice
+
+UNITS = {"second": 1, "minute": 60, "hour": 3600, "day": 86400, "week": 7 * 86400, "year": 365 * 86400}
+
+KeyOption = Annotated[
+    Path,
+    typer.Option("--key", "-k", metavar="KEYFILE", help="The owner's key, with which the manifest was signed."),
+]
+DEFAULT_KEY = Path("owner.key")
+
+ticket_app = typer.Typer(
+    help="Invite volunteers to a run that admits peers by ticket.",
+    no_args_is_help=True,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
+)
+
+
+def parse_duration(text: str) -> float:
+    """Return the seconds in a duration such as ``12h`` or ``30 days``. Raises :class:`UsageError`."""
+    found = re.fullmatch(r"(\d{1,9}(?:\.\d{1,9})?) ?([a-z]+?)s?", text.strip().lower())
+    units = [seconds for name, seconds in UNITS.items() if found and name.startswith(found[2])]
+    if found is None or not units or float(found[1]) * units[0] < 1:
+        raise UsageError(
+            f"--expires {text[:40]!r} is not a duration of a second or more; give a number and a unit, such as 90m, "
+            "12h, 30d, 8w or 1y"
+        )
+    return float(found[1]) * units[0]
+
+
+def _as_owner(
+    address: str, key: Path, timeout: float, work: Callable[[TicketOffice], Awaitable[Any]], *, quiet: bool
+) -> Any:
+    """Connect to the run, and return the result of ``work``."""
+    from atoll.node.organiser.tickets import open_office
+    from atoll.protocol.base.disk import temporary_folder
+
+    address, results = read_address(address), []
+
+    async def connect(folder: Path) -> int:
+        async with open_office(address, key, folder, timeout, quiet=quiet) as office:
+            results.append(await work(office))
+        return 0
+
+    with temporary_folder("atoll-ticket-") as folder:
+        run_to_end(connect(folder))
+    if not results:
+        raise KeyboardInterrupt
+    return results[0]
+
+
+@ticket_app.command()
+def issue(
+    address: AddressArgument,
+    key: KeyOption = DEFAULT_KEY,
+    uses: Annotated[
+        int,
+        typer.Option(
+            min=0, help="The number of nodes and observers that may join with it. With 0, it only allows reading."
+        ),
+    ] = 1,
+    expires: Annotated[
+        str, typer.Option(metavar="DURATION", help="How long it lasts, such as 12h or 8w. Its nodes leave at the end.")
+    ] = "30d",
+    label: Annotated[str, typer.Option(help="A note on whom it is for. The run's peers can read it.")] = "",
+    json: JsonOption = False,
+    timeout: TimeoutOption = 20.0,
+) -> int:
+    """Issue a ticket, and print the invitation with which a volunteer joins.
+
+    The invitation is the only thing on standard output. It works wherever a run address does. It contains a secret
+    that is stored nowhere, so send it privately. The exit code is 2 if KEYFILE is not the owner's key, and 4 if no
+    bootstrap peer answers.
+
+    Examples:
+
+      atoll ticket issue @address --key owner.key --label "lab cluster" --uses 8 --expires 8w
+    """
+    from atoll.protocol.membership.admission import format_time
+    from atoll.protocol.wire.ticket import MAX_LABEL, MAX_USES
+
+    seconds, label = parse_duration(expires), repair_text(label).strip()
+    if uses > MAX_USES:
+        raise UsageError(f"a ticket admits at most {MAX_USES} identities, found --uses {uses}; issue several tickets")
+    if len(label) > MAX_LABEL or not label.isprintable():
+        raise UsageError(f"--label takes up to {MAX_LABEL} printable characters; choose another label")
+    row = _as_owner(
+        address, key, timeout, lambda office: office.issue(uses=uses, seconds=seconds, label=label), quiet=json
+    )
+    if json:
+        print_json(row)
+        return 0
+    typer.echo(row["invitation"])
+    admits = f"admits {uses} {'identities' if uses > 1 else 'identity'}" if uses else "allows reading"
+    typer.echo(
+        f"atoll: ticket {row['id']} {admits} until {format_time(row['expires'])}; keep the invitation private, and use "
+        f"it as in `atoll {'node' if uses else 'status'} INVITATION`",
+        err=True,
+    )
+    return 0
+
+
+@ticket_app.command(name="list")
+def list_tickets(
+    address: AddressArgument, key: KeyOption = DEFAULT_KEY, json: JsonOption = False, timeout: TimeoutOption = 20.0
+) -> int:
+    """List a run's tickets with their state and the peers that have used them.
+
+    Examples:
+
+      atoll ticket list @address --key owner.key
+    """
+
+    async def read(office: TicketOffice) -> list[Row]:
+        return office.rows()
+
+    rows = _as_owner(address, key, timeout, read, quiet=json)
+    if json:
+        print_json({"tickets": rows})
+    else:
+        typer.echo(_table(rows) if rows else "the run has no tickets yet; `atoll ticket issue` makes one")
+    return 0
+
+
+def _table(rows: list[Row]) -> str:
+    from atoll.node.monitor.console import short
+    from atoll.protocol.membership.admission import format_time
+
+    lines = [("ticket", "state", "used", "expires", "label", "peers")]
+    for row in rows:
+        peers = " ".join(map(short, row["peers"][:4])) + (" …" if row["used"] > 4 else "")
+        used, expires = (f"{row['used']}/{row['uses']}", format_time(row["expires"])) if row["expires"] else ("-", "-")
+        lines.append((row["id"], row["state"], used, expires, printable(row["label"]) or "-", printable(peers) or "-"))
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
+
+
+@ticket_app.command()
+def revoke(
+    address: AddressArgument,
+    ticket: Annotated[
+        str,
+        typer.Argument(
+            metavar="TICKET",
+            help="The ticket's id or its first digits, its label, or the full id of a peer that has used it.",
+            show_default=False,
+        ),
+    ],
+    key: KeyOption = DEFAULT_KEY,
+    json: JsonOption = False,
+    timeout: TimeoutOption = 20.0,
+) -> int:
+    """Revoke a ticket, which removes all its peers from the run. What they have contributed stays.
+
+    A revocation cannot be undone, but a node can return with a new invitation and its old state folder.
+
+    Examples:
+
+      atoll ticket revoke @address 3f9ac2d8 --key owner.key
+    """
+    row = _as_owner(address, key, timeout, lambda office: office.revoke(repair_text(ticket).strip()), quiet=json)
+    if json:
+        print_json(row)
+    else:
+        typer.echo(f"revoked ticket {row['id']}; identities that had used it: {row['used']}")
+    return 0

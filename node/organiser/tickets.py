@@ -1,0 +1,156 @@
+"""Implements ``atoll ticket``: the owner issues, lists and revokes the tickets of a run.
+
+The run's peers store the tickets, so the owner needs only the key and the run address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from atoll.node.monitor.run_client import RunClient
+from atoll.protocol.base.errors import NetworkError, TransportError, UsageError
+from atoll.protocol.membership.admission import TicketAdmission
+from atoll.protocol.membership.ticket_book import MAX_ENTRIES
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import Signer, load_identity
+from atoll.protocol.wire.ticket import LATEST, Entry, Invitation, make_issue, make_revocation
+from atoll.protocol.wire.transport import PeerId
+
+Row = dict[str, Any]
+"""A ticket as ``--json`` prints it."""
+
+
+@dataclass(frozen=True)
+class TicketOffice:
+    """The owner's connection to a run with tickets. :func:`open_office` creates it."""
+
+    address: RunAddress
+    manifest: Manifest
+    owner: Signer
+    admission: TicketAdmission
+    timeout: float
+
+    async def issue(self, *, uses: int, seconds: float, label: str) -> Row:
+        """Issue a ticket that lasts ``seconds``, and return its row with the invitation.
+
+        Raises:
+            UsageError: The run has too many tickets.
+            NetworkError: No bootstrap peer stored the ticket.
+        """
+        taken = sum(2 + (page.ticket.uses if page.ticket else 0) for page in self.admission.book.pages.values())
+        if taken + uses + 2 > MAX_ENTRIES:
+            raise UsageError(
+                f"a run's tickets and their uses are limited to {MAX_ENTRIES:,} entries, and {taken:,} are taken; "
+                "lower --uses, or start a new run"
+            )
+        run_id, now = self.manifest.run_id, self.admission.now()
+        expires = min(round(now + seconds), LATEST)
+        invitation = Invitation.issue(run_id, self.owner, self.address.peer_ids, uses=uses, expires=expires)
+        await self._publish(make_issue(run_id, self.owner, invitation.ticket, int(now), label))
+        text = RunAddress(run_id, self.address.peers, invitation).with_secret()
+        return self._row(invitation.ticket.id) | {"invitation": text}
+
+    def rows(self) -> list[Row]:
+        """Return all tickets that the bootstrap peers know, oldest first."""
+        return sorted(map(self._row, self.admission.book.pages), key=lambda row: (row["issued"] or 0, row["id"]))
+
+    async def revoke(self, name: str) -> Row:
+        """Revoke the ticket that ``name`` stands for, and return its row with the number of peers that stored this.
+
+        Args:
+            name: A ticket's id or at least its first four digits, its label, or a peer id that has one of its seats.
+
+        Raises:
+            UsageError: No ticket or several tickets fit.
+            NetworkError: No bootstrap peer stored the revocation.
+        """
+        fits = [
+            row for row in self.rows()
+            if (len(name) >= 4 and row["id"].startswith(name.lower())) or name in (row["label"] or None, *row["peers"])
+        ]  # fmt: skip
+        fits = [row for row in fits if row["state"] not in ("revoked", "expired")] or fits
+        if not fits:
+            raise UsageError(f"no ticket has the id, label or peer {name[:64]!r}; `atoll ticket list` shows them")
+        if len(fits) > 1:
+            ids = ", ".join(row["id"] for row in fits[:5])
+            raise UsageError(f"{name!r} fits {len(fits)} tickets ({ids}); give the id of one")
+        stored = await self._publish(make_revocation(self.manifest.run_id, self.owner, fits[0]["id"]))
+        return self._row(fits[0]["id"]) | {"stored_by": stored}
+
+    async def exchange(self) -> int:
+        """Exchange entries with every bootstrap peer, and return how many took part."""
+
+        async def one(peer: PeerId) -> bool:
+            with contextlib.suppress(TransportError):
+                await self.admission.introduce(peer, min(self.timeout, 10.0), compare=True)
+                return True
+            return False
+
+        return sum(await asyncio.gather(*map(one, self.address.peer_ids)))
+
+    async def _publish(self, entry: Entry) -> int:
+        self.admission.add(entry)
+        if not (stored := await self.exchange()):
+            raise NetworkError("no bootstrap peer confirmed the change; check that one is running, and try again")
+        return stored
+
+    def _row(self, ticket_id: str) -> Row:
+        book = self.admission.book
+        page = book.pages[ticket_id]
+        ticket, issue = page.ticket, page.issue
+        state: str = "revoked"
+        if ticket is not None:
+            is_full = 0 < ticket.uses <= len(page.seats)
+            state = book.why_ended(ticket, self.admission.now()) or ("full" if is_full else "valid")
+        return {
+            "id": ticket_id, "label": issue.label if issue else "", "state": state,
+            "uses": ticket.uses if ticket else None, "used": len(page.seats),
+            "peers": [seat.claim.peer for seat in page.seats],
+            "issued": issue.issued if issue else None, "expires": ticket.expires if ticket else None,
+        }  # fmt: skip
+
+
+@contextlib.asynccontextmanager
+async def open_office(
+    text: str, key: Path, folder: Path, timeout: float, *, quiet: bool = False
+) -> AsyncIterator[TicketOffice]:
+    """Connect to a run as its owner.
+
+    Args:
+        text: The run address.
+        key: The owner's key file.
+        folder: A temporary folder for this process's peer identity.
+        timeout: Seconds to wait for the run.
+        quiet: Whether to omit the messages about unreachable peers while waiting.
+
+    Raises:
+        UsageError: The run has no tickets, or the key is not its owner's.
+        StateError: The key file is unusable.
+        NetworkError: No bootstrap peer answers.
+    """
+    address, owner = RunAddress.parse(text), load_identity(key)
+    client = await RunClient.open(address, folder, timeout, quiet=quiet, owner=owner)
+    try:
+        manifest = await client.manifest(timeout)
+        if owner.peer_id != manifest.owner:
+            raise UsageError(
+                f"{key} is the key of {owner.peer_id}, and the run {manifest.name} belongs to {manifest.owner}; "
+                "only its owner can manage its tickets"
+            )
+        if not isinstance(admission := client.transport.admission, TicketAdmission):
+            raise UsageError(
+                f'the run {manifest.name} has access.admit = "{manifest.access.admit}" and takes no tickets; make a '
+                "run with `atoll manifest new --admit ticket`"
+            )
+        office = TicketOffice(address, manifest, owner, admission, timeout)
+        if len(address.peer_ids) > 1:
+            await office.exchange()  # Joining has fetched the entries of only one.
+        yield office
+    finally:
+        await client.close()

@@ -1,0 +1,520 @@
+"""Admission by ticket: who may use this peer now, and how peers learn of seats and revocations.
+
+The transport consults a :class:`TicketAdmission` for every stream and DHT call, so a protocol needs no check of its
+own. Admission changes over time and may briefly differ between peers. It therefore never decides whether a commit is
+valid; :meth:`atoll.protocol.rules.manifest.Manifest.admits_member` does. Start with :func:`open_admission`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Literal
+from weakref import WeakValueDictionary
+
+from atoll.protocol.base.aio import Tasks, Wakeup
+from atoll.protocol.base.errors import (
+    Fault,
+    NetworkError,
+    PeerMisbehaved,
+    PeerUnreachable,
+    StreamClosed,
+    TicketRefused,
+    TransportError,
+)
+from atoll.protocol.base.refusal_log import Events, Refusals
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.identity import Signer
+from atoll.protocol.wire.messages import encode
+from atoll.protocol.wire.ticket import Claim, Entry, Invitation, Seat, Ticket, is_genuine, make_claim, make_seat
+from atoll.protocol.wire.transport import DHT_READ, Admission, PeerId, Standing, Stream, Transport
+
+from .lobby import Lobby
+from .ticket_book import Reason, TicketBook
+from .ticket_exchange import (
+    FRAME_LIMIT,
+    PATIENCE,
+    PROTOCOL,
+    Answer,
+    Hello,
+    receive,
+    receive_lacking,
+    send,
+    send_keys,
+    send_lacking,
+)
+from .ticket_file import TicketFile
+
+PUBLIC = frozenset({PROTOCOL, "manifest/1", "/atoll/run/1"})
+"""The services that need no ticket."""
+READ_ONLY = frozenset({DHT_READ, "sync/1", "files/1", "watch/1", "anchor/1", "clock/1"})
+"""The services that a guest may use. Every other service needs a seat."""
+EVERY = 10.0
+"""Seconds between two comparisons of our entries with those of a bootstrap peer and of one other peer."""
+FANOUT = 6
+"""The number of peers, besides the bootstrap peers, to which news is passed on at once."""
+PAUSE = 0.2
+"""The minimum seconds between two comparisons."""
+INTRODUCED_FOR = 60.0
+"""Seconds after which we introduce ourselves to a peer again, in case it has lost its entries."""
+MORE_GUESTS = 8
+"""A peer serves this many guests of one ticket at a time, plus one for each of the ticket's uses."""
+
+Role = Literal["member", "guest", "bootstrap"]
+"""A member takes one of its ticket's seats. A guest only reads, and takes none. A bootstrap peer needs no ticket."""
+
+_THEIRS: dict[Reason, str] = {
+    "missing": "it has no ticket",
+    "foreign": "its ticket is not for this run or not its own",
+    "revoked": "its ticket was revoked",
+    "expired": "its ticket has expired",
+    "overused": "other identities have taken all uses of its ticket",
+}
+
+
+def format_time(seconds: float) -> str:
+    """Format a Unix time for people."""
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def refusal_of(reason: Reason, manifest: Manifest, ticket: Ticket | None) -> TicketRefused:
+    """Return the error that tells a user why this peer's ``ticket`` is refused, and what to do."""
+    run, fix = f"the run {manifest.name}", "ask the organiser for a new invitation"
+    if ticket is None or reason == "missing":
+        text = f"{run} admits only peers with a ticket, and none was given"
+        fix = "use an invitation from its organiser in place of the run address (`atoll ticket issue` makes one)"
+    elif reason == "foreign":
+        text = f"ticket {ticket.id} was not issued for {run} and its bootstrap peers"
+    elif reason == "revoked":
+        text = f"ticket {ticket.id} was revoked by the organiser of {run}"
+    elif reason == "expired":
+        text = f"ticket {ticket.id} expired on {format_time(ticket.expires)}"
+    elif ticket.uses:
+        admitted = f"{ticket.uses} other identities" if ticket.uses > 1 else "another identity"
+        text = f"ticket {ticket.id} is used up: it has admitted {admitted}"
+        fix = f"start with the --state folder that has used it before, or {fix}"
+    else:
+        text = f"ticket {ticket.id} admits no identity, and serves only for `atoll status` and `atoll export`"
+    error = TicketRefused(f"{text}; {fix}")
+    error.reason = reason
+    return error
+
+
+class TicketAdmission(Admission):
+    """One peer's admission in a run with tickets. :func:`open_admission` creates and installs it.
+
+    Args:
+        transport: The network.
+        signer: This peer's identity.
+        manifest: The run's manifest.
+        bootstrap_peers: For a bootstrap peer, the others that its operator named. Otherwise those of the run address,
+            which count only if this peer's ticket names them.
+        file: Stores the entries and this peer's seat.
+        events: Receives warnings, and the events ``ticket`` and ``refused``.
+    """
+
+    def __init__(
+        self, transport: Transport, signer: Signer, manifest: Manifest, bootstrap_peers: Sequence[PeerId],
+        file: TicketFile, events: Events,
+    ) -> None:  # fmt: skip
+        super().__init__()
+        self._transport = transport
+        self._signer = signer
+        self._manifest = manifest
+        self._bootstrap_peers = [peer for peer in bootstrap_peers if peer != transport.peer_id]
+        self._file = file
+        self._events = Refusals(events, transport.now)
+        self.book = TicketBook(manifest.run_id, manifest.owner)
+        self._seat: Seat | None = None
+        self._claim: Claim | None = None
+        """This peer's claim, unless it is a bootstrap peer."""
+        self._wants_seat = False
+        self._refusal: TicketRefused | None = None
+        self._is_refused = asyncio.Event()
+        self._guests: dict[str, dict[PeerId, None]] = {}
+        """The guests of each ticket id, with the one that was last introduced at the end."""
+        self._guest_tickets: dict[PeerId, Ticket] = {}
+        self._introduced: dict[PeerId, float] = {}
+        self._streams: WeakValueDictionary[int, Stream] = WeakValueDictionary()
+        self._numbers = itertools.count()
+        self._lobby = Lobby()
+        self._offset: float | None = None
+        """A bootstrap peer's Unix time minus our monotonic time."""
+        self._news = Wakeup()
+        self._comparing: set[PeerId] = set()
+        self._is_saved = self._can_save = True
+        self._saving = asyncio.Lock()
+        self._tasks = Tasks()
+
+    # --- decisions
+
+    def now(self) -> float:
+        """Return the Unix time by which tickets expire: a bootstrap peer's, once one has told it."""
+        return self._transport.wall() if self._offset is None else self._transport.now() + self._offset
+
+    def admits(self, peer: str) -> bool:
+        if peer == self._transport.peer_id:
+            return self._claim is None or self._seat is not None
+        return peer in self._bootstrap_peers or self.book.admits(peer, self.now())
+
+    def allows(self, peer: PeerId, service: str) -> bool:
+        return service in PUBLIC or self.admits(peer) or (service in READ_ONLY and self._is_guest(peer))
+
+    def standing(self, peer: PeerId) -> Standing | None:
+        if self.admits(peer):
+            return None
+        return Standing.UNKNOWN if self._is_guest(peer) else Standing.APPLICANT
+
+    def _is_guest(self, peer: PeerId) -> bool:
+        ticket = self._guest_tickets.get(peer)
+        return ticket is not None and self.book.why_ended(ticket, self.now()) is None
+
+    def check(self) -> None:
+        if self._tasks.failure is not None:
+            raise self._tasks.failure
+        if self._refusal is not None:
+            raise self._refusal
+
+    async def ended(self) -> None:
+        await self._is_refused.wait()
+
+    # --- streams
+
+    async def open(
+        self, peer: PeerId, protocol: str, timeout: float, connect: Callable[[], Awaitable[Stream]]
+    ) -> Stream:
+        if protocol in PUBLIC:
+            return await connect()
+        is_recent = self._transport.now() - self._introduced.get(peer, float("-inf")) < INTRODUCED_FOR
+        if not (is_recent and self.admits(peer)):
+            await self.introduce(peer, timeout)
+        stream = self._streams[next(self._numbers)] = await connect()
+        return stream
+
+    async def handle(
+        self, stream: Stream, protocol: str, handler: Callable[[Stream], Awaitable[None]], origin: str = ""
+    ) -> None:
+        if not self.allows(stream.peer, protocol):
+            stream.abort()
+        elif self.standing(stream.peer) is not Standing.APPLICANT:
+            if protocol not in PUBLIC:
+                self._streams[next(self._numbers)] = stream
+            await handler(stream)
+        else:
+            self._lobby.enter(stream, origin)
+            try:
+                await handler(stream)
+            finally:
+                self._lobby.leave(stream)
+                stream.abort()  # The handler has waited for the other side. A graceful close would hold the slot.
+
+    def _end_streams(self) -> None:
+        """Abort the streams of peers whose tickets have ended."""
+        for number, stream in list(self._streams.items()):
+            if self.standing(stream.peer) is Standing.APPLICANT:
+                del self._streams[number]
+                stream.abort()
+
+    # --- joining
+
+    async def join(self, role: Role, invitation: Invitation | None, timeout: float) -> None:
+        """Load the stored entries, get a seat if one is needed, and start following the run's tickets.
+
+        Raises:
+            TicketRefused: The ticket is missing or not accepted.
+            NetworkError: No bootstrap peer answered within ``timeout`` seconds.
+        """
+        stored = self._file.load(self.book, self._warn)
+        self._transport.admission = self
+        if role != "bootstrap":
+            ticket = self._choose_claim(role, invitation, stored).ticket
+            self._bootstrap_peers = [peer for peer in self._bootstrap_peers if ticket.names(peer)]
+            if self._seat is None or self._own_reason() is not None:
+                await self._apply(timeout)
+            self._events("ticket", ticket=ticket.id, expires=ticket.expires, role=role)
+        if self._seat is not None:
+            self.seat = encode(self._seat)
+        if role != "guest":
+            await self._transport.serve(PROTOCOL, self._serve)
+        self._tasks.spawn(self._follow(), name="tickets").add_done_callback(lambda _: self._is_refused.set())
+
+    def _choose_claim(self, role: Role, invitation: Invitation | None, stored: Seat | None) -> Claim:
+        own = self._transport.peer_id
+        is_usable = stored is not None and stored.claim.peer == own
+        if stored is not None and is_usable and (invitation is None or invitation.ticket == stored.claim.ticket):
+            self._seat, self._claim = stored, stored.claim
+        elif invitation is None:
+            raise refusal_of("missing", self._manifest, None)
+        else:
+            self._claim, self._wants_seat = make_claim(self._manifest.run_id, invitation, own), role == "member"
+            is_named = any(map(invitation.ticket.names, self._bootstrap_peers))
+            if not (is_named and self._is_genuine(self._claim)):
+                raise refusal_of("foreign", self._manifest, invitation.ticket)
+        return self._claim
+
+    async def _apply(self, timeout: float) -> None:
+        """Ask the bootstrap peers in turn until one accepts or refuses this peer's claim."""
+        ends, reasons = self._transport.now() + timeout, dict[PeerId, str]()
+        while True:
+            for peer in self._bootstrap_peers:
+                try:
+                    await self.introduce(peer, min(timeout, PATIENCE), compare=True)
+                except TransportError as error:
+                    reasons[peer] = str(error)
+                    self.check()
+                else:
+                    self._note_own_reason()
+                    return self.check()
+            self._note_own_reason()
+            self.check()
+            if self._transport.now() >= ends:
+                raise NetworkError(
+                    f"no bootstrap peer checked the ticket within {timeout:g} s: {'; '.join(reasons.values())}. One of "
+                    "them must be running when a ticket is first used"
+                )
+            await asyncio.sleep(1.0)
+
+    def _own_reason(self) -> Reason | None:
+        """Return why this peer's own ticket no longer admits it, going by its own entries."""
+        if self._claim is None:
+            return None
+        ticket = self._claim.ticket
+        is_displaced = self._seat is not None and not self.book.is_seated(self._claim.peer, ticket)
+        return self.book.why_ended(ticket, self.now()) or ("overused" if is_displaced else None)
+
+    def _note_own_reason(self, reason: Reason | None = None) -> None:
+        if self._claim is not None and (reason := reason or self._own_reason()) and self._refusal is None:
+            self._refusal = refusal_of(reason, self._manifest, self._claim.ticket)
+            self._is_refused.set()
+
+    # --- the opener's side
+
+    async def introduce(self, peer: PeerId, timeout: float, *, compare: bool = False) -> None:
+        """Show our seat or claim to ``peer``, and check its own.
+
+        Args:
+            peer: The other peer.
+            timeout: Seconds within which it must answer.
+            compare: Whether to exchange entries afterwards. On return, both peers have stored the entries of both.
+
+        Raises:
+            PeerUnreachable: The peer does not answer, refuses us or is not admitted.
+            NetworkDown: The local network is down.
+        """
+        began = self._transport.now()
+        stream = await self._transport.open(peer, PROTOCOL, timeout=timeout)
+        try:
+            claim = self._claim if self._seat is None else None
+            await send(stream, Hello(self._seat, claim, self._wants_seat, self.book.digest if compare else b""))
+            answer = await receive(stream, Answer, within=max(began + timeout - self._transport.now(), timeout / 5))
+            self._take_answer(peer, answer)
+            if compare and answer.digest:
+                await send_keys(stream, self.book)
+                await receive_lacking(stream, self.add)
+                await send_lacking(stream, self.book)
+                await receive(stream, bool)
+        except TimeoutError:
+            raise PeerUnreachable(f"{peer} does not answer about its ticket") from None
+        except (StreamClosed, PeerMisbehaved) as error:
+            raise PeerUnreachable(f"{peer} did not complete the ticket check: {error}") from None
+        finally:
+            await stream.close()
+            if compare:
+                await self._save()
+
+    def _take_answer(self, peer: PeerId, answer: Answer) -> None:
+        is_trusted = self._claim is not None and peer in self._bootstrap_peers
+        if is_trusted:
+            self._offset = answer.wall - self._transport.now()
+        if answer.revocation is not None:
+            self.add(answer.revocation)
+        if answer.refusal is not None:
+            # Any peer could claim that our ticket has ended. Only our bootstrap peers are believed without evidence.
+            if is_trusted:
+                self._note_own_reason(answer.refusal)
+            raise PeerUnreachable(f"{peer} refuses this peer, because {_THEIRS[answer.refusal]}")
+        if answer.seat is not None:
+            self.add(answer.seat)
+        if self._wants_seat and is_trusted:
+            if answer.seat is None or answer.seat.claim != self._claim:
+                raise PeerMisbehaved("an answer without the seat that was asked for", peer)
+            self._seat, self._wants_seat, self._is_saved = answer.seat, False, False
+        if not self.admits(peer):
+            raise PeerUnreachable(f"{peer} has no valid ticket")
+        self._introduced[peer] = self._transport.now()
+
+    # --- the acceptor's side
+
+    async def _serve(self, stream: Stream) -> None:
+        try:
+            hello = await receive(stream, Hello)
+            reason, seat = self._judge(stream.peer, hello)
+            if reason is not None:
+                self._events.refuse(stream.peer, _THEIRS[reason], Fault.HOSTILE)
+                claim = hello.claim if hello.seat is None else hello.seat.claim
+                page = self.book.pages.get(claim.ticket.id) if claim is not None and reason == "revoked" else None
+                await send(stream, Answer(reason, self._wall(), page.revocation if page is not None else None))
+            else:
+                self._lobby.leave(stream)
+                if hello.wants_seat or hello.digest:
+                    await self._save()
+                differs = hello.digest not in (b"", self.book.digest)
+                await send(stream, Answer(None, self._wall(), None, seat, self.book.digest if differs else b""))
+                if differs:
+                    await send_lacking(stream, self.book)
+                    await send_keys(stream, self.book)
+                    await receive_lacking(stream, self.add)
+                    await self._save()
+                    await send(stream, True)
+            async with asyncio.timeout(PATIENCE):
+                await stream.receive(FRAME_LIMIT)  # Wait for the other side to close, or the answer could be lost.
+        except (StreamClosed, TimeoutError):
+            pass
+        except PeerMisbehaved as error:
+            self._events.refuse(stream.peer, str(error), error.fault)
+
+    def _wall(self) -> float:
+        return max(self.now(), 0.0)
+
+    def _judge(self, peer: PeerId, hello: Hello) -> tuple[Reason | None, Seat | None]:
+        """Return why a peer is refused, or None and the seat to answer with."""
+        shown = hello.seat if hello.seat is not None else hello.claim
+        if shown is None:
+            return (None if self.admits(peer) else "missing"), self._seat
+        claim = shown.claim if isinstance(shown, Seat) else shown
+        if claim.peer != peer or not self._is_genuine(shown):
+            return "foreign", None
+        if reason := self.book.why_ended(claim.ticket, self.now()):
+            return reason, None
+        if isinstance(shown, Seat):
+            self.add(shown)
+            return (None if self.book.is_seated(peer, claim.ticket) else "overused"), self._seat
+        if hello.wants_seat:
+            return self._grant(claim)
+        self._add_guest(peer, claim.ticket)
+        return None, self._seat
+
+    def _grant(self, claim: Claim) -> tuple[Reason | None, Seat | None]:
+        ticket = claim.ticket
+        if not ticket.names(self._transport.peer_id):
+            return "foreign", None
+        page = self.book.pages.get(ticket.id)
+        if page is not None and (held := page.seat_of(claim.peer)) is not None:
+            return None, held
+        seats = page.seats if page is not None else []
+        if len(seats) >= ticket.uses:
+            return "overused", None
+        # A seat never ranks before a known one, even if this clock is behind that of the other's granter.
+        granted = max(int(1000 * self._wall()), seats[-1].granted + 1 if seats else 0)
+        seat = make_seat(self._manifest.run_id, self._signer, claim, granted)
+        self.add(seat)
+        return None, seat
+
+    def _add_guest(self, peer: PeerId, ticket: Ticket) -> None:
+        if (before := self._guest_tickets.get(peer)) is not None:
+            del self._guests[before.id][peer]
+        guests = self._guests.setdefault(ticket.id, {})
+        guests[peer], self._guest_tickets[peer] = None, ticket
+        if len(guests) > ticket.uses + MORE_GUESTS:
+            oldest = next(iter(guests))
+            del guests[oldest], self._guest_tickets[oldest]
+            self._end_streams()
+
+    def _is_genuine(self, item: Claim | Seat) -> bool:
+        return is_genuine(item, self._manifest.run_id, self._manifest.owner)
+
+    # --- spreading and storing entries
+
+    def add(self, entry: Entry) -> None:
+        """Add an entry. If it is news, it is stored and passed on. Raises :class:`PeerMisbehaved` if it is forged."""
+        if self.book.add(entry):
+            self._is_saved = False
+            self._news.set()
+
+    async def _follow(self) -> None:
+        """Pass news on, compare entries periodically, and act on tickets that end. Runs until cancelled."""
+        transport, count = self._transport, FANOUT
+        while True:
+            self._news.clear()
+            self._end_streams()
+            self._note_own_reason()
+            since = transport.now() - INTRODUCED_FOR
+            self._introduced = {peer: at for peer, at in self._introduced.items() if at > since}
+            others = [
+                peer for peer in dict.fromkeys([*transport.contacts(), *self._introduced])
+                if peer not in self._bootstrap_peers and self.admits(peer)
+            ]  # fmt: skip
+            for peer in [*self._bootstrap_peers, *transport.random.sample(others, min(count, len(others)))]:
+                if peer not in self._comparing and self._refusal is None:
+                    self._comparing.add(peer)
+                    self._tasks.spawn(self._compare(peer), name=f"tickets with {peer}")
+            await self._save()
+            await asyncio.sleep(PAUSE)
+            now = self.now()
+            own = self._claim.ticket.expires if self._claim is not None else 0
+            wait = min(EVERY, self.book.next_expiry(now) - now, own - now if own > now else EVERY)
+            count = FANOUT if await self._news.wait(wait) else 1
+
+    async def _compare(self, peer: PeerId) -> None:
+        try:
+            with contextlib.suppress(TransportError):
+                await self.introduce(peer, PATIENCE, compare=True)
+        finally:
+            self._comparing.discard(peer)
+
+    async def _save(self) -> None:
+        async with self._saving:
+            if self._is_saved:
+                return
+            self._is_saved = True
+            try:
+                await self._transport.offload(self._file.save, self._seat, list(self.book.entries.values()))
+            except OSError as error:
+                if self._can_save:
+                    self._warn(f"the run's tickets could not be saved, and this is retried: {error.strerror or error}")
+                self._is_saved = self._can_save = False
+            else:
+                self._can_save = True
+
+    def _warn(self, message: str) -> None:
+        self._events("warning", message=message)
+
+    async def close(self) -> None:
+        await self._tasks.end()
+
+
+async def open_admission(
+    transport: Transport, signer: Signer, manifest: Manifest, role: Role, bootstrap_peers: Sequence[PeerId], *,
+    invitation: Invitation | None = None, folder: Path | None = None, events: Events = lambda event, /, **fields: None,
+    timeout: float = 60.0,
+) -> Admission:  # fmt: skip
+    """Set ``transport.admission`` to the manifest's access rule, and return it. Closing the transport closes it.
+
+    Call this before serving any protocol. In a run with tickets, it returns once this peer is admitted.
+
+    Args:
+        transport: The network.
+        signer: This peer's identity.
+        manifest: The run's manifest.
+        role: What this peer does in the run.
+        bootstrap_peers: The bootstrap peers in the run address, or the ones that a bootstrap peer was given.
+        invitation: The ticket to join with. A member needs none if its seat is stored in ``folder``.
+        folder: The state folder, or None to store nothing.
+        events: Receives warnings and refusals.
+        timeout: Seconds to wait for a bootstrap peer.
+
+    Raises:
+        TicketRefused: The ticket is missing or not accepted.
+        NetworkError: No bootstrap peer answered.
+    """
+    if manifest.access.admit != "ticket":
+        transport.admission = Admission(manifest.admits)
+    else:
+        file = TicketFile(folder, manifest.run_id)
+        admission = TicketAdmission(transport, signer, manifest, bootstrap_peers, file, events)
+        await admission.join(role, invitation, timeout)
+    return transport.admission

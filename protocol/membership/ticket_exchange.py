@@ -1,0 +1,97 @@
+"""The messages of ``admission/1``, and the exchange of entries that may follow them (docs/wire/tickets.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Annotated, TypeVar
+
+import msgspec
+
+from atoll.protocol.base.errors import PeerMisbehaved
+from atoll.protocol.wire.messages import Ratio, decode, encode
+from atoll.protocol.wire.ticket import Claim, Entry, Revocation, Seat
+from atoll.protocol.wire.transport import Stream
+
+from .ticket_book import KEY_BYTES, MAX_ENTRIES, Reason, TicketBook
+
+PROTOCOL = "admission/1"
+FRAME_LIMIT = 2048
+"""The size limit of a :class:`Hello` and an :class:`Answer` in bytes."""
+PATIENCE = 10.0
+"""Seconds to wait for one frame."""
+BATCH = 64
+"""The most entries in one frame. Verifying them takes about 15 ms."""
+SLOWEST = 16e3
+"""The lowest rate in bytes per second at which a list of hashes must travel."""
+
+T = TypeVar("T")
+_Digest = Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES)]
+
+
+class Hello(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="hello"):
+    """The opener's first frame."""
+
+    seat: Seat | None
+    claim: Claim | None
+    """The claim of a peer that has no seat. A bootstrap peer sends neither."""
+    wants_seat: bool
+    digest: _Digest
+    """The digest of the opener's entries, or empty if it does not want to exchange them."""
+
+
+class Answer(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="answer"):
+    """The acceptor's reply to a :class:`Hello`."""
+
+    refusal: Reason | None
+    wall: Ratio
+    """The acceptor's Unix time."""
+    revocation: Revocation | None = None
+    """The evidence for the refusal ``revoked``."""
+    seat: Seat | None = None
+    """The acceptor's own seat, or the seat that a bootstrap peer grants."""
+    digest: _Digest = b""
+    """The digest of the acceptor's entries if they are exchanged next, or else empty."""
+
+
+class _Batch(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="entries"):
+    entries: Annotated[list[Entry], msgspec.Meta(max_length=BATCH)]
+
+
+async def send(stream: Stream, message: object) -> None:
+    """Send one message. Raises :class:`TimeoutError` if the peer does not take it."""
+    data = encode(message)
+    async with asyncio.timeout(PATIENCE + len(data) / SLOWEST):
+        await stream.send(data)
+
+
+async def receive(stream: Stream, kind: type[T], limit: int = FRAME_LIMIT, *, within: float = PATIENCE) -> T:
+    """Receive one message. Raises :class:`TimeoutError` if it takes longer than ``within`` seconds."""
+    async with asyncio.timeout(within):
+        return decode(await stream.receive(limit), kind, stream.peer)
+
+
+async def send_keys(stream: Stream, book: TicketBook) -> None:
+    """Tell the other peer which entries are in the book."""
+    await send(stream, b"".join(book.entries))
+
+
+async def send_lacking(stream: Stream, book: TicketBook) -> None:
+    """Receive the other peer's :func:`send_keys`, and send the entries that it lacks."""
+    limit = MAX_ENTRIES * KEY_BYTES + 8
+    lacking = book.lacking(await receive(stream, bytes, limit, within=PATIENCE + limit / SLOWEST))
+    for first in range(0, len(lacking), BATCH):
+        await send(stream, _Batch(lacking[first : first + BATCH]))
+    await send(stream, _Batch([]))
+
+
+async def receive_lacking(stream: Stream, add: Callable[[Entry], object]) -> None:
+    """Pass each entry of the other peer's :func:`send_lacking` to ``add``."""
+    for _ in range(MAX_ENTRIES // BATCH + 1):
+        batch = await receive(stream, _Batch, BATCH * 1024)
+        if not batch.entries:
+            return
+        for entry in batch.entries:
+            add(entry)
+        await asyncio.sleep(0)
+    raise PeerMisbehaved(f"more than {MAX_ENTRIES} ticket entries", stream.peer)

@@ -1,0 +1,67 @@
+"""The file in a state folder that holds a peer's own seat and what it knows about the run's tickets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import PeerMisbehaved
+from atoll.protocol.wire.messages import decode, encode
+from atoll.protocol.wire.ticket import Entry, Seat
+
+from .ticket_book import MAX_ENTRIES, TicketBook
+
+
+class _Stored(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="tickets 1"):
+    seat: Seat | None
+    entries: list[Entry]
+
+
+class TicketFile:
+    """Loads and saves the file, which contains no secret.
+
+    Args:
+        folder: The state folder, or None for a peer that stores nothing.
+        run_id: The run's id. It is part of the name, so that the folder of another run is not damaged by mistake.
+    """
+
+    def __init__(self, folder: Path | None, run_id: bytes) -> None:
+        self._path = None if folder is None else folder / f"tickets-{run_id.hex()[:12]}"
+
+    def load(self, book: TicketBook, warn: Callable[[str], None]) -> Seat | None:
+        """Add the stored entries to ``book``, and return the peer's own seat. Damage is reported to ``warn``."""
+        fix = "they are fetched from other peers again, and a node may need its invitation"
+        try:
+            data = self._read()
+            if data is None:
+                return None
+            stored = decode(data, _Stored)
+        except (OSError, PeerMisbehaved) as error:
+            warn(f"the tickets in {self._path} cannot be read ({getattr(error, 'strerror', 'damaged')}); {fix}")
+            return None
+        damaged: list[Entry] = []
+        for entry in [*stored.entries, *filter(None, [stored.seat])]:
+            try:
+                book.add(entry)
+            except PeerMisbehaved:
+                damaged.append(entry)
+        if damaged:
+            warn(f"some of the tickets in {self._path} are damaged; {fix}")
+        return None if stored.seat in damaged else stored.seat
+
+    def save(self, seat: Seat | None, entries: list[Entry]) -> None:
+        """Replace the file atomically. Raises :class:`OSError`."""
+        self._write(encode(_Stored(seat, entries)))
+
+    def _read(self) -> bytes | None:
+        if self._path is None or not self._path.exists():
+            return None
+        with self._path.open("rb") as file:
+            return file.read(1024 * MAX_ENTRIES)
+
+    def _write(self, data: bytes) -> None:
+        if self._path is not None:
+            replace_file(self._path, data)

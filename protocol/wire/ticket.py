@@ -1,0 +1,230 @@
+"""Tickets, the proofs that are made with them, and invitations (docs/wire/tickets.md).
+
+Three signatures admit an identity to a run. The owner signs a :class:`Ticket`, which names a key. Whoever holds that
+key signs a :class:`Claim` for one peer id. A bootstrap peer that the ticket names signs a :class:`Seat`, which dates
+the claim. No check in this module reads a clock, so all peers agree on its result at all times.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import re
+import secrets
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Annotated
+
+import msgspec
+from blake3 import blake3
+
+from atoll.protocol.base.errors import AddressError, PeerMisbehaved
+
+from .identity import Ed25519Signer, Signer, verify
+from .messages import Natural, Peer, Signature, decode, encode
+from .transport import PeerId
+
+MAX_USES = 4096
+"""The most identities that one ticket admits."""
+MAX_BOOTSTRAP_PEERS = 8
+"""The most bootstrap peers that one ticket names."""
+MAX_LABEL = 64
+LATEST = 253_402_300_799
+"""The last second of the year 9999, in Unix time."""
+
+_PREFIX = "t1"
+_TOKEN = re.compile(rf"\+{_PREFIX}[A-Za-z0-9_-]{{16,}}")
+_SECRET, _CHECKSUM = 32, 4
+
+Tag = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
+
+
+class Ticket(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The owner's permission for whoever holds a key to join one run. It contains no secret."""
+
+    key: Annotated[str, msgspec.Meta(min_length=52, max_length=52)]
+    """The ticket's public key, written as a peer id."""
+    uses: Annotated[int, msgspec.Meta(ge=0, le=MAX_USES)]
+    """The number of identities that may take part. With 0, the holder can only read."""
+    expires: Annotated[int, msgspec.Meta(ge=0, le=LATEST)]
+    """The Unix time at which the ticket ends."""
+    bootstrap_peers: Annotated[tuple[Tag, ...], msgspec.Meta(min_length=1, max_length=MAX_BOOTSTRAP_PEERS)]
+    """The :func:`tag_of` each bootstrap peer that may grant this ticket's seats."""
+    signature: Signature
+
+    @property
+    def id(self) -> str:
+        """The 16 hex digits by which people and revocations name the ticket."""
+        return _id_of(self.key)
+
+    def names(self, peer: str) -> bool:
+        """Return whether ``peer`` is one of the ticket's bootstrap peers."""
+        return tag_of(peer) in self.bootstrap_peers
+
+
+class Claim(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The proof that one peer holds a ticket's key. It is useless to any other peer."""
+
+    ticket: Ticket
+    peer: Peer
+    signature: Signature
+
+
+class Seat(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="seat"):
+    """One of a ticket's uses, which a bootstrap peer has granted to the peer in the claim."""
+
+    claim: Claim
+    granter: Peer
+    granted: Annotated[int, msgspec.Meta(ge=0, le=1000 * LATEST)]
+    """The Unix time in milliseconds on the granter's clock. A ticket's earliest seats are the ones that count."""
+    signature: Signature
+
+
+class Issue(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="issue"):
+    """The owner's note that a ticket exists, from which tickets are listed before anybody has used them."""
+
+    ticket: Ticket
+    issued: Natural
+    """The Unix time of issue."""
+    label: Annotated[str, msgspec.Meta(max_length=MAX_LABEL)]
+    signature: Signature
+
+
+class Revocation(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="revocation"):
+    """The owner's order to refuse a ticket from now on."""
+
+    ticket: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{16}$", max_length=16)]
+    """The ticket's id."""
+    signature: Signature
+
+
+Entry = Seat | Issue | Revocation
+"""Anything that peers store and exchange about a run's tickets."""
+_Signed = Ticket | Claim | Entry
+
+
+@lru_cache(maxsize=4096)
+def _id_of(key: str) -> str:
+    return blake3(b"atoll ticket id 1\0" + key.encode()).hexdigest(8)
+
+
+@lru_cache(maxsize=4096)
+def tag_of(peer: str) -> bytes:
+    """Return the 16 bytes by which a ticket names a bootstrap peer."""
+    return blake3(b"atoll bootstrap peer 1\0" + peer.encode()).digest(16)
+
+
+def _signed_bytes(kind: type[_Signed], run_id: bytes, fields: tuple[object, ...]) -> bytes:
+    return f"atoll {kind.__name__.lower()} 1\0".encode() + run_id + encode(fields)
+
+
+def make_claim(run_id: bytes, invitation: Invitation, peer: PeerId) -> Claim:
+    """Prove for ``peer`` that it holds the invitation's ticket."""
+    fields = invitation.ticket, peer
+    return Claim(*fields, Ed25519Signer.from_seed(invitation.secret).sign(_signed_bytes(Claim, run_id, fields)))
+
+
+def make_seat(run_id: bytes, granter: Signer, claim: Claim, granted: int) -> Seat:
+    """Grant a seat at the Unix time ``granted``, in milliseconds."""
+    fields = claim, granter.peer_id, granted
+    return Seat(*fields, granter.sign(_signed_bytes(Seat, run_id, fields)))
+
+
+def make_issue(run_id: bytes, owner: Signer, ticket: Ticket, issued: int, label: str) -> Issue:
+    """Sign the note that ``ticket`` was issued at the Unix time ``issued``."""
+    fields = ticket, issued, label
+    return Issue(*fields, owner.sign(_signed_bytes(Issue, run_id, fields)))
+
+
+def make_revocation(run_id: bytes, owner: Signer, ticket_id: str) -> Revocation:
+    """Sign the revocation of the ticket with this id."""
+    return Revocation(ticket_id, owner.sign(_signed_bytes(Revocation, run_id, (ticket_id,))))
+
+
+@lru_cache(maxsize=8192)
+def is_genuine(item: _Signed, run_id: bytes, owner: str) -> bool:
+    """Return whether every signature in ``item`` is valid and leads back to the owner of this run."""
+    signer = owner
+    match item:
+        case Claim():
+            if not is_genuine(item.ticket, run_id, owner):
+                return False
+            signer = item.ticket.key
+        case Seat():
+            ticket = item.claim.ticket
+            if not (ticket.uses and ticket.names(item.granter) and is_genuine(item.claim, run_id, owner)):
+                return False
+            signer = item.granter
+        case Issue():
+            if not is_genuine(item.ticket, run_id, owner):
+                return False
+    fields = msgspec.structs.astuple(item)[:-1]
+    return verify(PeerId(signer), _signed_bytes(type(item), run_id, fields), item.signature)
+
+
+@lru_cache(maxsize=4096)
+def is_seat_of(data: bytes, peer: str, run_id: bytes, owner: str) -> bool:
+    """Return whether ``data`` is the canonical encoding of a genuine seat of ``peer``."""
+    try:
+        seat = decode(data, Seat)
+    except PeerMisbehaved:
+        return False
+    return seat.claim.peer == peer and encode(seat) == data and is_genuine(seat, run_id, owner)
+
+
+@dataclass(frozen=True)
+class Invitation:
+    """A ticket together with its secret key. Neither ``repr`` nor ``str`` shows the secret."""
+
+    ticket: Ticket
+    secret: bytes = field(repr=False)
+
+    @classmethod
+    def issue(
+        cls, run_id: bytes, owner: Signer, bootstrap_peers: Iterable[str], *, uses: int, expires: int,
+        secret: bytes | None = None,
+    ) -> Invitation:  # fmt: skip
+        """Sign a new ticket.
+
+        Args:
+            run_id: The run that it is for.
+            owner: The run's owner.
+            bootstrap_peers: The peers that may grant its seats, of which the first :data:`MAX_BOOTSTRAP_PEERS` count.
+            uses: The number of identities that it admits.
+            expires: The Unix time at which it ends.
+            secret: The 32-byte seed of its key. The default is random.
+        """
+        secret = secrets.token_bytes(_SECRET) if secret is None else secret
+        tags = tuple(map(tag_of, bootstrap_peers))[:MAX_BOOTSTRAP_PEERS]
+        fields = Ed25519Signer.from_seed(secret).peer_id, uses, expires, tags
+        return cls(Ticket(*fields, owner.sign(_signed_bytes(Ticket, run_id, fields))), secret)
+
+    def token(self) -> str:
+        """Return the text that follows the run id and a plus sign in an invitation. It contains the secret."""
+        data = encode(self.ticket) + self.secret
+        return _PREFIX + base64.urlsafe_b64encode(data + blake3(data).digest(_CHECKSUM)).decode().rstrip("=")
+
+    @classmethod
+    def parse(cls, token: str) -> Invitation:
+        """Parse the output of :meth:`token`.
+
+        Raises:
+            AddressError: The token is damaged. The message does not quote it.
+        """
+        damaged = AddressError("invitation: its ticket is damaged or cut short; copy the whole invitation again")
+        if _TOKEN.fullmatch(f"+{token}") is None:
+            raise damaged
+        try:
+            raw = base64.urlsafe_b64decode(token.removeprefix(_PREFIX) + "==")
+            data, checksum = raw[:-_CHECKSUM], raw[-_CHECKSUM:]
+            if blake3(data).digest(_CHECKSUM) != checksum:
+                raise damaged
+            return cls(decode(data[:-_SECRET], Ticket), data[-_SECRET:])
+        except (binascii.Error, PeerMisbehaved):
+            raise damaged from None
+
+
+def without_secrets(text: str) -> str:
+    """Return ``text`` with the ticket removed from each invitation in it, for messages that quote a command line."""
+    return _TOKEN.sub("+…", text)
