@@ -1,0 +1,84 @@
+"""``atoll ticket`` and ``manifest new --admit``, as far as they need no network."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from atoll.node.commands.ticket import _table, parse_duration
+from atoll.node.organiser.tickets import TicketOffice
+from atoll.protocol.base.errors import ManifestError, NetworkError, PeerUnreachable, UsageError
+from atoll.protocol.membership.ticket_book import TicketBook
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.watch.service import describe_run
+from atoll.protocol.wire.address import RunAddress
+from tests.simulated.swarm import manifest
+from tests.simulated.tickets import OWNER, with_tickets
+from tests.unit.protocol.wire.test_ticket import ADDRESS, INVITATION
+
+RUN = with_tickets(manifest())
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"), [("45s", 45), ("90m", 5400), ("1.5H", 5400), (" 30 days", 2_592_000), ("2 mins", 120)]
+)
+def test_durations(text, seconds):
+    assert parse_duration(text) == seconds
+
+
+@pytest.mark.parametrize("text", ["", "30", "0d", "-1d", "2 months", "2027-01-01", "never", "5ms", "1M"])
+def test_an_unclear_duration_is_refused(text):
+    with pytest.raises(UsageError, match="such as 90m"):
+        parse_duration(text)
+
+
+def test_tickets_need_protocol_3_and_rosters_that_fit_a_message():
+    assert manifest(access={"admit": "ticket"}).protocol == 3
+    with pytest.raises(ManifestError, match="needs protocol = 3"):
+        Manifest.from_dict(RUN.written() | {"protocol": 2})
+    with pytest.raises(ManifestError, match="128 at most"):
+        manifest(access={"admit": "ticket"}, round={"max_group": 129})
+
+
+def test_the_web_page_shows_no_address():
+    assert describe_run(RUN, ADDRESS.with_secret()).join is None
+
+
+def test_the_owner_names_a_ticket_by_id_or_label():
+    async def introduce(peer, timeout, compare):
+        if is_down:
+            raise PeerUnreachable("down")
+
+    async def run():
+        nonlocal is_down
+        first, second, _ = [await office.issue(uses=1, seconds=60, label=label) for label in ("lab", "lab", "")]
+        assert RunAddress.parse(first["invitation"]).invitation.ticket.id == first["id"]
+        for name, message in [("lab", "fits 2 tickets"), ("", "no ticket has"), ("zzzz", "no ticket has")]:
+            with pytest.raises(UsageError, match=message):
+                await office.revoke(name)
+        assert (await office.revoke(first["id"][:8].upper()))["id"] == first["id"]
+        assert (await office.revoke("lab"))["id"] == second["id"]
+        assert sorted(line.split()[1] for line in _table(office.rows()).splitlines()[1:]) == 2 * ["revoked"] + ["valid"]
+        is_down = True
+        with pytest.raises(NetworkError, match="no bootstrap peer confirmed"):
+            await office.revoke(first["id"])
+
+    book, is_down = TicketBook(RUN.run_id, RUN.owner), False
+    admission = SimpleNamespace(book=book, add=book.add, now=lambda: 1000.0, introduce=introduce)
+    office = TicketOffice(RunAddress(RUN.run_id, ADDRESS.peers), RUN, OWNER, admission, 1.0)
+    asyncio.run(run())
+
+
+def test_errors_and_crash_reports_do_not_quote_an_invitation(tmp_path, capsys, monkeypatch):
+    from atoll.__main__ import _defect, run
+
+    text, secret = ADDRESS.with_secret(), INVITATION.token()[-40:]
+    assert run(["ticket", "list", text, text]) == 2
+    monkeypatch.setattr("sys.argv", ["atoll", "node", text])
+    _defect(ValueError(text), tmp_path)
+    (report,) = tmp_path.glob("crash-*")
+    for output in (capsys.readouterr().err, report.read_text()):
+        assert "+…@" in output
+        assert secret not in output
