@@ -35,8 +35,9 @@ ticket_app = typer.Typer(
 
 def parse_duration(text: str) -> float:
     """Return the seconds in a duration such as ``12h`` or ``30 days``. Raises :class:`UsageError`."""
-    found = re.fullmatch(r"(\d{1,9}(?:\.\d{1,9})?) ?([a-z]+?)s?", text.strip().lower())
-    units = [seconds for name, seconds in UNITS.items() if found and name.startswith(found[2])]
+    # "M" could mean months, and "ms" is no plural.
+    found = re.fullmatch(r"(\d{1,9}(?:\.\d{1,9})?) ?(?!M$|ms$)([A-Za-z]+?)s?", text.strip())
+    units = [seconds for name, seconds in UNITS.items() if found and name.startswith(found[2].lower())]
     if found is None or not units or float(found[1]) * units[0] < 1:
         raise UsageError(
             f"--expires {text[:40]!r} is not a duration of a second or more; give a number and a unit, such as 90m, "
@@ -93,8 +94,7 @@ def issue(
 
       atoll ticket issue @address --key owner.key --label "lab cluster" --uses 8 --expires 8w
     """
-    from atoll.protocol.membership.admission import format_time
-    from atoll.protocol.wire.ticket import MAX_LABEL, MAX_USES
+    from atoll.protocol.wire.ticket import MAX_LABEL, MAX_USES, format_time
 
     seconds, label = parse_duration(expires), repair_text(label).strip()
     if uses > MAX_USES:
@@ -141,7 +141,7 @@ def list_tickets(
 
 def _table(rows: list[Row]) -> str:
     from atoll.node.monitor.console import short
-    from atoll.protocol.membership.admission import format_time
+    from atoll.protocol.wire.ticket import format_time
 
     lines = [("ticket", "state", "used", "expires", "label", "peers")]
     for row in rows:

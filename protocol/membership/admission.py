@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Awaitable, Callable, Sequence
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 from weakref import WeakValueDictionary
@@ -30,7 +29,17 @@ from atoll.protocol.base.refusal_log import Events, Refusals
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import encode
-from atoll.protocol.wire.ticket import Claim, Entry, Invitation, Seat, Ticket, is_genuine, make_claim, make_seat
+from atoll.protocol.wire.ticket import (
+    Claim,
+    Entry,
+    Invitation,
+    Seat,
+    Ticket,
+    format_time,
+    is_genuine,
+    make_claim,
+    make_seat,
+)
 from atoll.protocol.wire.transport import DHT_READ, Admission, PeerId, Standing, Stream, Transport
 
 from .lobby import Lobby
@@ -74,11 +83,6 @@ _THEIRS: dict[Reason, str] = {
     "expired": "its ticket has expired",
     "overused": "other identities have taken all uses of its ticket",
 }
-
-
-def format_time(seconds: float) -> str:
-    """Format a Unix time for people."""
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def refusal_of(reason: Reason, manifest: Manifest, ticket: Ticket | None) -> TicketRefused:
@@ -130,6 +134,8 @@ class TicketAdmission(Admission):
         self._events = Refusals(events, transport.now)
         self.book = TicketBook(manifest.run_id, manifest.owner)
         self._seat: Seat | None = None
+        self._stored_seat: Seat | None = None
+        """The seat of the previous start, which stays in the file until another one is granted."""
         self._claim: Claim | None = None
         """This peer's claim, unless it is a bootstrap peer."""
         self._wants_seat = False
@@ -228,7 +234,7 @@ class TicketAdmission(Admission):
             TicketRefused: The ticket is missing or not accepted.
             NetworkError: No bootstrap peer answered within ``timeout`` seconds.
         """
-        stored = self._file.load(self.book, self._warn)
+        stored = self._stored_seat = self._file.load(self.book, self._warn)
         self._transport.admission = self
         if role != "bootstrap":
             ticket = self._choose_claim(role, invitation, stored).ticket
@@ -240,7 +246,14 @@ class TicketAdmission(Admission):
             self.seat = encode(self._seat)
         if role != "guest":
             await self._transport.serve(PROTOCOL, self._serve)
-        self._tasks.spawn(self._follow(), name="tickets").add_done_callback(lambda _: self._is_refused.set())
+        self._tasks.spawn(self._follow(), name="tickets").add_done_callback(self._stopped)
+
+    def _stopped(self, task: asyncio.Task[None]) -> None:
+        """Report a bug that has ended the background work, without which this peer would miss revocations."""
+        if self._tasks.failure is not None:
+            context = {"message": "defect in following the run's tickets", "exception": self._tasks.failure}
+            task.get_loop().call_exception_handler(context)
+            self._is_refused.set()
 
     def _choose_claim(self, role: Role, invitation: Invitation | None, stored: Seat | None) -> Claim:
         own = self._transport.peer_id
@@ -472,7 +485,8 @@ class TicketAdmission(Admission):
                 return
             self._is_saved = True
             try:
-                await self._transport.offload(self._file.save, self._seat, list(self.book.entries.values()))
+                seat, entries = self._seat or self._stored_seat, list(self.book.entries.values())
+                await self._transport.offload(self._file.save, seat, entries)
             except OSError as error:
                 if self._can_save:
                     self._warn(f"the run's tickets could not be saved, and this is retried: {error.strerror or error}")

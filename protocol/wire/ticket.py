@@ -13,6 +13,7 @@ import re
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Annotated
 
@@ -223,6 +224,11 @@ class Invitation:
             return cls(decode(data[:-_SECRET], Ticket), data[-_SECRET:])
         except (binascii.Error, PeerMisbehaved):
             raise damaged from None
+
+
+def format_time(seconds: float) -> str:
+    """Format a Unix time for people."""
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def without_secrets(text: str) -> str:

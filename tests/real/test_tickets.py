@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
 import sys
 import time
@@ -9,8 +11,18 @@ import urllib.request
 
 import pytest
 
+from atoll.protocol.base.errors import StreamClosed
+from atoll.protocol.membership import lobby, ticket_exchange
+from atoll.protocol.membership.admission import open_admission
 from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.ticket import Invitation
+from atoll.protocol.wire.identity import load_or_create_identity
+from atoll.protocol.wire.peer_records import RecordGate
+from atoll.protocol.wire.stream_quota import PLACES, Places
+from atoll.protocol.wire.ticket import LATEST, Invitation
+from atoll.protocol.wire.transport import Standing
+from tests.simulated.swarm import manifest as simulated_manifest
+from tests.simulated.tickets import OWNER as SIMULATED_OWNER
+from tests.simulated.tickets import with_tickets
 
 from .harness import OWNER, Process, lies_at, place, small_manifest, text_folder, until
 from .test_anchor import atoll, key
@@ -79,3 +91,40 @@ def test_volunteers_join_by_invitation_and_leave_when_it_is_revoked(tmp_path):
     for path in filter(lambda path: path.is_file(), tmp_path.rglob("*")):
         data = path.read_bytes()
         assert not any(found.secret in data or found.token()[-40:].encode() in data for found in secrets), path
+
+
+def test_idle_streams_of_a_stranger_do_not_keep_a_newcomer_out(tmp_path, monkeypatch):
+    from atoll.protocol.libp2p.transport import HivemindTransport
+
+    # With these limits, one identity can try to take all slots.
+    monkeypatch.setitem(PLACES, Standing.APPLICANT, Places(8, 8))
+    monkeypatch.setattr(lobby, "SIZE", 4)
+    run = with_tickets(simulated_manifest())
+
+    async def main():
+        async with contextlib.AsyncExitStack() as stack:
+
+            async def start(name, seeds):
+                signer = load_or_create_identity(tmp_path / name)
+                transport = await HivemindTransport.create(
+                    identity_path=tmp_path / name, run_id=run.run_id, seeds=seeds,
+                    validator=RecordGate(run.run_id, signer), require_seed=True,
+                )  # fmt: skip
+                stack.push_async_callback(transport.close)
+                return transport, signer
+
+            bootstrap, signer = await start("bootstrap", [])
+            await open_admission(bootstrap, signer, run, "bootstrap", [])
+            seeds, ids = [f"{bootstrap.addresses()[0]}/p2p/{bootstrap.peer_id}"], [bootstrap.peer_id]
+            stranger, _ = await start("stranger", seeds)
+            newcomer, signer = await start("newcomer", seeds)
+            idle = [await stranger.open(bootstrap.peer_id, "admission/1", timeout=30) for _ in range(20)]
+            invitation = Invitation.issue(run.run_id, SIMULATED_OWNER, ids, uses=1, expires=LATEST)
+            await open_admission(newcomer, signer, run, "member", ids, invitation=invitation, timeout=30)
+            assert bootstrap.admission.admits(newcomer.peer_id)
+            assert not bootstrap.admission.admits(stranger.peer_id)
+            with pytest.raises(StreamClosed):
+                await asyncio.wait_for(idle[0].receive(), 60)
+
+    monkeypatch.setattr(ticket_exchange.receive, "__kwdefaults__", {"within": 600.0})  # No idle stream times out.
+    asyncio.run(main())
