@@ -291,6 +291,20 @@ def test_a_guest_reads_without_taking_a_seat_until_its_ticket_is_revoked():
     play(swarm, story)
 
 
+def test_a_guest_downloads_the_state_as_atoll_export_does():
+    swarm = swarm_of("a", "b")
+
+    async def story():
+        await next_members(swarm)
+        height = swarm.best.height
+        join(swarm, "export", swarm.invitations["a"], trains=False, reachable=False)
+        await asyncio.sleep(2 * EVERY)
+        assert swarm.life("export").peer.head.height >= height
+        assert "sim-export" not in swarm.life("a").peer.directory.known
+
+    play(swarm, story)
+
+
 def test_a_wrong_clock_does_not_end_a_ticket():
     swarm = TicketSwarm(RUN)
 

@@ -97,7 +97,7 @@ class TicketSwarm(Swarm):
 
     async def admit(self, name, transport):
         admission = self.admission_of(name, transport, FastSigner(transport.peer_id))
-        await admission.join("member", self.invitations.get(name), 60.0)
+        await admission.join("guest" if name == "export" else "member", self.invitations.get(name), 60.0)
         if name in self._absences and admission.seat != self._absences[name][0]:
             self._absences.pop(name)[1].until = self.network.loop.time()
 
