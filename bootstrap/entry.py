@@ -128,9 +128,12 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         transport = await _open_transport(options, signer, log, book)
         stack.push_async_callback(transport.close)
         stack.enter_context(on_signals(stop.set))
+        from atoll.protocol.membership.admission import open_admission
         from atoll.protocol.membership.clock_skew import ClockWatch
         from atoll.protocol.sync.server import serve_manifest
 
+        others = [peer for text in options.peers if (peer := Multiaddr.parse(text).peer) is not None]
+        await open_admission(transport, signer, run.manifest, "bootstrap", others, folder=run.folder, events=log.write)
         await serve_manifest(transport, run.toml)
         files = FileServer(transport, run.manifest.admits)
         for piece in shared:
@@ -369,6 +372,8 @@ def _invitation(manifest: Manifest, address: str, file: Path | None, *, is_shari
         f"training begins when {begins} {'nodes are' if begins > 1 else 'node is'} there",
         f"to join: atoll node {address}{text}",
     ]
+    if manifest.access.admit == "ticket":
+        return [lines[0], f"to invite a volunteer: atoll ticket issue {address} --key KEYFILE"]
     if manifest.model.get("source") == "module":
         lines[-1] = f'to join, in the training script: atoll.join("{address}", model)'
     elif file is not None:

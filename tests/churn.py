@@ -47,6 +47,7 @@ from .simulated.accounts import SAMPLE_EVERY, Accounts
 from .simulated.faults import KINDS, NAMED, Chaos
 from .simulated.sizes import Sizes
 from .simulated.swarm import Swarm, manifest
+from .simulated.tickets import TicketSwarm, with_tickets
 
 PARAMETERS, CHUNK = 128, 64
 LEAST_PARAMS = 1 << 14
@@ -249,7 +250,8 @@ def manifest_of(settings: dict[str, Any], max_group: int, seed: int, parameters:
 
 def build(run: Manifest, settings: dict[str, Any], seed: int, links: Sizes | None) -> Swarm:
     """The swarm of a seed, with all its peers."""
-    swarm = Swarm(
+    kind, run = (TicketSwarm, with_tickets(run)) if "expiry" in settings else (Swarm, run)
+    swarm = kind(
         run, seed=seed, latency=settings["latency"], jitter=settings["jitter"], bandwidth=settings["bandwidth"],
         log=False, keep_every=settings["keep"], donors=links.donors if links is not None else None,
         window=links.window if links is not None else None,
@@ -259,6 +261,8 @@ def build(run: Manifest, settings: dict[str, Any], seed: int, links: Sizes | Non
         name = f"p{index}"
         swarm.steps = {**swarm.steps, name: settings["step_time"] * rng.uniform(1, settings["uneven"])}
         link = {"upload": links.bandwidths[index], "download": links.bandwidths[index]} if links is not None else {}
+        if isinstance(swarm, TicketSwarm):
+            swarm.seat(name, swarm.issue(until=settings["expiry"] if index == 0 else None))
         swarm.add(name, reachable=index >= settings["hidden"], **link)
     return swarm
 
@@ -270,7 +274,9 @@ def take_time(accounts: Accounts, seed: int) -> None:
     def seconds(*_: object) -> float:
         drawn, process = pace.uniform(0.0, accounts.computing), current_process()
         assert process is not None
-        accounts.works(process.name.partition("#")[0], drawn)  # it is named by host and incarnation
+        name = process.name.partition("#")[0]  # it is named by host and incarnation
+        if name in accounts.swarm.lives:  # the bootstrap peer of a run with tickets is not judged
+            accounts.works(name, drawn)
         return drawn
 
     accounts.swarm.network.offload_seconds = seconds
@@ -301,9 +307,12 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
     """Let the swarm of a seed live, and judge it."""
     seed, settings = result.seed, result.settings
     peers, length = settings["peers"], settings["inner_steps"] * settings["step_time"]
-    swarm = build(manifest_of(settings, args.max_group, seed, args.params), settings, seed, links)
     seconds = args.rounds * round_seconds(settings) if args.rounds else args.hours * 3600
     seconds = SAMPLE_EVERY * math.ceil(seconds / SAMPLE_EVERY)  # else the accounts end before the last look
+    if args.tickets:
+        moments = random.Random(f"tickets {seed}")
+        settings |= {key: round(seconds * moments.uniform(0.2, 0.6)) for key in ("expiry", "revocation")}
+    swarm = build(manifest_of(settings, args.max_group, seed, args.params), settings, seed, links)
     result.peers, result.seconds, result.violations = peers, seconds, swarm.violations
     chaos = None
     if args.faults:
@@ -329,7 +338,13 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
 
     async def main() -> None:
         nonlocal used, pending, dead, trained
-        await accounts.watch(seconds)
+        if isinstance(swarm, TicketSwarm):
+            swarm.returns_after = settings["back"]
+            await asyncio.gather(
+                accounts.watch(seconds), swarm.end_two_tickets(settings["expiry"], settings["revocation"])
+            )
+        else:
+            await accounts.watch(seconds)
         islands = [life.island for lives in swarm.lives.values() for life in lives if life.island is not None]
         used = sum(len(span) for island in islands for span in island.used)
         pending = round(sum(swarm.pending(lives[-1]) for lives in swarm.lives.values() if lives[-1].ended is None))
@@ -351,6 +366,8 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
         swarm.violations.append(f"the run ended with {last_line(error)}")
     result.trace = swarm.network.trace.hexdigest()
     swarm.check_samples()
+    if isinstance(swarm, TicketSwarm) and sorted(swarm.refusals) != [("p0", "expired"), ("p1", "revoked")]:
+        swarm.violations.append(f"the ticket of p0 expired and that of p1 was revoked; refused were {swarm.refusals}")
     swarm.violations += accounts.check_progress(seconds)
     after = accounts.averaged_after(seconds, trained)
     conclude(result, accounts, seconds, used, pending - after, after)
@@ -519,6 +536,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="write the results here, a line a seed; with --seeds, those that are there already are not run again, if "
         "the code was the same",
     )  # fmt: skip
+    parser.add_argument(
+        "--tickets", action="store_true",
+        help="admit peers by ticket; one ticket expires, one is revoked, and their peers return with new ones",
+    )  # fmt: skip
     parser.add_argument("--jobs", type=at_least(1), default=1, metavar="N", help="processes that share the seeds [1]")
     args = parser.parse_args(arguments)
     if args.averaging is not None and (args.averaging[0] < 1 or args.params < LEAST_PARAMS):
@@ -526,6 +547,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
             f"--averaging is 1 % or more, of a model of {LEAST_PARAMS} --params or more: of a smaller one, links carry "
             "words about rounds more than parameters"
         )
+    if args.tickets and args.peers[0] < 2:
+        parser.error("--tickets needs 2 or more --peers")
     if args.peers[0] < 1:
         parser.error("--peers is 1 or more")
     if args.quorum is not None and args.quorum > min(args.peers[0], args.max_group):

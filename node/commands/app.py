@@ -19,6 +19,7 @@ from .node import node
 from .observe import observe
 from .status import status
 from .swarm import swarm
+from .ticket import ticket_app
 
 
 def register(app: typer.Typer) -> None:
@@ -34,3 +35,4 @@ def register(app: typer.Typer) -> None:
     app.command(rich_help_panel="Organise a run")(export)
     app.add_typer(data_app, name="data", rich_help_panel="Organise a run")
     app.add_typer(manifest_app, name="manifest", rich_help_panel="Organise a run")
+    app.add_typer(ticket_app, name="ticket", rich_help_panel="Organise a run")

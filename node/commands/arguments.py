@@ -18,7 +18,7 @@ AddressArgument = Annotated[
     typer.Argument(
         metavar="ADDRESS",
         envvar="ATOLL_ADDRESS",
-        help="The run address that `atoll bootstrap` printed, or @FILE to read it from a file.",
+        help="The run address that `atoll bootstrap` printed, an invitation, or @FILE to read it from a file.",
         show_default=False,
     ),
 ]

@@ -55,6 +55,11 @@ class Weights(StrEnum):
     equal = "equal"
 
 
+class Admit(StrEnum):
+    open = "open"
+    ticket = "ticket"
+
+
 class Codec(StrEnum):
     float32 = "float32"
     float16 = "float16"
@@ -172,6 +177,9 @@ def new(
     ] = None,
     val_data: ValDataOption = None,
     text_field: TextFieldOption = None,
+    admit: Annotated[
+        Admit, typer.Option(help="Who may join: anybody, or only peers that you invite with `atoll ticket issue`.")
+    ] = Admit.open,
 ) -> int:
     """Write a draft manifest with a comment on every field.
 
@@ -234,6 +242,7 @@ def new(
             codec=codec.value,
             rank=rank,
             rounds=rounds,
+            access={"admit": admit.value},
             digest=False,  # The draft leaves the digest to signing.
         )
     if manifest.data["source"] == "text" and "|" not in absolute(paths)[0]:

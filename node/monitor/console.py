@@ -119,6 +119,10 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return f"{outer_step(event, of)}: held-out loss {_number(event, 'val_loss', '.4f')}"
     if kind == "refused":
         return f"refused {short(event.get('from'))} ({event.get('fault', 'hostile')}): {event.get('reason')}"
+    if kind == "ticket":
+        days = (float(event.get("expires") or 0) - float(event.get("t") or 0)) / 86400
+        left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} hours"
+        return f"admitted with ticket {event.get('ticket')}, which expires in {left}"
     if kind == "anchor":
         held = event.get("held")
         where = (

@@ -44,6 +44,7 @@ attempts to commit, from 1. It runs ahead, because aborted rounds and rounds tha
 ``checkpoint``  The weights were exported: round, outer_step, path.
 ``anchor``      The organiser's newest anchor: number, commit, round, outer_step, height, held (whether this peer's
                 chain contains it; a bootstrap peer has no chain). It repeats when held changes.
+``ticket``      The ticket that this peer joins with: ticket (its id), expires (Unix time), role (member or guest).
 ``evaluation``  An observer's score: round, outer_step, tokens, bytes, val_loss (nats per token).
 ``ngrams``      An observer's baselines: the held-out loss of each n-gram model, by name.
 ``probe``       A bandwidth measurement: upload, download (bytes per second), stated (the two rates that the node now

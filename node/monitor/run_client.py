@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.protocol.base.errors import NetworkError, PeerMisbehaved
 from atoll.protocol.base.printable import printable
+from atoll.protocol.membership.admission import open_admission, refusal_of
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.messages import GENESIS, Head, better
+from atoll.protocol.wire.ticket import LATEST, Invitation
 from atoll.protocol.wire.transport import PeerId
 
 from .join_diagnostics import Reasons, in_words, tell_reasons
@@ -145,6 +147,7 @@ class RunClient:
         self._clock = ClockWatch(
             transport, lonely=lambda: True, corrected=lambda: None, warn=print_warning, admits=lambda _: True
         )
+        self._has_ticket = False
         self._asked = False
         """Whether any peer has answered a request for its time."""
 
@@ -183,7 +186,9 @@ class RunClient:
         return manifest
 
     @classmethod
-    async def open(cls, address: RunAddress, folder: Path, timeout: float, *, quiet: bool = False) -> RunClient:
+    async def open(
+        cls, address: RunAddress, folder: Path, timeout: float, *, quiet: bool = False, owner: Signer | None = None
+    ) -> RunClient:
         """Connect to a run.
 
         Args:
@@ -191,6 +196,7 @@ class RunClient:
             folder: A folder for the temporary identity.
             timeout: Seconds to wait for a peer.
             quiet: Whether to omit the messages about unreachable peers while waiting.
+            owner: The key of the run's owner, who needs no invitation to a run with tickets.
 
         Raises:
             NetworkError: No peer of the run answered in time.
@@ -209,15 +215,43 @@ class RunClient:
             client_mode=True,
         )
         looking = None if quiet else asyncio.create_task(tell_reasons(transport, _print_reasons))
+        client = cls(address, transport, signer)
         try:
             await transport.wait_joined(timeout)
+            if owner is not None or address.invitation is not None:
+                await client._show_ticket(owner, timeout)
         except BaseException:
             await transport.close()
             raise
         finally:
             if looking is not None:
                 looking.cancel()
-        return cls(address, transport, signer)
+        return client
+
+    async def _show_ticket(self, owner: Signer | None, timeout: float) -> None:
+        """Become a guest if the run has tickets. The owner signs a ticket that lasts as long as this process."""
+        manifest, address = await self.manifest(timeout), self._address
+        invitation = address.invitation
+        if owner is not None:
+            if owner.peer_id != manifest.owner:
+                return  # The caller reports the wrong key.
+            invitation = Invitation.issue(address.run_id, owner, address.peer_ids, uses=0, expires=LATEST)
+        await open_admission(
+            self._transport, self._signer, manifest, "guest", address.peer_ids, invitation=invitation, timeout=timeout
+        )
+        self._has_ticket = True
+
+    async def _check_ticket(self, timeout: float) -> None:
+        """Raise :class:`TicketRefused` if a ticket is the reason why no record can be read."""
+        self._transport.admission.check()
+        if self._has_ticket:
+            return
+        try:
+            manifest = await self.manifest(timeout)
+        except NetworkError:
+            return
+        if manifest.access.admit == "ticket":
+            raise refusal_of("missing", manifest, None)
 
     async def read(self, timeout: float) -> Snapshot:
         """Read all valid peer records, waiting up to ``timeout`` seconds for the first."""
@@ -242,6 +276,8 @@ class RunClient:
                         )
                     except PeerMisbehaved:
                         refused += 1
+            if not records:
+                await self._check_ticket(min(timeout, PATIENCE))
             if records or time.monotonic() > deadline:
                 break
             await asyncio.sleep(0.5)

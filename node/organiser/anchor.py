@@ -57,7 +57,7 @@ async def anchor_run(text: str, folder: Path, key: Path, commit: str | None, *, 
     """
     address = RunAddress.parse(text)
     owner = load_identity(key)
-    client = await RunClient.open(address, folder, timeout, quiet=as_json)
+    client = await RunClient.open(address, folder, timeout, quiet=as_json, owner=owner)
     try:
         manifest = await client.manifest(timeout)
         if owner.peer_id != manifest.owner:

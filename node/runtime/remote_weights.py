@@ -39,7 +39,7 @@ async def download_weights(
     """
     async with open_session(
         address=address, state=state, prefix="export-", listen=LISTEN, announce=(), client_mode=True, seed=None,
-        timeout=timeout, data=None, echo=on_event, needs_data=False,
+        timeout=timeout, data=None, echo=on_event, needs_data=False, role="guest",
     ) as session:  # fmt: skip
         await aside(prepare)
         return await _Follower(session, timeout).run()

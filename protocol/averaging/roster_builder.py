@@ -105,7 +105,7 @@ def make_seal(
     cap = 0 if leases else manifest.round.weight_cap
     fragment = layout.due(calling.base.outer_step) if calling.fragment is None else calling.fragment
     wire = layout.wire(fragment, rank)
-    able = [m for m in calling.entered.values() if m.weight <= cap and manifest.admits(m.peer)]
+    able = [m for m in calling.entered.values() if m.weight <= cap and manifest.admits_member(m)]
     able.sort(key=lambda member: (-member.weight, member.peer))
     members = sorted([own, *able[: manifest.round.max_group - 1]], key=lambda member: member.peer)
     weighed = any(member.weight for member in members)

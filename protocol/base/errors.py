@@ -10,6 +10,7 @@
     │   │   └── SignatureError      3   a manifest whose signature does not verify
     ├── NetworkError                4   an address is invalid or unreachable
     │   ├── AddressError            4   a run address that cannot be parsed
+    │   ├── TicketRefused           4   the run does not accept this peer's ticket
     │   ├── TransportError          4   (see below; normally handled inside the protocol)
     │   │   ├── PeerUnreachable         the peer does not answer                                gone
     │   │   ├── StreamClosed            the stream ended before its end marker                  gone
@@ -120,6 +121,13 @@ class AddressError(NetworkError):
 
 class WrongRun(NetworkError):
     """The remote peer serves a different run from the one requested."""
+
+
+class TicketRefused(NetworkError):
+    """The run admits peers by ticket, and this peer has none that it accepts."""
+
+    reason = ""
+    """``missing``, ``foreign``, ``revoked``, ``expired`` or ``overused``, in the process that was refused."""
 
 
 class TransportError(NetworkError):

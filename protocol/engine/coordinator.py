@@ -86,6 +86,10 @@ class Coordinating:
                     self._refuse(peer, f"it joins with weight {message.member.weight}, but the limit is {most}")
                     self._messenger.post(peer, Release(message.call))
                     calling.answer(peer)
+                elif not self._manifest.admits_member(message.member):
+                    self._refuse(peer, "it joins without a valid seat")
+                    self._messenger.post(peer, Release(message.call))
+                    calling.answer(peer)
                 else:
                     calling.enter(peer, message)
             case Busy():

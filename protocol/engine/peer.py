@@ -138,7 +138,7 @@ class Peer:
         self._transfer_told = float("-inf")
         self._resumed_at = float("-inf")
         """The time at which this process resumed from a stored state."""
-        nonce = transport.nonce()
+        nonce = transport.nonce() + transport.admission.seat
         agenda = Agenda(transport.now)
         self._wake = agenda.wake
         self._events = Refusals(events, transport.now)
@@ -296,12 +296,20 @@ class Peer:
             tasks = self.directory.publish(), self.directory.read(), self._reporting.run()
             for work in (*tasks, self.guide.keep(), self.clock.run()):
                 spawn(work)
+            if self.manifest.access.admit == "ticket":
+                spawn(self._stop_when_refused())
             self._hold_ups.start()
             await asyncio.wait([spawn(self._main(), name="peer")])
             if self._tasks.failure is not None:
                 raise self._tasks.failure
+            if not self.finished:
+                self.transport.admission.check()
         finally:
             await self._leave()
+
+    async def _stop_when_refused(self) -> None:
+        await self.transport.admission.ended()
+        self.stop()
 
     def set_reachable(self, reachable: bool) -> None:
         """Set whether others can connect to this peer. Its record and its roster entries announce this."""

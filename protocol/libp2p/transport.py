@@ -126,7 +126,7 @@ class HivemindTransport(Transport):
             self._protocol(DIAL_BACK): self._answer_dial_back,
         }
         self._handling: set[asyncio.Task[None]] = set()
-        self._quota = StreamQuota()
+        self._quota = StreamQuota(overruled=lambda peer: self.admission.standing(peer))
         self._windows = Windows()
         self._streams: dict[FrameStream, asyncio.Task[None] | None] = {}
         self._doubted: set[PeerId] = set()
@@ -138,7 +138,7 @@ class HivemindTransport(Transport):
         self._corrected = 0.0
         self.dht = self._dht = HivemindDht(
             run_id, self.peer_id, keys=keys, validator=validator, client=client_mode,
-            seeds=[item.peer for item in bootstrap_peers],
+            seeds=[item.peer for item in bootstrap_peers], allows=lambda peer, use: self.admission.allows(peer, use),
         )  # fmt: skip
         self._supervisor = Supervisor(
             self.peer_id, options, folder, self._dht, self._handlers.keys(), clock=self.now, on_stream=self._arrived,
@@ -262,6 +262,9 @@ class HivemindTransport(Transport):
         return self.neighbours()
 
     async def open(self, peer: PeerId, protocol: str, *, timeout: float) -> Stream:
+        return await self.admission.open(peer, protocol, timeout, lambda: self._open(peer, protocol, timeout))
+
+    async def _open(self, peer: PeerId, protocol: str, timeout: float) -> Stream:
         name = self._protocol(protocol)
         try:
             async with asyncio.timeout(timeout):
@@ -540,7 +543,7 @@ class HivemindTransport(Transport):
 
     async def _handle(self, stream: FrameStream, name: str, handler: Callable[[Stream], Awaitable[None]]) -> None:
         try:
-            await handler(stream)
+            await self.admission.handle(stream, name.removeprefix(self._protocol("")), handler, host_of(stream.where))
         except TransportError as error:
             log.info("a stream from %s for %s ended (%s): %s", stream.peer, name, error.fault.value, error)
         except Exception as error:
@@ -567,6 +570,7 @@ class HivemindTransport(Transport):
 
     async def _close(self) -> None:
         """Shut down within 5 s: cancel tasks and handlers, flush the streams, then stop the daemon."""
+        await self.admission.close()
         tasks = set(self._tasks)
         for task in tasks:
             task.cancel()

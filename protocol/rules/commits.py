@@ -172,7 +172,7 @@ def check_seal(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
     if count > manifest.round.max_group:
         raise PeerMisbehaved(f"a roster of {count}, the manifest allows {manifest.round.max_group}", seal.coordinator)
     for member in seal.members:
-        if not manifest.admits(member.peer):
+        if not manifest.admits_member(member):
             raise PeerMisbehaved(f"a roster with {member.peer}, whom the manifest does not admit", seal.coordinator)
         if member.weight > manifest.round.weight_cap:
             raise PeerMisbehaved(f"weight {member.weight} above the cap {manifest.round.weight_cap}", member.peer)

@@ -36,6 +36,8 @@ from atoll.protocol.diloco.radial import Radial
 from atoll.protocol.diloco.round_schedule import Schedule
 from atoll.protocol.diloco.staleness import Stale
 from atoll.protocol.wire.identity import Signer, verify
+from atoll.protocol.wire.messages import MAX_MEMBERS, Member
+from atoll.protocol.wire.ticket import is_seat_of
 from atoll.protocol.wire.transport import PeerId
 
 from .manifest_checks import (
@@ -225,6 +227,11 @@ class Manifest(Section):
             raise ValueError(
                 f"round.quorum = {self.round.quorum} exceeds the {len(self.access.peers)} peers of access.peers: "
                 "no round could start"
+            )
+        if self.access.admit == "ticket" and self.round.max_group > MAX_MEMBERS // 2:
+            raise ValueError(
+                f'access.admit = "ticket" makes rosters larger, and allows round.max_group = {MAX_MEMBERS // 2} at '
+                f"most; found {self.round.max_group}"
             )
         if self.round.merge == "eager" and self.outer.optimizer == "delayed-nesterov":
             raise ValueError(
@@ -439,8 +446,17 @@ class Manifest(Section):
         return hash((self.run_id, self.signature))
 
     def admits(self, peer: str) -> bool:
-        """Return whether the access rule lets ``peer`` take part."""
-        return self.access.admit == "open" or peer in self._admitted
+        """Return whether the manifest alone leaves ``peer`` free to take part.
+
+        In a run with tickets this is true of every peer, and ``Transport.admission`` decides.
+        """
+        return self.access.admit != "list" or peer in self._admitted
+
+    def admits_member(self, member: Member) -> bool:
+        """Return whether ``member`` may be in a roster. The answer is the same on every peer and at all times."""
+        if self.access.admit == "ticket":
+            return is_seat_of(member.seat, member.peer, self.run_id, self.owner)
+        return not member.seat and self.admits(member.peer)
 
     @cached_property
     def _admitted(self) -> frozenset[str]:

@@ -519,7 +519,9 @@ class BudgetSection(Section):
 class AccessSection(Section):
     """The ``[access]`` table: who may take part."""
 
-    admit: Literal["open", "list"] = Field(description='"open" admits any peer; "list" admits only those listed')
+    admit: Literal["open", "list", "ticket"] = Field(
+        description='"open" admits any peer, "list" only those listed, "ticket" those invited with `atoll ticket`'
+    )
     peers: Strings = Field(max_length=MAX_PEERS, description='peer ids to admit with admit = "list"')
 
     @model_validator(mode="after")
@@ -533,8 +535,10 @@ class AccessSection(Section):
         problems += [f"{peer} is listed {count} times" for peer, count in Counter(self.peers).items() if count > 1]
         if self.admit == "list" and not self.peers:
             problems.append('admit = "list" with no peers listed: nobody could take part')
-        if self.admit == "open" and self.peers:
-            problems.append('peers are listed, but admit = "open" ignores them; use admit = "list" or peers = []')
+        if self.admit != "list" and self.peers:
+            problems.append(
+                f'peers are listed, but admit = "{self.admit}" ignores them; use admit = "list" or peers = []'
+            )
         if problems:
             raise ValueError("; ".join(problems[:5]))
         return self

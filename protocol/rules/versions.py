@@ -33,7 +33,10 @@ class Feature(NamedTuple):
         return name if self.value is None else f'{name} = "{self.value}"'
 
 
-FEATURES: tuple[Feature, ...] = (Feature(FILES_PROTOCOL, "state", "buffers"),)
+FEATURES: tuple[Feature, ...] = (
+    Feature(FILES_PROTOCOL, "state", "buffers"),
+    Feature(3, "access", "admit", "ticket"),
+)
 
 
 def lowest_version(tables: Mapping[str, Any]) -> int:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from functools import partial
 from typing import Any, ParamSpec, Protocol, TypeVar
 
 from atoll.protocol.base.errors import PeerUnreachable, SimulationError, TransportError
@@ -132,7 +133,7 @@ class SimTransport(Transport):
         self._handlers: dict[str, Callable[[Stream], Awaitable[None]]] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._waiting: list[Dial] = []
-        self._quota = StreamQuota()
+        self._quota = StreamQuota(overruled=lambda peer: self.admission.standing(peer))
 
     def nonce(self) -> bytes:
         return self.random.randbytes(16)  # the generator's seed includes the incarnation
@@ -165,6 +166,9 @@ class SimTransport(Transport):
         return [network.hosts[name].peer_id for name in others]
 
     async def open(self, peer: PeerId, protocol: str, *, timeout: float) -> Stream:
+        return await self.admission.open(peer, protocol, timeout, lambda: self._open(peer, protocol, timeout))
+
+    async def _open(self, peer: PeerId, protocol: str, timeout: float) -> Stream:
         if self.process.state == DEAD:
             await self._for_ever()
         if self.closed:
@@ -207,6 +211,7 @@ class SimTransport(Transport):
             answer = "the peer takes no more streams"
         else:
             wire = network.connect(caller, self, dial.protocol)
+            handler = partial(self.admission.handle, protocol=dial.protocol, handler=handler)
             answer = wire.near
             task = self.process.create_task(self._handle(handler, wire.far), name=f"{dial.protocol}<{caller.host.name}")
             self._tasks[task] = None
@@ -263,6 +268,7 @@ class SimTransport(Transport):
             return
         self.closed = True
         self._handlers.clear()
+        await self.admission.close()
         current = asyncio.current_task()
         tasks = [task for task in self._tasks if task is not current]
         for task in tasks:

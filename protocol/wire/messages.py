@@ -27,6 +27,8 @@ MAX_ROUND_GAP = 4096
 """The most rounds that may be aborted on one base. Peers learn round numbers from each other, so a bound is needed."""
 MAX_MEMBERS = 256
 MAX_CHUNKS = 1 << 20
+MAX_SEAT = 640
+"""The maximum size of an encoded seat in bytes."""
 
 NO_DIGEST = bytes(32)
 """The id of the genesis head, which is also the parent of a run's first commit."""
@@ -59,8 +61,11 @@ class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     """One member of a roster, with the values that it reported when it joined the round."""
 
     peer: Peer
-    nonce: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
-    """A random value chosen at process start, so that a restarted peer never votes for a roster it joined before."""
+    nonce: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16 + MAX_SEAT)]
+    """16 random bytes chosen at process start, so that a restarted peer never votes for a roster it joined before.
+
+    In a run with tickets, the member's :attr:`seat` follows them.
+    """
     weight: Natural
     """The uncommitted tokens in its contribution, clipped to the manifest's cap. With 0 it only receives the average.
     """
@@ -72,6 +77,11 @@ class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     """Its upload rate in bytes per second, or 0 if unknown."""
     download: Ratio
     reachable: bool
+
+    @property
+    def seat(self) -> bytes:
+        """The encoded :class:`.ticket.Seat` that admits the member, which is empty in a run without tickets."""
+        return self.nonce[16:]
 
 
 class Part(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):

@@ -7,6 +7,7 @@ randomness only from its transport.
 
 from __future__ import annotations
 
+import asyncio
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
@@ -22,6 +23,8 @@ class Standing(Enum):
 
     STRANGER = "stranger"
     """The manifest does not admit the peer. It is told so, and may fetch the manifest."""
+    APPLICANT = "applicant"
+    """The run admits peers by ticket, and the peer has not shown one. It may do so, and may fetch the manifest."""
     UNKNOWN = "unknown"
     """The peer is admitted, but no record or message from it has been seen yet."""
     KNOWN = "known"
@@ -115,11 +118,68 @@ class Dht(ABC):
         """Return the unexpired values under ``key`` by peer. The result is also empty if no node answers."""
 
 
+DHT_READ, DHT_WRITE = "dht/read", "dht/write"
+"""The names under which the DHT asks :meth:`Admission.allows`. To write is also to be a DHT node."""
+
+
+class Admission:
+    """Decides which peers take part in the run at this moment. Ask it each time, because the answer can change.
+
+    This class serves runs that are open or list their peers. It lets all streams pass, since each protocol of such a
+    run checks the manifest. :class:`atoll.protocol.membership.admission.TicketAdmission` enforces tickets.
+
+    Args:
+        admits: Returns whether the manifest admits a peer.
+    """
+
+    seat = b""
+    """The proof of admission that this peer puts into rosters, which is empty in a run without tickets."""
+
+    def __init__(self, admits: Callable[[str], bool] = lambda peer: True) -> None:
+        self._admits = admits
+
+    def admits(self, peer: str) -> bool:
+        """Return whether ``peer`` may take part now."""
+        return self._admits(peer)
+
+    def allows(self, peer: PeerId, service: str) -> bool:
+        """Return whether the transport lets ``peer`` use a stream protocol or the DHT."""
+        return True
+
+    def standing(self, peer: PeerId) -> Standing | None:
+        """Return the standing of a peer that has no seat, or None to leave it to :meth:`Transport.guard`."""
+        return None
+
+    async def open(
+        self, peer: PeerId, protocol: str, timeout: float, connect: Callable[[], Awaitable[Stream]]
+    ) -> Stream:
+        """Open a stream with ``connect``, once both peers have accepted each other. See :meth:`Transport.open`."""
+        return await connect()
+
+    async def handle(
+        self, stream: Stream, protocol: str, handler: Callable[[Stream], Awaitable[None]], origin: str = ""
+    ) -> None:
+        """Pass an incoming stream to ``handler`` if it is allowed. ``origin`` is its IP address, if known."""
+        await handler(stream)
+
+    async def ended(self) -> None:
+        """Wait until this peer itself is no longer admitted. :meth:`check` then raises the reason."""
+        await asyncio.Event().wait()
+
+    def check(self) -> None:
+        """Raise :class:`TicketRefused` if this peer itself is no longer admitted."""
+
+    async def close(self) -> None:
+        """Stop all background work. The transport calls this when it closes."""
+
+
 class Transport(ABC):
     """A peer's environment: identity, streams, the DHT, clocks, randomness and worker threads."""
 
     peer_id: PeerId
     dht: Dht
+    admission = Admission()
+    """Who may take part. :func:`atoll.protocol.membership.admission.open_admission` sets it."""
     random: random.Random
     """The only source of randomness for protocol code. If seeded, it repeats its sequence after a restart."""
 

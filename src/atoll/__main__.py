@@ -143,9 +143,15 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return _defect(error, known["state"])
 
 
+def _without_secrets(text: str) -> str:
+    from .protocol.wire.ticket import without_secrets
+
+    return without_secrets(text)
+
+
 def _fail(message: str, code: int) -> int:
     with contextlib.suppress(OSError):
-        print(f"atoll: error: {printable(message)}", file=sys.stderr, flush=True)
+        print(f"atoll: error: {printable(_without_secrets(message))}", file=sys.stderr, flush=True)
     return code
 
 
@@ -153,7 +159,7 @@ def _defect(error: BaseException, state: Path | None) -> int:
     """Save the traceback of a bug to a file and tell the user its path. An error after Ctrl-C is not a bug."""
     if early.interrupted():
         return early.INTERRUPTED
-    text = (
+    text = _without_secrets(
         f"atoll {__version__}, Python {platform.python_version()}, {platform.platform()}\n"
         f"command: {' '.join(sys.argv[1:])}\n\n" + "".join(traceback.format_exception(error))
     )

@@ -14,6 +14,7 @@ from atoll.protocol.averaging.in_flight import Flight
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.disk import MemoryDisk
+from atoll.protocol.base.errors import TicketRefused
 from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.global_state import GlobalState
@@ -241,6 +242,13 @@ class Swarm:
         """Start a peer's process; after a crash, on the disk that the last one left."""
 
         async def program(transport: SimTransport) -> None:
+            try:
+                await self.admit(name, transport)
+                await live(transport)
+            except TicketRefused as error:
+                self.refused(name, error)
+
+        async def live(transport: SimTransport) -> None:
             life = self._life(name, transport, trains)
             try:
                 await life.peer.run()
@@ -250,10 +258,18 @@ class Swarm:
             except Exception as error:
                 if transport.process.state == DEAD:
                     return  # the loop is only clearing away what a killed process left
+                if isinstance(error, TicketRefused):
+                    raise
                 life.error = error
                 self.violations.append(f"{name} failed: {type(error).__name__}: {error}")
 
         self.hosts[name].run(program)
+
+    async def admit(self, name: str, transport: SimTransport) -> None:
+        """Get a starting peer admitted, in a run with tickets."""
+
+    def refused(self, name: str, error: TicketRefused) -> None:
+        self.violations.append(f"{name} was refused: {error}")
 
     def make_network(self) -> StruckNetwork:
         window = {} if self.window is None else {"window": self.window}

@@ -87,9 +87,9 @@ def test_protocol_knows_no_models_or_devices():
 # disk in memory), implement it, or only name a type, hold a lock or compute the same result on any number of threads.
 MACHINE_ACCESS = {
     "time": ("libp2p/", "base/disk", "base/event_log", "wire/identity", "watch/board", "watch/loggers", "watch/web"),
-    "datetime": ("base/validation_errors",),
+    "datetime": ("base/validation_errors", "wire/ticket"),
     "random": ("libp2p/", "sim/", "wire/transport"),
-    "secrets": ("libp2p/", "base/file_lock", "wire/identity"),
+    "secrets": ("libp2p/", "base/file_lock", "wire/identity", "wire/ticket"),
     "uuid": (),
     "threading": (
         "storage/checkpoints", "storage/commit_log", "storage/anchor_proofs", "base/disk", "base/event_log",
