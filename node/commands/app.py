@@ -21,6 +21,7 @@ from .observe import observe
 from .plan import plan
 from .status import status
 from .swarm import swarm
+from .ticket import ticket_app
 from .verify import verify
 
 
@@ -41,3 +42,4 @@ def register(app: typer.Typer) -> None:
     app.command(rich_help_panel="Organise a run")(export)
     app.add_typer(data_app, name="data", rich_help_panel="Organise a run")
     app.add_typer(manifest_app, name="manifest", rich_help_panel="Organise a run")
+    app.add_typer(ticket_app, name="ticket", rich_help_panel="Organise a run")

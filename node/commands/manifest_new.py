@@ -60,6 +60,11 @@ class Weights(StrEnum):
     equal = "equal"
 
 
+class Admit(StrEnum):
+    open = "open"
+    ticket = "ticket"
+
+
 class Codec(StrEnum):
     float32 = "float32"
     float16 = "float16"
@@ -224,6 +229,9 @@ def new(
             help="Use no feature beyond this protocol version, so that older nodes can join. Every release speaks 1.",
         ),
     ] = None,
+    admit: Annotated[
+        Admit, typer.Option(help="Who may join: anybody, or only peers that you invite with `atoll ticket issue`.")
+    ] = Admit.open,
 ) -> int:
     """Write a draft manifest with a comment on every field.
 
@@ -289,6 +297,7 @@ def new(
             rounds=rounds,
             inner={} if decay is None else {"decay": decay.value},
             scaled=True,
+            access={"admit": admit.value},
             digest=False,  # The draft leaves the digest to signing.
         )
     if protocol is not None and manifest.protocol > protocol:

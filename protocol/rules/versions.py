@@ -40,6 +40,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(3, "inner", "decay", "wsd"),
     Feature(MERGING_PROTOCOL, "round", "robust"),
     Feature(MERGING_PROTOCOL, "outer", "group_scaling"),
+    Feature(3, "access", "admit", "ticket"),
 )
 
 

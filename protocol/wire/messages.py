@@ -31,6 +31,8 @@ MAX_GROUPS = 1024
 """The most groups that a chain remembers."""
 TAG_BYTES = 4
 """The length of the hash by which a :class:`Group` names a peer."""
+MAX_SEAT = 640
+"""The maximum size of an encoded seat in bytes."""
 
 NO_DIGEST = bytes(32)
 """The id of the genesis head, which is also the parent of a run's first commit."""
@@ -63,8 +65,11 @@ class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     """One member of a roster, with the values that it reported when it joined the round."""
 
     peer: Peer
-    nonce: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
-    """A random value chosen at process start, so that a restarted peer never votes for a roster it joined before."""
+    nonce: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16 + MAX_SEAT)]
+    """16 random bytes chosen at process start, so that a restarted peer never votes for a roster it joined before.
+
+    In a run with tickets, the member's :attr:`seat` follows them.
+    """
     weight: Natural
     """The uncommitted tokens in its contribution, clipped to the manifest's cap. With 0 it only receives the average.
     """
@@ -76,6 +81,11 @@ class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     """Its upload rate in bytes per second, or 0 if unknown."""
     download: Ratio
     reachable: bool
+
+    @property
+    def seat(self) -> bytes:
+        """The encoded :class:`.ticket.Seat` that admits the member, which is empty in a run without tickets."""
+        return self.nonce[16:]
 
 
 class Part(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):

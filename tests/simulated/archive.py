@@ -20,6 +20,7 @@ from atoll.protocol.wire.messages import Head, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 from .swarm import Swarm
+from .tickets import TicketSwarm
 
 
 def with_owner(manifest: Manifest) -> Manifest:
@@ -38,6 +39,8 @@ class Archived:
         self.events: list[tuple[str, dict[str, Any]]] = []
         self.delegation: Grant | None = None
         self.archive: Archive
+        if isinstance(swarm, TicketSwarm):
+            swarm.seat(name, swarm.issue())
         self.start()
 
     @classmethod
@@ -50,6 +53,7 @@ class Archived:
 
     def start(self) -> None:
         async def program(transport):
+            await self.swarm.admit(self.name, transport)
             self.archive = archive = Archive(
                 transport, FastSigner(transport.peer_id), self.swarm.manifest, self.store_disk, self.history_disk,
                 events=self._event, delegation=lambda: self.delegation, **self.settings,
