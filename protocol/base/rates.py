@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from dataclasses import dataclass
 
 _PREFIXES = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12, "ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40}
 _RATE = re.compile(
@@ -12,6 +13,17 @@ _RATE = re.compile(
 )
 _LONGEST = 64
 _UNITS = "the units are bit, kbit, Mbit, Gbit, B, kB, MB, GB, KiB, MiB and GiB, with or without /s"
+
+
+@dataclass(frozen=True)
+class Caps:
+    """The most bytes per second that a peer may exchange with other peers. Infinity means no cap."""
+
+    upload: float = math.inf
+    download: float = math.inf
+
+
+UNCAPPED = Caps()
 
 
 def parse_rate(text: str) -> float:

@@ -17,6 +17,7 @@ from atoll.protocol.wire.transport import DEFAULT_FRAME_LIMIT, PeerId, Stream
 
 from .pipes import Pipe
 from .segments import Segments, Windows
+from .shaping import Limiter
 
 _AHEAD = 1 << 16
 _HEADER = 4
@@ -40,6 +41,8 @@ class FrameStream(Stream):
         on_moved: Called with the payload bytes (sent, received) as they are transferred.
         on_closed: Called by :meth:`close` with the stream and the background task that finishes it.
         windows: The send windows that all streams of the transport share.
+        limiters: The transport's upload and download caps. Reading slowly delays the acknowledgements, which makes the
+            other side send slowly.
     """
 
     def __init__(
@@ -51,6 +54,7 @@ class FrameStream(Stream):
         on_moved: Callable[[int, int], None] = lambda sent, received: None,
         on_closed: Callable[[FrameStream, asyncio.Task[None]], None] = lambda stream, task: None,
         windows: Windows | None = None,
+        limiters: tuple[Limiter | None, Limiter | None] = (None, None),
     ) -> None:
         self.peer = peer
         self.where = b""
@@ -58,7 +62,8 @@ class FrameStream(Stream):
         self.bytes_sent = 0
         self.bytes_received = 0
         self.last_heard = clock()
-        self._pipe = Segments(pipe, peer, clock, windows)
+        self._pipe = Segments(pipe, peer, clock, windows, limiters[0])
+        self._download = limiters[1]
         self._clock = clock
         self._on_moved = on_moved
         self._on_closed = on_closed
@@ -129,10 +134,14 @@ class FrameStream(Stream):
     async def receive_view(self, limit: int = DEFAULT_FRAME_LIMIT) -> memoryview:
         async with self._receiving:
             frame = await self._begun(limit)
-            if self._filled < len(frame) and not await self._pipe.fill(frame[self._filled :], self._progress):
-                raise StreamClosed(
-                    f"the stream of {self.peer} ended inside a frame, at {self._filled} of {len(frame)} bytes"
-                )
+            while self._filled < len(frame):
+                piece = self._piece(frame[self._filled :])
+                if not await self._pipe.fill(piece, self._progress):
+                    raise StreamClosed(
+                        f"the stream of {self.peer} ended inside a frame, at {self._filled} of {len(frame)} bytes"
+                    )
+                if self._download is not None:
+                    await self._download.take(len(piece))
             self._frame = None
             return frame
 
@@ -185,8 +194,15 @@ class FrameStream(Stream):
             rest = self._ahead[self._start : self._end]
             self._ahead[: len(rest)] = rest
             self._start, self._end = 0, len(rest)
-        if not await self._pipe.read(memoryview(self._ahead)[self._end :], self._further):
+        before = self._end
+        if not await self._pipe.read(self._piece(memoryview(self._ahead)[before:]), self._further):
             raise StreamClosed(f"the stream of {self.peer} ended" + (" inside a frame" if self._end else ""))
+        if self._download is not None:
+            await self._download.take(self._end - before)
+
+    def _piece(self, buffer: memoryview) -> memoryview:
+        """Return the part of ``buffer`` that may be filled in one turn of the download cap."""
+        return buffer if self._download is None else buffer[: self._download.piece]
 
     def _further(self, count: int) -> None:
         self._end += count

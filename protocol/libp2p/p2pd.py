@@ -605,6 +605,12 @@ def host_of(address: bytes) -> str:
     return words[2] if len(words) > 2 and words[1] in ("ip4", "ip6") and "p2p-circuit" not in words else ""
 
 
+def tcp_endpoint(address: bytes) -> tuple[str, int] | None:
+    """Return the IP address and port in a binary multiaddress, or None unless it is a direct TCP address."""
+    found = re.fullmatch(r"/ip[46]/([^/]+)/tcp/([1-9][0-9]*)", _text_of(address))
+    return None if found is None else (found[1], int(found[2]))
+
+
 def _text_of(address: bytes) -> str:
     """Decode a binary multiaddress. Return an empty string if that fails, for example for a non-ASCII host name."""
     try:

@@ -20,6 +20,7 @@ from pathlib import Path
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AddressError
 from atoll.protocol.wire.address import Multiaddr
+from atoll.protocol.wire.connection import is_circuit
 from atoll.protocol.wire.transport import PeerId
 
 FILE = "peers"
@@ -71,7 +72,8 @@ class PeerBook:
         must be found again afterwards. The entry to evict is chosen at random: a fixed order would keep only the peers
         that disappeared first, or only those that disappeared last.
         """
-        there = {peer: list(addresses) for peer, addresses in reachable.items() if addresses}
+        direct = {peer: [text for text in addresses if not is_circuit(text)] for peer, addresses in reachable.items()}
+        there = {peer: addresses for peer, addresses in direct.items() if addresses}
         kept = {peer: there.get(peer, addresses) for peer, addresses in self._kept.items()}
         away = [peer for peer in kept if peer not in there]
         for peer, addresses in there.items():

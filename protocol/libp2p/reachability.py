@@ -21,6 +21,7 @@ import msgspec
 
 from atoll.protocol.base.errors import AtollError, PeerMisbehaved, TransportError
 from atoll.protocol.base.stall_detector import HoldUps
+from atoll.protocol.wire.connection import is_circuit
 from atoll.protocol.wire.messages import decode, encode
 from atoll.protocol.wire.transport import PeerId, Stream
 
@@ -330,6 +331,8 @@ class ReachabilityWatch:
         address of the default route.
         """
         self._last_told: tuple[str, ...] = ()
+        self._witnesses = 0
+        """The peers asked in the last check, less those that see us only through a relay and so cannot dial back."""
 
     @property
     def ports(self) -> tuple[int, ...]:
@@ -358,12 +361,11 @@ class ReachabilityWatch:
 
     async def _look(self, own: Collection[str]) -> bool | None:
         """Run one check, report any new finding, and return the check's result."""
-        enough = min(ENOUGH, len({*self._contacts(), *self._others()}))
         versions = {version for version, _ in self._transport.listening()}
         answers = await self.check()
         inner = {answer.seen for answer in answers if _private(answer.seen) and is_own(answer.seen)}.difference(own)
         counted = what_counts(answers, inner.union(own), versions)
-        found = judge(counted, enough)
+        found = judge(counted, min(ENOUGH, self._witnesses))
         news = self.belief.take(found)
         self._note_inner(inner.intersection(answer.seen for answer in counted if answer.found))
         if not self.belief.reachable:
@@ -426,6 +428,7 @@ class ReachabilityWatch:
         asked = self._chance.sample(contacts, min(NEAR, len(contacts)))
         others = sorted({*contacts, *self._others()}.difference(asked))
         asked += self._chance.sample(others, min(ASKED - len(asked), len(others)))
+        self._witnesses = len(asked)
         late: list[float] = []
         watch = HoldUps(self._transport.now, late.append, every=HELD_UP / 2, most=HELD_UP)
         watch.start()
@@ -448,9 +451,12 @@ class ReachabilityWatch:
                     await stream.close()
         except (AtollError, TimeoutError):
             return None  # for example, an older version without this protocol
+        if not answer.seen:
+            self._witnesses -= 1
         return None if answer.found is None else Answer(answer.found, answer.seen)
 
 
 def _hosts(addresses: Iterable[str]) -> set[str]:
-    """Return the IP addresses contained in the multiaddresses."""
-    return {address.split("/")[2] for address in addresses if address.startswith(("/ip4/", "/ip6/"))}
+    """Return the IP addresses contained in the multiaddresses, except those of relays."""
+    direct = [address for address in addresses if not is_circuit(address)]
+    return {address.split("/")[2] for address in direct if address.startswith(("/ip4/", "/ip6/"))}

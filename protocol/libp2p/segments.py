@@ -34,6 +34,7 @@ from atoll.protocol.base.errors import PeerMisbehaved, StreamClosed
 from atoll.protocol.wire.transport import PeerId
 
 from .pipes import Pipe
+from .shaping import Limiter
 
 _HEAD = struct.Struct(">BI")
 _DATA, _TAKEN, _LAST, _ASKING = 0, 1, 2, 3
@@ -96,9 +97,18 @@ class Segments:
         peer: The peer at the other end.
         clock: Returns monotonic time in seconds.
         windows: The send windows shared with other streams.
+        upload: The upload cap shared with other streams.
     """
 
-    def __init__(self, pipe: Pipe, peer: PeerId, clock: Callable[[], float], windows: Windows | None = None) -> None:
+    def __init__(
+        self,
+        pipe: Pipe,
+        peer: PeerId,
+        clock: Callable[[], float],
+        windows: Windows | None = None,
+        upload: Limiter | None = None,
+    ) -> None:
+        self._upload = upload
         self._pipe = pipe
         self._peer = peer
         self._clock = clock
@@ -319,6 +329,8 @@ class Segments:
         while left:
             await self._room()
             longest = min(_LONGEST, max(self._window // _ASKS, _ASK_LEAST))
+            if self._upload is not None:
+                longest = min(longest, self._upload.piece)
             pieces, size = [], 0
             while left and size < longest:
                 part = left.popleft()
@@ -327,6 +339,8 @@ class Segments:
                     part = part[: longest - size]
                 pieces.append(part)
                 size += len(part)
+            if self._upload is not None:
+                await self._upload.take(_HEAD.size + size)
             try:
                 async with self._writing:
                     await self._settle()

@@ -38,6 +38,7 @@ from atoll.protocol.base.errors import (
     TransportError,
 )
 from atoll.protocol.base.process_limits import allow_descriptors
+from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.libp2p.dht.node import HivemindDht
 from atoll.protocol.libp2p.dht.storage import Gate, Validate
 from atoll.protocol.wire.address import Multiaddr
@@ -47,16 +48,20 @@ from atoll.protocol.wire.stream_quota import StreamQuota
 from atoll.protocol.wire.transport import P, PeerId, R, Standing, Stream, Transport
 
 from .address_book import Acquaintances
+from .circuits import PROTOCOL as RELAY
+from .circuits import Endpoint, PipeHandler
 from .diagnosis import Diagnosis
 from .discovery import PROBE_TIMEOUT, SEED_EVERY, Discovery, by_peer, parse_seeds
 from .frames import FrameStream
 from .interfaces import default_gateways, is_own
-from .p2pd import DaemonOptions, PrivateFolder, Silence, host_of
+from .p2pd import DaemonOptions, PrivateFolder, Silence, host_of, multiaddr_bytes, tcp_endpoint
 from .pipes import Pipe
 from .reachability import PROTOCOL as DIAL_BACK
 from .reachability import DialBack
+from .relay import RelayClient
 from .run_handshake import STREAMS, WHICH, which_handler
 from .segments import Windows
+from .shaping import limiter_for
 from .supervisor import Supervisor, is_loopback
 
 log = logging.getLogger(__name__)
@@ -75,6 +80,9 @@ _PONG_TIMEOUT_MOVED = 2.0
 """The timeout for a peer that has already connected from a new address. It is shorter because closing the old
 connection also ends the streams that the peer has opened on the new one.
 """
+
+_CARRIED = multiaddr_bytes("/p2p-circuit")
+"""Replaces the local origin of a connection that the relay client carries, so that nobody dials it back."""
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
@@ -103,11 +111,14 @@ class HivemindTransport(Transport):
         threads: int,
         relays: list[str] | None,
         relay_service: bool,
+        caps: Caps = UNCAPPED,
     ) -> None:
         """Set up the components without starting them. Call :meth:`create` instead of this constructor."""
         self.peer_id = peer_id
         self.random = random.Random(seed)
         self.bytes_sent = self.bytes_received = 0
+        self.caps = caps
+        self.limiters = limiter_for(caps.upload), limiter_for(caps.download)
         self._run = run_id.hex()[:16]
         options = DaemonOptions(
             identity=identity_path,
@@ -121,7 +132,7 @@ class HivemindTransport(Transport):
         self._pool = ThreadPoolExecutor(max_workers=max(1, threads), thread_name_prefix="atoll-offload")
         self._writing = ThreadPoolExecutor(max_workers=1, thread_name_prefix="atoll-writing")
         self._dial_back = DialBack(self.now, near=self._says_nothing)
-        self._handlers: dict[str, Callable[[Stream], Awaitable[None]]] = {
+        self._handlers: dict[str, Callable[[Stream], Awaitable[None]] | PipeHandler] = {
             WHICH: which_handler(self._run),
             self._protocol(DIAL_BACK): self._answer_dial_back,
         }
@@ -150,6 +161,10 @@ class HivemindTransport(Transport):
             self._supervisor, self._dht, self._book, bootstrap_peers, self._run, clock=self.now,
             is_active=self._speaks, make_stream=self._stream,
         )  # fmt: skip
+        self._relay = RelayClient(
+            self._supervisor, self._book, self._protocol(RELAY), clock=self.now, spawn=self._spawn,
+            has_streams=lambda peer: any(stream.peer == peer for stream in self._streams),
+        )  # fmt: skip
 
     @classmethod
     async def create(
@@ -169,6 +184,8 @@ class HivemindTransport(Transport):
         relays: list[str] | None = None,
         relay_service: bool = False,
         known: Iterable[str] = (),
+        caps: Caps = UNCAPPED,
+        reserves_relays: bool = False,
     ) -> HivemindTransport:
         """Start the daemon, listen for connections, and begin looking for the run's peers.
 
@@ -185,10 +202,12 @@ class HivemindTransport(Transport):
             threads: The size of the thread pool behind :meth:`offload`.
             require_seed: Wait until a bootstrap peer answers; see :meth:`wait_joined`.
             keys: The run's DHT keys. The default is the keys of its peer records.
-            relays: Relays through which a peer behind NAT can be reached.
-            relay_service: Act as a relay for other peers.
+            relays: libp2p circuit relays to use. The daemon then relays for anyone, so prefer ``reserves_relays``.
+            relay_service: Act as a libp2p circuit relay for anyone.
             known: Multiaddresses, ending in ``/p2p/ID``, of peers from a previous start. A few at a time are pinged
                 periodically.
+            caps: The upload and download caps of all streams together.
+            reserves_relays: Accept connections through the bootstrap peers that relay for the run.
 
         Raises:
             AddressError: An address is malformed.
@@ -216,6 +235,7 @@ class HivemindTransport(Transport):
                 threads=threads,
                 relays=relays,
                 relay_service=relay_service,
+                caps=caps,
             )
         except BaseException:
             folder.remove()
@@ -236,6 +256,8 @@ class HivemindTransport(Transport):
             self._spawn(self._discovery.look_for_missed(), "look for missed")
             for item in self._discovery.seeds:
                 self._spawn(self._discovery.keep(item), f"seed {item.peer}")
+                if reserves_relays:
+                    self._spawn(self._relay.keep(item), f"relay {item.peer}")
             if require_seed:
                 await self.wait_joined(JOIN_TIMEOUT)
         except BaseException:
@@ -267,9 +289,7 @@ class HivemindTransport(Transport):
             async with asyncio.timeout(timeout):
                 await self._supervisor.up.wait()
                 daemon = self._supervisor.current()
-                addresses = self._book.addresses(peer)
-                if addresses:
-                    await self._supervisor.dial(daemon, peer, addresses, timeout)
+                await self._relay.dial(daemon, peer, timeout)
                 if not self._speaks(peer):
                     self._doubt(peer)
                 return self._stream(await daemon.open(peer, name, timeout), peer)
@@ -289,7 +309,7 @@ class HivemindTransport(Transport):
         except (TransportError, AddressError, ValueError) as error:
             raise PeerUnreachable(f"{peer}: {error}") from None
 
-    async def serve(self, protocol: str, handler: Callable[[Stream], Awaitable[None]]) -> None:
+    async def serve(self, protocol: str, handler: Callable[[Stream], Awaitable[None]] | PipeHandler) -> None:
         name = self._protocol(protocol)
         self._handlers[name] = handler
         if self._supervisor.up.is_set():
@@ -315,10 +335,10 @@ class HivemindTransport(Transport):
         before.shutdown(wait=False)
 
     def addresses(self) -> list[str]:
-        return list(self._supervisor.addresses)
+        return [*self._relay.addresses(), *self._supervisor.addresses]
 
     def learn(self, peer: PeerId, addresses: list[str]) -> None:
-        good = _usable(peer, addresses)
+        good = self._relay.learn(peer, _usable(peer, addresses))
         if good and peer != self.peer_id:
             self._book.heard(peer, good, self.now())
 
@@ -345,6 +365,7 @@ class HivemindTransport(Transport):
     async def serve_dht(self, serve: bool) -> None:
         """Switch between DHT server and DHT client, overriding the initial ``client_mode``."""
         self._supervisor.options = replace(self._supervisor.options, client=not serve)
+        self._relay.is_needed = not serve
         await self._dht.serve_others(serve)
 
     def reached_at(self, outside: tuple[str, ...]) -> None:
@@ -450,6 +471,8 @@ class HivemindTransport(Transport):
         streams are tracked until they are closed.
         """
         since = self.now() - SEED_EVERY
+        if self._relay.heard(peer) > since:
+            return True
         return any(s.peer == peer and s.bytes_received and s.last_heard > since for s in self._streams)
 
     def _doubt_all(self) -> None:
@@ -495,7 +518,7 @@ class HivemindTransport(Transport):
                 # A new incoming stream may use another connection, but a stream that we opened does not.
                 here = {s for s in self._streams if s.peer == peer and not s.where and not moved}
                 heard = (s.acknowledged > asked or (s.bytes_received and s.last_heard > asked) for s in before | here)
-                if not stood_still and not any(heard):
+                if not stood_still and not any(heard) and self._relay.heard(peer) <= asked:
                     log.info("closing the connection to %s, which no longer responds", peer)
                     await daemon.disconnect(peer)
         except TransportError as error:
@@ -510,8 +533,9 @@ class HivemindTransport(Transport):
 
     def _stream(self, pipe: Pipe, peer: PeerId) -> FrameStream:
         stream = FrameStream(
-            pipe, peer, clock=self.now, on_moved=self._moved, on_closed=self._finishing, windows=self._windows
-        )
+            pipe, peer, clock=self.now, on_moved=self._moved, on_closed=self._finishing, windows=self._windows,
+            limiters=self.limiters,
+        )  # fmt: skip
         self._streams[stream] = None
         return stream
 
@@ -524,8 +548,15 @@ class HivemindTransport(Transport):
         task.add_done_callback(lambda _: self._streams.pop(stream, None))
 
     async def _arrived(self, name: str, peer: PeerId, pipe: Pipe, where: bytes) -> None:
-        handler = self._handlers.get(name)
-        if handler is None or self._closing is not None or not self._quota.take(peer):
+        if self._relay.carries(where):
+            where = _CARRIED
+        handler = self._handlers.get(name) if self._closing is None else None
+        if isinstance(handler, PipeHandler):
+            seen = tcp_endpoint(where)
+            serving = self._spawn(handler.handle(peer, pipe, Endpoint(*seen) if seen else None), name)
+            serving.add_done_callback(lambda _: pipe.close())
+            return
+        if handler is None or not self._quota.take(peer):
             log.debug("rejected a stream from %s for %s", peer, name)
             pipe.close()
             return
@@ -559,11 +590,12 @@ class HivemindTransport(Transport):
 
     # Background tasks and shutdown
 
-    def _spawn(self, work: Any, name: str) -> None:
+    def _spawn(self, work: Any, name: str) -> asyncio.Task[Any]:
         task = asyncio.create_task(work, name=f"atoll transport: {name}")
         task.add_done_callback(_report)
         task.add_done_callback(self._tasks.discard)
         self._tasks.add(task)
+        return task
 
     async def _close(self) -> None:
         """Shut down within 5 s: cancel tasks and handlers, flush the streams, then stop the daemon."""

@@ -10,13 +10,18 @@ Two limits tie the stated rate to both sources:
   allows four times the ideal transfer time, so a probe must not make the deadline too short for CPU-bound rounds.
 - Rounds alone cannot lower it below a quarter of the probed rate. Otherwise a member that stalls the others would
   extend, with every round, the deadline by which it is judged.
+
+The stated rate never exceeds the user's cap. A capped link that has not been measured states the assumed rate or its
+cap, whichever is lower, because a link that states nothing is taken to be as fast as the others.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass
 
+from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.rules.deadline import ASSUMED, SLOWEST, slowest_link
 from atoll.protocol.wire.messages import Seal
 
@@ -91,8 +96,9 @@ def ideal_seconds(account: Account) -> list[tuple[float, float]]:
 class _Direction:
     """The stated rate for one direction of the link."""
 
-    def __init__(self) -> None:
-        self.stated = 0.0
+    def __init__(self, cap: float = math.inf) -> None:
+        self._cap = cap
+        self.stated = min(cap, ASSUMED) if cap < math.inf else 0.0
         self._probed = 0.0
         self._reached: deque[float] = deque(maxlen=MEMORY)
 
@@ -116,6 +122,7 @@ class _Direction:
         self._bound()
 
     def _bound(self) -> None:
+        self.stated = min(self.stated, self._cap)
         if self._reached:
             self.stated = min(self.stated, ABOVE_ROUNDS * max(self._reached))
 
@@ -123,8 +130,8 @@ class _Direction:
 class Rates:
     """One peer's bandwidth estimate and probe schedule. Times are ``Transport.now()``, rates bytes per second."""
 
-    def __init__(self, now: float) -> None:
-        self._up, self._down = _Direction(), _Direction()
+    def __init__(self, now: float, caps: Caps = UNCAPPED) -> None:
+        self._up, self._down = _Direction(caps.upload), _Direction(caps.download)
         self._ended = now
         """When the last round ended. The time since then was spent on inner steps."""
         self._worth = False

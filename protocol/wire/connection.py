@@ -1,0 +1,30 @@
+"""Tells from a peer's record how others can connect to it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal
+
+from .peer_records import Record
+
+Connection = Literal["direct", "relayed", "outbound only"]
+
+
+def is_circuit(address: str) -> bool:
+    """Return whether a multiaddress leads through a relay."""
+    return "/p2p-circuit" in address
+
+
+def has_relay(addresses: Iterable[str]) -> bool:
+    """Return whether a peer with these multiaddresses holds a reservation at a relay."""
+    return any(map(is_circuit, addresses))
+
+
+def connection_of(is_reachable: bool, is_relayed: bool) -> Connection:
+    """Return the name under which ``atoll status`` and the web page show a peer's connection."""
+    return "direct" if is_reachable else "relayed" if is_relayed else "outbound only"
+
+
+def can_connect(record: Record) -> bool:
+    """Return whether the peer of ``record`` accepts connections, either directly or through a relay."""
+    return record.reachable or has_relay(record.addresses)

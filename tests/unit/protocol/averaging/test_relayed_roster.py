@@ -1,0 +1,22 @@
+"""Who reduces when members are behind NAT."""
+
+import pytest
+
+from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
+from atoll.protocol.wire.messages import GENESIS, Member
+
+from ...test_protocol_doc import LAYOUT, A, B, manifest
+
+
+@pytest.mark.parametrize(
+    ("reachable", "relayed", "reducers"),
+    [([], [A, B], [A, B]), ([], [A], [A]), ([], [B], [A]), ([B], [A, B], [B])],
+    ids=["all relayed", "a member without a relay", "a coordinator without a relay", "one open port"],
+)
+def test_relayed_members_reduce_only_if_all_are_relayed(reachable, relayed, reducers):
+    rules = manifest()
+    own, other = (Member(signer.peer_id, bytes(16), 1, 1, 0, 0.0, 0.0, signer in reachable) for signer in (A, B))
+    calling = Calling(bytes(16), 1, GENESIS, {B.peer_id}, entered={B.peer_id: other}, seen=Shown(rules, LAYOUT, A))
+    is_relayed = {signer.peer_id for signer in relayed}.__contains__
+    seal = make_seal(calling, own, coordinator=A.peer_id, manifest=rules, layout=LAYOUT, is_relayed=is_relayed)
+    assert {seal.members[part.reducer].peer for part in seal.parts} == {signer.peer_id for signer in reducers}
