@@ -1,11 +1,8 @@
-"""The command-line options for bandwidth, which nodes, observers and bootstrap peers share."""
+"""Reads the values of the bandwidth options, which nodes, observers and bootstrap peers share."""
 
 from __future__ import annotations
 
 import math
-from typing import Annotated
-
-import typer
 
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.rates import Caps, format_rate, parse_rate
@@ -14,29 +11,6 @@ LEAST_RATE = 16e3
 """The lowest cap in bytes per second. Round deadlines do not allow for a slower link."""
 RELAY_RATE = "100Mbit"
 """The default of ``--relay-rate``."""
-
-
-def _rate_option(name: str, text: str) -> typer.models.OptionInfo:
-    envvar = "ATOLL_" + name.removeprefix("--").upper().replace("-", "_")
-    option: typer.models.OptionInfo = typer.Option(name, envvar=envvar, metavar="RATE", help=text, show_default=False)
-    return option
-
-
-MaxUploadOption = Annotated[
-    str | None,
-    _rate_option("--max-upload", "The most to send to other peers, such as 20Mbit or 2.5MB/s. \\[default: no cap]"),
-]
-MaxDownloadOption = Annotated[
-    str | None, _rate_option("--max-download", "The most to receive from other peers. \\[default: no cap]")
-]
-RelayOption = Annotated[
-    bool,
-    typer.Option("--relay", envvar="ATOLL_RELAY", help="Relay between members of the run that are both behind NAT."),
-]
-RelayRateOption = Annotated[
-    str | None,
-    _rate_option("--relay-rate", f"With --relay: the most to forward for all members. \\[default: {RELAY_RATE}]"),
-]
 
 
 def read_caps(upload: str | None, download: str | None) -> Caps:

@@ -1,8 +1,8 @@
 """Limits the rate of all streams in one direction, and shares that rate fairly among them.
 
-Streams move their data in small pieces, and wait for a turn for each. Turns are given in the order of self-clocked fair
-queueing, in which a piece is due earlier the smaller it is. A control message therefore overtakes the bulk data that is
-waiting, and no stream can starve another.
+Streams move their data in small pieces, and wait for a turn for each. Turns are given in the order of fair queueing,
+in which a piece is due earlier the smaller it is. A control message therefore overtakes the bulk data that is waiting,
+and no stream can starve another.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import asyncio
 import heapq
 import itertools
 import math
+from weakref import WeakKeyDictionary
 
 _TURN = 0.02
 """Seconds for which one piece occupies the rate."""
@@ -21,7 +22,7 @@ _PIECE = 1 << 10, 1 << 18
 
 
 class Limiter:
-    """A token bucket with a fair queue.
+    """A token bucket with a fair queue, in which each task counts as one stream.
 
     Args:
         rate: The limit in bytes per second.
@@ -33,10 +34,12 @@ class Limiter:
         """The most bytes that a stream should move in one turn."""
         self._free_at = -math.inf
         """The loop time at which all bytes granted so far are paid for."""
-        self._served = 0
-        """The virtual time, which is the tag of the latest turn."""
-        self._waiting: list[tuple[int, int, int, asyncio.Future[None]]] = []
+        self._served = 0.0
+        """The virtual time: the bytes that each busy stream would have moved if all shared the rate equally."""
+        self._waiting: list[tuple[float, int, int, asyncio.Future[None]]] = []
         """A heap of (tag, order of arrival, size, future)."""
+        self._tags: WeakKeyDictionary[object, float] = WeakKeyDictionary()
+        """The virtual time at which each task's latest piece is due."""
         self._arrivals = itertools.count()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -47,7 +50,9 @@ class Limiter:
             self._charge(size, loop.time())
             return
         turn: asyncio.Future[None] = loop.create_future()
-        heapq.heappush(self._waiting, (self._served + size, next(self._arrivals), size, turn))
+        task = asyncio.current_task()
+        self._tags[task] = tag = max(self._tags.get(task, 0.0), self._served) + size
+        heapq.heappush(self._waiting, (tag, next(self._arrivals), size, turn))
         if self._timer is None:
             self._timer = loop.call_at(self._free_at, self._serve)
         await turn
@@ -59,7 +64,8 @@ class Limiter:
         loop = asyncio.get_running_loop()
         now = max(loop.time(), self._free_at)  # A timer may fire slightly early.
         while self._waiting and self._free_at <= now:
-            self._served, _, size, turn = heapq.heappop(self._waiting)
+            tag, _, size, turn = heapq.heappop(self._waiting)
+            self._served = min(max(self._served + size / (len(self._waiting) + 1), tag - self.piece), tag)
             self._charge(size, now)
             if not turn.done():
                 turn.set_result(None)

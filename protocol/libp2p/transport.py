@@ -51,10 +51,11 @@ from .address_book import Acquaintances
 from .circuits import PROTOCOL as RELAY
 from .circuits import Endpoint, PipeHandler
 from .diagnosis import Diagnosis
-from .discovery import PROBE_TIMEOUT, SEED_EVERY, Discovery, by_peer, parse_seeds
+from .discovery import PROBE_TIMEOUT, Discovery, by_peer, parse_seeds
 from .frames import FrameStream
 from .interfaces import default_gateways, is_own
-from .p2pd import DaemonOptions, PrivateFolder, Silence, host_of, multiaddr_bytes, tcp_endpoint
+from .liveness import Liveness
+from .p2pd import DaemonOptions, PrivateFolder, host_of, multiaddr_bytes, tcp_endpoint
 from .pipes import Pipe
 from .reachability import PROTOCOL as DIAL_BACK
 from .reachability import DialBack
@@ -72,15 +73,6 @@ JOIN_TIMEOUT = 30.0
 
 _CLOSE_STREAMS = 1.5
 _CLOSE_DAEMON = 1.5
-_PING = "/ipfs/ping/1.0.0"
-"""libp2p's built-in ping protocol, which echoes 32 bytes."""
-_PONG_TIMEOUT = 5.0
-"""Seconds to wait for the echo before treating the connection as dead."""
-_PONG_TIMEOUT_MOVED = 2.0
-"""The timeout for a peer that has already connected from a new address. It is shorter because closing the old
-connection also ends the streams that the peer has opened on the new one.
-"""
-
 _CARRIED = multiaddr_bytes("/p2p-circuit")
 """Replaces the local origin of a connection that the relay client carries, so that nobody dials it back."""
 
@@ -140,7 +132,6 @@ class HivemindTransport(Transport):
         self._quota = StreamQuota()
         self._windows = Windows()
         self._streams: dict[FrameStream, asyncio.Task[None] | None] = {}
-        self._doubted: set[PeerId] = set()
         self._book = Acquaintances()
         self._tasks: set[asyncio.Task[None]] = set()
         self._closing: asyncio.Task[None] | None = None
@@ -155,16 +146,19 @@ class HivemindTransport(Transport):
             self.peer_id, options, folder, self._dht, self._handlers.keys(), clock=self.now, on_stream=self._arrived,
             on_started=lambda: self._discovery.wake(),
             on_restarted=lambda: self._spawn(self._discovery.ping_recent(), "ping recent peers"),
-            on_address_lost=self._doubt_all,
+            on_address_lost=lambda: self._liveness.doubt_all(),
         )  # fmt: skip
         self._discovery: Discovery = Discovery(
             self._supervisor, self._dht, self._book, bootstrap_peers, self._run, clock=self.now,
-            is_active=self._speaks, make_stream=self._stream,
+            is_active=lambda peer: self._liveness.speaks(peer), make_stream=self._stream,
         )  # fmt: skip
         self._relay = RelayClient(
             self._supervisor, self._book, self._protocol(RELAY), clock=self.now, spawn=self._spawn,
             has_streams=lambda peer: any(stream.peer == peer for stream in self._streams),
         )  # fmt: skip
+        self._liveness: Liveness = Liveness(
+            self._supervisor, self._streams.keys(), clock=self.now, spawn=self._spawn, relayed_at=self._relay.heard
+        )
 
     @classmethod
     async def create(
@@ -290,8 +284,8 @@ class HivemindTransport(Transport):
                 await self._supervisor.up.wait()
                 daemon = self._supervisor.current()
                 await self._relay.dial(daemon, peer, timeout)
-                if not self._speaks(peer):
-                    self._doubt(peer)
+                if not self._liveness.speaks(peer):
+                    self._liveness.doubt(peer)
                 return self._stream(await daemon.open(peer, name, timeout), peer)
         except TimeoutError:
             if not self._supervisor.up.is_set():
@@ -461,71 +455,6 @@ class HivemindTransport(Transport):
         """The process id of the p2p daemon, or None while it restarts."""
         return None if self._supervisor.daemon is None else self._supervisor.daemon.pid
 
-    # Dead connections
-
-    def _speaks(self, peer: PeerId) -> bool:
-        """Return whether any stream from ``peer`` has delivered data recently.
-
-        A late ping reply may be queued behind a round's data, or delayed by a process stall. That is no reason to close
-        a connection, and the round's streams with it. The result is meaningful only while a connection exists, because
-        streams are tracked until they are closed.
-        """
-        since = self.now() - SEED_EVERY
-        if self._relay.heard(peer) > since:
-            return True
-        return any(s.peer == peer and s.bytes_received and s.last_heard > since for s in self._streams)
-
-    def _doubt_all(self) -> None:
-        """Check the connection to every peer that has a stream with us."""
-        for peer in {stream.peer for stream in self._streams}:
-            self._doubt(peer)
-
-    def _doubt(self, peer: PeerId, *, moved: bool = False) -> None:
-        """Check in the background whether the connection to ``peer`` is alive, and close it if not.
-
-        When either side or its router changes address, libp2p keeps the dead connection for 40 s and opens streams on
-        it that deliver nothing. Closing the connection ends those streams, and the next :meth:`open` dials again.
-        """
-        if peer not in self._doubted:
-            self._doubted.add(peer)
-            before = {stream for stream in self._streams if stream.peer == peer}
-            self._spawn(self._ping(peer, before, moved), f"ping {peer}")
-
-    async def _ping(self, peer: PeerId, before: set[FrameStream], moved: bool) -> None:
-        """Run the check for :meth:`_doubt`. The remote daemon answers the ping even if its process is busy or stalled.
-
-        Args:
-            peer: The peer to ping.
-            before: The peer's streams at the time when the check was requested.
-            moved: Whether the peer has connected from a new address.
-        """
-        asked, timeout = self.now(), _PONG_TIMEOUT_MOVED if moved else _PONG_TIMEOUT
-        try:
-            daemon = self._supervisor.current()
-            if peer not in await daemon.peers():
-                return
-            try:
-                async with asyncio.timeout(timeout):
-                    pipe = await daemon.open(peer, _PING, 2 * timeout)
-                    try:
-                        await pipe.write(memoryview(bytes(32)))
-                        await pipe.read_exactly(32)
-                    finally:
-                        pipe.close()
-            except TimeoutError:
-                # The timeout may also mean that this process stalled, or that the reply is queued on a slow link.
-                stood_still = self.now() - asked > timeout + Silence.LATE
-                # A new incoming stream may use another connection, but a stream that we opened does not.
-                here = {s for s in self._streams if s.peer == peer and not s.where and not moved}
-                heard = (s.acknowledged > asked or (s.bytes_received and s.last_heard > asked) for s in before | here)
-                if not stood_still and not any(heard) and self._relay.heard(peer) <= asked:
-                    log.info("closing the connection to %s, which no longer responds", peer)
-                    await daemon.disconnect(peer)
-        except TransportError as error:
-            log.debug("could not ping %s: %s", peer, error)
-        finally:
-            self._doubted.discard(peer)
-
     # Streams
 
     def _protocol(self, protocol: str) -> str:
@@ -562,7 +491,7 @@ class HivemindTransport(Transport):
             return
         if any(s.peer == peer and s.where and host_of(s.where) != host_of(where) for s in self._streams):
             # The peer has a new address, and streams that we open may still use the old connection.
-            self._doubt(peer, moved=True)
+            self._liveness.doubt(peer, moved=True)
         stream = self._stream(pipe, peer)
         stream.where = where
         task = asyncio.create_task(self._handle(stream, name, handler))
