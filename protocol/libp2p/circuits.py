@@ -27,7 +27,7 @@ MESSAGE_LIMIT = 256
 """The maximum size of a message in bytes."""
 PATIENCE = 10.0
 """Seconds that either side waits for a message that is due."""
-_BUFFER = 1 << 16
+_BUFFER = 1 << 15
 
 Token = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 Reason = Literal["not a member", "no reservation", "no answer", "full"]

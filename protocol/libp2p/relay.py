@@ -105,7 +105,7 @@ class RelayClient:
         """The circuit addresses of other peers."""
         self._reserved: dict[str, float] = {}
         """Maps each of our circuit addresses to the time until which it is announced."""
-        self._dialling: dict[PeerId, asyncio.Task[TransportError | None]] = {}
+        self._dialling: dict[PeerId, asyncio.Task[AtollError | None]] = {}
         self._answering: Counter[PeerId] = Counter()
         """The peers that have asked us for a circuit, while it is open or being opened."""
         self._local_ends: dict[bytes, None] = {}
@@ -144,6 +144,7 @@ class RelayClient:
 
         Raises:
             TransportError: No way worked.
+            AddressError: The daemon cannot read one of the peer's addresses.
         """
         if peer in self._used:
             self._used[peer] = self._clock()
@@ -161,10 +162,10 @@ class RelayClient:
 
     async def _attempt(
         self, daemon: Daemon, peer: PeerId, routes: list[Multiaddr], timeout: float
-    ) -> TransportError | None:
+    ) -> AtollError | None:
         try:
             await self._reach(daemon, peer, routes, min(timeout / _UNHURRIED, 1.0))
-        except TransportError as error:
+        except AtollError as error:
             return error
         finally:
             del self._dialling[peer]
@@ -331,7 +332,7 @@ class RelayClient:
             return
         addresses = [] if self._routes.addresses(peer) else self._book.addresses(peer)[:_DIRECT_ADDRESSES]
         sock = None if addresses else hole_punch.start_connecting(incoming.seen, self._supervisor.options.listen)
-        with suppress(AtollError, OSError):
+        with suppress(AtollError, OSError, ValueError):  # The relay may name an invalid peer id.
             if sock is not None:
                 with closing(Pipe(sock)) as pipe:
                     if (greeting := await hole_punch.dialler_greeting(pipe)) is not None:
