@@ -60,21 +60,21 @@ class _Message(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
     pass
 
 
-class Reserve(_Message, tag="reserve"):
+class Reserve(_Message, frozen=True, tag="reserve"):
     """Asks the relay to announce incoming circuits on this stream."""
 
 
-class Reserved(_Message, tag="reserved"):
+class Reserved(_Message, frozen=True, tag="reserved"):
     """Confirms a reservation, which lasts as long as its stream."""
 
 
-class Connect(_Message, tag="connect"):
+class Connect(_Message, frozen=True, tag="connect"):
     """Asks the relay for a circuit to ``peer``."""
 
     peer: Peer
 
 
-class Incoming(_Message, tag="incoming"):
+class Incoming(_Message, frozen=True, tag="incoming"):
     """Tells the holder of a reservation that ``peer`` asks for a circuit."""
 
     token: Token
@@ -82,19 +82,19 @@ class Incoming(_Message, tag="incoming"):
     seen: Endpoint | None
 
 
-class Accept(_Message, tag="accept"):
+class Accept(_Message, frozen=True, tag="accept"):
     """Makes this stream the other half of the circuit that was announced with ``token``."""
 
     token: Token
 
 
-class Connected(_Message, tag="connected"):
+class Connected(_Message, frozen=True, tag="connected"):
     """Confirms a circuit. All further bytes on the stream come from the other peer."""
 
     seen: Endpoint | None
 
 
-class Refused(_Message, tag="refused"):
+class Refused(_Message, frozen=True, tag="refused"):
     """Declines a request, or ends a reservation."""
 
     reason: Reason

@@ -65,7 +65,7 @@ class Supervisor:
         clock: Callable[[], float],
         on_stream: Accept,
         on_started: Callable[[], None],
-        on_restarted: Callable[[], None],
+        on_restarted: Callable[[], object],
         on_address_lost: Callable[[], None],
     ) -> None:
         self.peer_id = peer_id
