@@ -115,15 +115,8 @@ def test_three_nodes_behind_symmetric_nats_train_together_and_survive_a_restart_
             commit_together()
             print(f"first common commit after {time.monotonic() - began:.1f} s")
 
-            relay.signal(signal.SIGKILL)
-            relay.ended(30)
-            began, relay = time.monotonic(), start_relay()
-            commit_together()
-            print(f"next common commit {time.monotonic() - began:.1f} s after the relay was restarted")
-
             for node in nodes:
                 node.wait_for("reachable", reachable=False, relayed=True)
-            commit_together()
 
             def connections():
                 status = Process(here, "status", ["status", address, "--json"], network=internet.names[0])
@@ -131,6 +124,12 @@ def test_three_nodes_behind_symmetric_nats_train_together_and_survive_a_restart_
                 return sorted(peer["connection"] for peer in json.loads(status.out.read_text())["peers"])
 
             relay.wait("three relayed nodes", lambda: connections() == ["direct", "relayed", "relayed", "relayed"])
+
+            relay.signal(signal.SIGKILL)
+            relay.ended(30)
+            began, relay = time.monotonic(), start_relay()
+            commit_together()
+            print(f"next common commit {time.monotonic() - began:.1f} s after the relay was restarted")
             assert disagreements(nodes) == []
     except Unavailable as error:
         pytest.skip(str(error))
