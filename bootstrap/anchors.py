@@ -14,6 +14,7 @@ from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.anchor_gossip import Anchors
 from atoll.protocol.wire.anchor import Anchor, newer, peek
+from atoll.protocol.wire.connection import can_connect
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.peer_records import BUCKETS, Record, dht_key, open_record
 from atoll.protocol.wire.transport import PeerId, Transport
@@ -89,7 +90,7 @@ class AnchorKeeper:
         return records
 
     def _lacks(self, record: Record) -> bool:
-        if not record.reachable:
+        if not can_connect(record):
             return False
         try:
             return not record.anchor or newer(self.anchors.newest, peek(record.anchor))  # type: ignore[arg-type]

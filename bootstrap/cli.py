@@ -10,7 +10,10 @@ import typer
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.ports import ALL_INTERFACES
+from atoll.protocol.libp2p.rate_options import read_caps, read_relay_rate
 from atoll.protocol.watch.options import WatchOptions
+
+from .relay_options import MaxDownloadOption, MaxUploadOption, RelayOption, RelayRateOption
 
 
 def bootstrap(
@@ -104,6 +107,10 @@ def bootstrap(
             show_default=False,
         ),
     ] = None,
+    relay: RelayOption = False,
+    relay_rate: RelayRateOption = None,
+    max_upload: MaxUploadOption = None,
+    max_download: MaxDownloadOption = None,
 ) -> int:
     """Start a bootstrap peer, which serves a run's manifest and files, and print the run's address.
 
@@ -134,6 +141,8 @@ def bootstrap(
         as_json=json,
         share_data=tuple(data or ()) if share_data else None,
         watch=WatchOptions(http),
+        relay_rate=read_relay_rate(relay, relay_rate),
+        caps=read_caps(max_upload, max_download),
     )
     return run_to_end(run_bootstrap(options), service=True)
 

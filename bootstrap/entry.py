@@ -22,6 +22,7 @@ from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ManifestError, ResourceError
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.base.shutdown import aside, ending, on_signals
 from atoll.protocol.base.state_folder import StateFolder, default_state, folder_error
 from atoll.protocol.libp2p.peer_cache import PeerBook
@@ -84,6 +85,10 @@ class BootstrapOptions:
     """Where the data to serve is. An empty tuple means the paths in the manifest, and None serves no data."""
     watch: WatchOptions = field(default_factory=WatchOptions)
     """The web page."""
+    relay_rate: float | None = None
+    """The most bytes per second to relay between members, or None to relay nothing."""
+    caps: Caps = UNCAPPED
+    """The upload and download caps."""
 
 
 def load_run(path: Path, state: Path | None = None) -> Run:
@@ -182,6 +187,11 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             asyncio.create_task(_look_at_records(keeper, book)),
             asyncio.create_task(stop.wait()),
         ]
+        if options.relay_rate is not None:
+            from .relay import Relay
+
+            relay = Relay(transport, run.manifest.admits, options.relay_rate, log.write)
+            tasks.append(asyncio.create_task(relay.run()))
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -215,6 +225,7 @@ async def _open_transport(
         seeds=[*options.peers, *often],
         known=known,
         validator=gate,
+        caps=options.caps,
     )
     try:
         _keep_ports(run.folder, transport.bound())

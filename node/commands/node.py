@@ -10,6 +10,7 @@ from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.options import Encode, Finish, NodeOptions
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
+from atoll.protocol.libp2p.rate_options import read_caps
 from atoll.protocol.watch.options import WatchOptions
 
 from .arguments import (
@@ -27,6 +28,7 @@ from .arguments import (
     run_state,
     where_to_listen,
 )
+from .cap_options import MaxDownloadOption, MaxUploadOption
 from .data import ValDataOption
 from .watch_options import HttpOption, TensorboardOption, WandbOption
 
@@ -71,7 +73,7 @@ def node(
         typer.Option(
             "--client",
             envvar="ATOLL_CLIENT",
-            help="Accept no connections from other machines; only dial out. Not with --listen or --announce.",
+            help="Open no port to other machines; only dial out. Not with --listen or --announce.",
         ),
     ] = False,
     seed: SeedOption = None,
@@ -101,6 +103,8 @@ def node(
     http: HttpOption = None,
     tensorboard: TensorboardOption = None,
     wandb: WandbOption = None,
+    max_upload: MaxUploadOption = None,
+    max_download: MaxDownloadOption = None,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -149,6 +153,7 @@ def node(
         keep_contributions=keep_contributions,
         log=log,
         watch=WatchOptions(http, tensorboard, wandb),
+        caps=read_caps(max_upload, max_download),
     )
     from atoll.node.runtime.daemon import run_node
 

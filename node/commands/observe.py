@@ -9,6 +9,7 @@ import typer
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.options import ObserverOptions
 from atoll.protocol.base.shutdown import run_to_end
+from atoll.protocol.libp2p.rate_options import read_caps
 from atoll.protocol.watch.options import WatchOptions
 
 from .arguments import (
@@ -26,6 +27,7 @@ from .arguments import (
     run_state,
     where_to_listen,
 )
+from .cap_options import MaxDownloadOption, MaxUploadOption
 from .counts import parse_count
 from .data import ValDataOption
 from .watch_options import HttpOption, TensorboardOption, WandbOption
@@ -61,6 +63,8 @@ def observe(
     http: HttpOption = None,
     tensorboard: TensorboardOption = None,
     wandb: WandbOption = None,
+    max_upload: MaxUploadOption = None,
+    max_download: MaxDownloadOption = None,
 ) -> int:
     """Follow a run without training, and evaluate its global weights on the validation data.
 
@@ -86,6 +90,7 @@ def observe(
         log=log,
         max_tokens=max_tokens,
         watch=WatchOptions(http, tensorboard, wandb),
+        caps=read_caps(max_upload, max_download),
     )
     from atoll.node.runtime.daemon import run_observer
 

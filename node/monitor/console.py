@@ -140,9 +140,10 @@ def describe_reachable(event: dict[str, Any]) -> str:
     if event.get("reachable"):
         return f"peers can open connections to this node, at TCP port {ports}"
     answers, seen = event.get("answers", "?"), " or ".join(event.get("seen") or ["its address"])
+    through = "the run's relay" if event.get("relayed") else "reachable peers, which do its share of the averaging"
     return (
         f"peers cannot open connections to this node: {answers} tried and failed at {seen}, TCP port {ports}. It "
-        "still takes part through reachable peers, which do its share of the averaging. To make it reachable, "
+        f"still takes part through {through}. To make it reachable, "
         "allow incoming TCP connections to that port: forward it in the router and open it in the firewall. "
         "--listen /ip4/0.0.0.0/tcp/31337 keeps the port the same at every start"
     )

@@ -49,7 +49,8 @@ attempts to commit, from 1. It runs ahead, because aborted rounds and rounds tha
 ``probe``       A bandwidth measurement: upload, download (bytes per second), stated (the two rates that the node now
                 announces), partners (peer ids).
 ``reachable``   Logged when first known and on a change: reachable (whether others can connect), answers (the number of
-                peers that tried), seen (the IP addresses that they tried), ports (TCP).
+                peers that tried), seen (the IP addresses that they tried), ports (TCP), relayed (whether a
+                relay passes connections on to it).
 ``refused``     A peer was ignored: from, reason, fault (hostile, slow or gone).
 ``web``         url of the web page or of the Weights & Biases run, source ("monitor", as in the monitor's warnings)
 ``warning``     message.

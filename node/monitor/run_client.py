@@ -14,6 +14,7 @@ from atoll.protocol.base.errors import NetworkError, PeerMisbehaved
 from atoll.protocol.base.printable import printable
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.connection import connection_of, has_relay
 from atoll.protocol.wire.messages import GENESIS, Head, better
 from atoll.protocol.wire.transport import PeerId
 
@@ -108,6 +109,7 @@ class Snapshot:
                     "step_time": record.step_time,
                     "tokens": record.tokens,
                     "reachable": record.reachable,
+                    "connection": connection_of(record.reachable, has_relay(record.addresses)),
                     "addresses": list(record.addresses),
                     "version": record.version,
                     "age": round(now - record.issued, 1),

@@ -14,6 +14,7 @@ from atoll.protocol.base.errors import NetworkError, StateError
 from atoll.protocol.base.event_log import missing
 from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.connection import connection_of, has_relay
 
 from .console import ALONE, BELOW_QUORUM, several, short
 from .events import last_events
@@ -41,9 +42,9 @@ CROWDED = (
 
 COLUMNS: Mapping[str, Literal["left", "right"]] = {
     "name": "left", "peer": "left", "state": "left", "outer step": "right", "head": "left", "step time": "right",
-    "tokens since start": "right", "version": "left", "seen": "right",
+    "tokens since start": "right", "connection": "left", "version": "left", "seen": "right",
 }  # fmt: skip
-NARROW = ("version", "tokens since start", "step time", "seen")
+NARROW = ("version", "tokens since start", "step time", "seen", "connection")
 """The columns that are dropped on a narrow terminal, in order."""
 
 
@@ -149,6 +150,7 @@ def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:
             Text(record.head.id.hex()[:8] if record.head.height else "none", "" if not behind else "yellow"),
             f"{record.step_time * 1000:.0f} ms" if record.step_time else "-",
             f"{record.tokens:,}",
+            connection_of(record.reachable, has_relay(record.addresses)),
             Text(record.version),
             Text(f"{(age := max(0.0, now - record.issued)):.0f} s ago", "red" if age > OVERDUE else ""),
         )

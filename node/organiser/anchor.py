@@ -13,6 +13,7 @@ from atoll.node.monitor.run_client import RunClient, Snapshot
 from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError, UsageError
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.anchor import Anchor, newer, next_number, open_anchor, seal_anchor
+from atoll.protocol.wire.connection import can_connect
 from atoll.protocol.wire.identity import Signer, load_identity
 from atoll.protocol.wire.messages import Head, better
 from atoll.protocol.wire.transport import PeerId
@@ -119,7 +120,7 @@ async def find(
         return peer, answer.best
 
     # Peer records are seconds old, so in a fast run their heads are outdated or already pruned from the logs.
-    asked = [PeerId(record.peer) for record in records if record.reachable][:ASKED]
+    asked = [PeerId(record.peer) for record in records if can_connect(record)][:ASKED]
     found = [answer for answer in await asyncio.gather(*map(head_of, asked)) if answer is not None]
     if not found:
         why = "; ".join(reasons) or "no participating peer is reachable"

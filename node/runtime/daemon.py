@@ -28,6 +28,7 @@ from atoll.protocol.libp2p.peer_cache import PeerBook
 from atoll.protocol.libp2p.reachability import Finding, ReachabilityWatch
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.transport import PeerId
 
 from .contribution_log import FOLDER, Contributions
@@ -69,7 +70,7 @@ async def run_node(options: NodeOptions) -> int:
         async with watch, open_session(
             address=options.address, state=options.state, prefix="", listen=options.listen,
             announce=options.announce, client_mode=options.client_mode, seed=options.seed, timeout=options.timeout,
-            data=options.data, val_data=options.val_data, echo=watch.on_event,
+            data=options.data, val_data=options.val_data, echo=watch.on_event, caps=options.caps,
         ) as session:  # fmt: skip
             name = options.name if options.name is not None else public_name(session.signer.peer_id)
             work = watch.during(
@@ -88,7 +89,7 @@ async def run_observer(options: ObserverOptions) -> int:
         async with watch, open_session(
             address=options.address, state=options.state, prefix="observer-", listen=options.listen, announce=(),
             client_mode=False, seed=options.seed, timeout=options.timeout, data=options.data,
-            echo=watch.on_event, val_data=options.val_data,
+            echo=watch.on_event, val_data=options.val_data, caps=options.caps,
         ) as session:  # fmt: skip
             return await _logged(session, watch.during(_fetch_and_observe(session, options), session, options.address))
     finally:
@@ -303,7 +304,7 @@ async def _watch_reachability(session: Session, peer: Peer) -> None:
         peer.set_reachable(finding.reachable)
         session.event(
             "reachable", reachable=finding.reachable, ports=list(finding.ports), seen=list(finding.seen),
-            answers=finding.answers,
+            answers=finding.answers, relayed=has_relay(session.transport.addresses()),
         )  # fmt: skip
 
     known = partial(list[PeerId], peer.directory.known)

@@ -8,6 +8,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from atoll.node.monitor.console import LogStyle
+from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.libp2p.ports import ALL_INTERFACES
 from atoll.protocol.watch.options import WatchOptions
 
@@ -71,6 +72,8 @@ class NodeOptions:
     """The size of the cache of shards in bytes, or None for the default."""
     watch: WatchOptions = field(default_factory=WatchOptions)
     """The web page, TensorBoard and Weights & Biases."""
+    caps: Caps = UNCAPPED
+    """The upload and download caps."""
 
 
 @dataclass(frozen=True)
@@ -96,3 +99,5 @@ class ObserverOptions:
     """The size of the cache of shards in bytes, or None for the default."""
     watch: WatchOptions = field(default_factory=WatchOptions)
     """The web page, TensorBoard and Weights & Biases."""
+    caps: Caps = UNCAPPED
+    """The upload and download caps."""

@@ -23,6 +23,7 @@ from atoll.node.monitor.join_diagnostics import tell_reasons
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError, DataError, ManifestError, NetworkError, ResourceError, UsageError
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
+from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.state_folder import StateFolder, default_state
 from atoll.protocol.libp2p.peer_cache import PeerBook
@@ -71,6 +72,7 @@ async def open_session(
     *, address: str, state: Path | None, prefix: str, listen: tuple[str, ...], announce: tuple[str, ...],
     client_mode: bool, seed: int | None, timeout: float, data: Paths | None,
     echo: Callable[[dict[str, Any]], None] | None, needs_data: bool = True, val_data: Paths | None = None,
+    caps: Caps = UNCAPPED,
 ) -> AsyncIterator[Session]:  # fmt: skip
     """Lock the folder, join the network, fetch the manifest and the model, and open the store.
 
@@ -98,7 +100,8 @@ async def open_session(
             transport = await HivemindTransport.create(
                 identity_path=folder / IDENTITY_FILE, run_id=run.run_id, listen=list(listen),
                 announce=list(announce) or None, seeds=[*run.peers, *often], known=known, validator=gate,
-                client_mode=client_mode, seed=seed, threads=2, require_seed=False,
+                client_mode=client_mode, seed=seed, threads=2, require_seed=False, caps=caps,
+                reserves_relays=not announce,
             )  # fmt: skip
             stack.push_async_callback(transport.close)
             # With a saved manifest the node starts without the network, so this task may outlive the setup.

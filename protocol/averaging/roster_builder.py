@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
 from atoll.protocol.base.errors import PeerMisbehaved
@@ -96,11 +96,13 @@ class Calling:
 def make_seal(
     calling: Calling, own: Member, *, coordinator: PeerId, manifest: Manifest, layout: ChunkLayout,
     unfit: Collection[PeerId] = (), leases: bool = False, rank: int = 0,
+    is_relayed: Callable[[PeerId], bool] = lambda peer: False,
 ) -> Seal:  # fmt: skip
     """Build the roster from the coordinator's entry ``own`` and the peers that joined.
 
     If too many joined, those with the most uncommitted tokens are kept. Members in ``unfit`` have failed as reducers
-    and get no partition. ``rank`` is the rank of the low-rank factors, in runs that re-estimate it.
+    and get no partition. ``rank`` is the rank of the low-rank factors, in runs that re-estimate it. If nobody is
+    reachable but ``is_relayed`` holds for every member, they can all connect to each other and share the partitions.
     """
     cap = 0 if leases else manifest.round.weight_cap
     fragment = layout.due(calling.base.outer_step) if calling.fragment is None else calling.fragment
@@ -110,6 +112,8 @@ def make_seal(
     members = sorted([own, *able[: manifest.round.max_group - 1]], key=lambda member: member.peer)
     weighed = any(member.weight for member in members)
     fit = [(m.reachable and m.peer not in unfit, m.upload, m.download) for m in members]
+    if not any(m.reachable for m in members) and all(is_relayed(PeerId(m.peer)) for m in members):
+        fit = [(m.peer not in unfit, m.upload, m.download) for m in members]
     if not any(reachable for reachable, _, _ in fit):
         fit = [(m.peer == coordinator, m.upload, m.download) for m in members]
     rules = manifest.round

@@ -10,6 +10,7 @@ import asyncio
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.control_messages import Busy, Call, Enter, Heard, Refuse, Release, Report, Sealed
 from atoll.protocol.wire.messages import Member, hash_of, seal_bytes
 from atoll.protocol.wire.transport import PeerId
@@ -186,7 +187,7 @@ class Coordinating:
                 return
             seal = make_seal(
                 calling, own[0], coordinator=self._me, manifest=self._manifest, layout=self._layout,
-                unfit=self._rounds.unfit(), leases=leases, rank=self._core.replica.rank,
+                unfit=self._rounds.unfit(), leases=leases, rank=self._core.replica.rank, is_relayed=self._is_relayed,
             )  # fmt: skip
             sealed = Sealed(seal, self._signer.sign(seal_bytes(hash_of(seal))))
             inside = [PeerId(member.peer) for member in seal.members]
@@ -256,3 +257,8 @@ class Coordinating:
         while True:
             await asyncio.sleep(self._silence / 3)
             self._messenger.post_all(calling.entered, Heard(self._core.head, self._core.last_round))
+
+    def _is_relayed(self, peer: PeerId) -> bool:
+        if peer == self._me:
+            return has_relay(self._core.transport.addresses())
+        return self._core.directory.relayed(peer)

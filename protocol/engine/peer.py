@@ -144,7 +144,7 @@ class Peer:
         self._events = Refusals(events, transport.now)
         self._refuse = self._events.refuse
         self._flights = Flights(manifest, self.layout)
-        rates = Rates(transport.now())
+        rates = Rates(transport.now(), transport.caps)
 
         def warn(message: str) -> None:
             self._events("warning", message=message)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import BUCKETS, Record, bucket_of, dht_key, open_record, seal_record
@@ -163,6 +164,11 @@ class Directory:
         """Return whether a peer's record says that it cannot be dialled."""
         known = self.known.get(peer)
         return known is not None and known.record is not None and not known.record.reachable
+
+    def relayed(self, peer: PeerId) -> bool:
+        """Return whether a peer's record says that it can be dialled through a relay."""
+        known = self.known.get(peer)
+        return known is not None and known.record is not None and has_relay(known.record.addresses)
 
     def present(self, most: int, away: Collection[PeerId]) -> int:
         """Count the other training peers that have a recent record or message, whether or not they report to us.

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from atoll.protocol.base.event_log import is_missing, missing
+from atoll.protocol.wire.connection import connection_of
 
 from .history import Contributor, History
 from .updates import LossRow, PeerRow, RunInfo, Update
@@ -226,7 +227,7 @@ def _peer(peer: PeerRow, contributor: Contributor | None) -> dict[str, Any]:
     return {
         "peer": peer.peer, "name": peer.name, "role": ROLES.get(peer.state, "node"), "state": peer.state,
         "reason": peer.reason or None, "device": peer.device or None,
-        "connection": "direct" if peer.reachable else "outbound only", "outer_step": peer.outer_step,
+        "connection": connection_of(peer.reachable, peer.is_relayed), "outer_step": peer.outer_step,
         "tokens": contributor.tokens if contributor else 0, "tokens_per_second": _rounded(peer.tokens_per_second),
         "loss": _rounded(peer.loss), "version": peer.version,
     }  # fmt: skip

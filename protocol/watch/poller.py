@@ -18,6 +18,7 @@ from atoll.protocol.membership.directory import Directory
 from atoll.protocol.membership.messenger import message_limit
 from atoll.protocol.rules.commits import averaged_of, verify_commit
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import GENESIS, Commit, Head, better, decode, encode, head_of
 from atoll.protocol.wire.transport import PeerId, Transport
@@ -213,17 +214,21 @@ class Poller:
         if record is not None and record.expires < self._transport.wall():
             record = None
         tokens, version = (record.tokens, record.version) if record is not None else (0, None)
+        is_relayed = record is not None and has_relay(record.addresses)
         status, lasts = polled.status, STATUS_LASTS + 2 * EVERY * len(self._polled) / ASKED
         if status is not None and self._transport.now() - polled.answered <= lasts:
             return PeerRow(
                 peer, printable(status.name), status.state, status.reachable, status.head.outer_step,
                 status.head.weight, tokens, version, printable(status.device), public_reason(status.reason),
-                status.steps, status.loss, status.tokens_per_second, status.is_finite,
+                status.steps, status.loss, status.tokens_per_second, status.is_finite, is_relayed=is_relayed,
             )  # fmt: skip
         if record is None:
             return None
         head = record.head
-        return PeerRow(peer, record.name, record.state, record.reachable, head.outer_step, head.weight, tokens, version)
+        return PeerRow(
+            peer, record.name, record.state, record.reachable, head.outer_step, head.weight, tokens, version,
+            is_relayed=is_relayed,
+        )  # fmt: skip
 
 
 def _no_record(expires: float) -> NoReturn:

@@ -49,6 +49,8 @@ class PeerRow(msgspec.Struct, frozen=True):
     loss: float | None = None
     tokens_per_second: float | None = None
     is_finite: bool | None = None
+    is_relayed: bool = False
+    """Whether its record names a relay through which it can be reached."""
 
 
 class CommitRow(msgspec.Struct, frozen=True):

@@ -13,6 +13,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum
 from typing import NewType, ParamSpec, TypeVar
 
+from atoll.protocol.base.rates import UNCAPPED, Caps
+
 PeerId = NewType("PeerId", str)
 """A libp2p peer id in base58 text (``12D3KooW…``). Ed25519 ids carry the public key."""
 
@@ -122,6 +124,8 @@ class Transport(ABC):
     dht: Dht
     random: random.Random
     """The only source of randomness for protocol code. If seeded, it repeats its sequence after a restart."""
+    caps: Caps = UNCAPPED
+    """The upload and download caps that the transport enforces."""
 
     @abstractmethod
     def nonce(self) -> bytes:

@@ -624,7 +624,7 @@ def test_a_late_answer_of_the_dht_ends_no_connection_over_which_something_comes(
             await greeted_late()
             await stream.send(b"z")
             assert await stream.receive() == b"z"
-            monkeypatch.setattr("atoll.protocol.libp2p.transport.SEED_EVERY", 0.0)  # as if nothing had come for long
+            monkeypatch.setattr("atoll.protocol.libp2p.liveness.SEED_EVERY", 0.0)  # as if nothing had come for long
             await greeted_late()
             with pytest.raises(StreamClosed):
                 await stream.receive()

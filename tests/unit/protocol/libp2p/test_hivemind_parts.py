@@ -16,8 +16,7 @@ from typing import Any
 import pytest
 
 from atoll.protocol.base.errors import PeerUnreachable
-from atoll.protocol.libp2p import discovery, supervisor
-from atoll.protocol.libp2p import transport as hivemind_transport
+from atoll.protocol.libp2p import discovery, liveness, supervisor
 from atoll.protocol.libp2p.dht import node as hivemind_dht
 from atoll.protocol.libp2p.dht.node import HivemindDht
 from atoll.protocol.libp2p.hivemind_import import DHTID, P2PDaemonError, dht_pb2
@@ -366,7 +365,7 @@ class Quiet(Dials):
 
 def test_a_connection_that_leads_nowhere_is_ended_by_who_opens_a_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a change of address of the router, for one: libp2p itself needs 40 s to see it."""
-    monkeypatch.setattr(hivemind_transport, "_PONG_TIMEOUT", 0.05)
+    monkeypatch.setattr(liveness, "_PONG_TIMEOUT", 0.05)
 
     async def run() -> None:
         one, daemon = transport(), Quiet()

@@ -465,6 +465,14 @@ def test_one_of_several_makes_no_no() -> None:
         assert asyncio.run(watch._look({"10.99.0.1"})) is found
 
 
+def test_one_no_decides_if_all_others_see_us_through_a_relay() -> None:
+    async def answers(peer: PeerId) -> Dialled:
+        return Dialled(False, "10.99.0.1") if peer == PeerId("p0") else Dialled(None, "")
+
+    watch = ReachabilityWatch(Asker(answers, 3), list, lambda finding: asyncio.sleep(0))
+    assert asyncio.run(watch._look({"10.99.0.1"})) is False
+
+
 def test_a_check_that_fails_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """An address that cannot be dialled is one peer not asked; a defect is told, and the watch goes on."""
     monkeypatch.setattr("atoll.protocol.libp2p.reachability.AGAIN", 0.0)

@@ -73,6 +73,12 @@ def test_released_nodes_are_shown_from_their_records(board):
     assert (view["peers"][0]["tokens"], view["peers"][0]["connection"]) == (400, "outbound only")
 
 
+def test_a_peer_is_shown_as_relayed_only_if_it_cannot_be_dialled(board):
+    board.apply(Update([peer(0, reachable=False, is_relayed=True), peer(1, reachable=True, is_relayed=True)]))
+    shown = {row["peer"]: row["connection"] for row in board.view()["peers"]}
+    assert shown == {peer_id(0): "relayed", peer_id(1): "direct"}
+
+
 def test_a_loss_is_the_median_of_the_reports_and_is_logged_once(board):
     board.apply(Update(PEERS, losses=[LossRow("a", 1, False, 2.0), LossRow("b", 1, False, 1e9)]))
     board.apply(Update(PEERS, losses=[LossRow("c", 1, False, 3.0)]))
