@@ -24,6 +24,7 @@ from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ManifestError, ResourceError
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.base.shutdown import aside, ending, on_signals
 from atoll.protocol.base.state_folder import StateFolder, default_state, folder_error
 from atoll.protocol.libp2p.peer_cache import PeerBook
@@ -90,6 +91,10 @@ class BootstrapOptions:
     """The web page."""
     archive: ArchiveOptions | None = None
     """The archive's settings, or None to keep no state of the run."""
+    relay_rate: float | None = None
+    """The most bytes per second to relay between members, or None to relay nothing."""
+    caps: Caps = UNCAPPED
+    """The upload and download caps."""
 
 
 def load_run(path: Path, state: Path | None = None) -> Run:
@@ -187,6 +192,11 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             asyncio.create_task(_progress(transport, log)),
             asyncio.create_task(stop.wait()),
         ]
+        if options.relay_rate is not None:
+            from .relay import Relay
+
+            relay = Relay(transport, run.manifest.admits, options.relay_rate, log.write)
+            tasks.append(asyncio.create_task(relay.run()))
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -253,6 +263,7 @@ async def _open_transport(
         seeds=[*options.peers, *often],
         known=known,
         validator=gate,
+        caps=options.caps,
     )
     try:
         _keep_ports(run.folder, transport.bound())

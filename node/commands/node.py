@@ -11,6 +11,7 @@ from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.options import Encode, Finish, NodeOptions, Offload
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
+from atoll.protocol.libp2p.rate_options import read_caps
 from atoll.protocol.watch.options import WatchOptions
 
 from .arguments import (
@@ -29,6 +30,7 @@ from .arguments import (
     run_state,
     where_to_listen,
 )
+from .cap_options import MaxDownloadOption, MaxUploadOption
 from .data import ValDataOption
 from .device_options import CompileOption, DeviceMemoryOption
 from .watch_options import HttpOption, TensorboardOption, WandbOption
@@ -83,7 +85,7 @@ def node(
         typer.Option(
             "--client",
             envvar="ATOLL_CLIENT",
-            help="Accept no connections from other machines; only dial out. Not with --listen or --announce.",
+            help="Open no port to other machines; only dial out. Not with --listen or --announce.",
         ),
     ] = False,
     seed: SeedOption = None,
@@ -129,6 +131,8 @@ def node(
             "--skip-check", envvar="ATOLL_SKIP_CHECK", help="Start even if the run seems too large for this machine."
         ),
     ] = False,
+    max_upload: MaxUploadOption = None,
+    max_download: MaxDownloadOption = None,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -186,6 +190,7 @@ def node(
         skip_check=skip_check,
         watch=WatchOptions(http, tensorboard, wandb),
         world=world,
+        caps=read_caps(max_upload, max_download),
     )
     from atoll.node.runtime.daemon import run_node
 

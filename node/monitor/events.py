@@ -53,7 +53,8 @@ attempts to commit, from 1. It runs ahead, because aborted rounds and rounds tha
 ``probe``       A bandwidth measurement: upload, download (bytes per second), stated (the two rates that the node now
                 announces), partners (peer ids).
 ``reachable``   Logged when first known and on a change: reachable (whether others can connect), answers (the number of
-                peers that tried), seen (the IP addresses that they tried), ports (TCP).
+                peers that tried), seen (the IP addresses that they tried), ports (TCP), relayed (whether a
+                relay passes connections on to it).
 ``unreachable`` A node that this one needs for a round cannot be reached: from, name, addresses (each with address,
                 cause, detail and remedy).
 ``diverged``    Training has diverged: kind (loss or not_finite), outer_step, reason, remedy.

@@ -16,6 +16,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.membership.admission import open_admission, refusal_of
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.connection import connection_of, has_relay
 from atoll.protocol.wire.messages import GENESIS, Head, better
 from atoll.protocol.wire.ticket import LATEST, Invitation
 from atoll.protocol.wire.transport import PeerId
@@ -129,6 +130,7 @@ class Snapshot:
                     "step_time": record.step_time,
                     "tokens": record.tokens,
                     "reachable": record.reachable,
+                    "connection": connection_of(record.reachable, has_relay(record.addresses)),
                     "addresses": list(record.addresses),
                     "version": record.version,
                     "age": round(now - record.issued, 1),
@@ -239,7 +241,7 @@ class RunClient:
         try:
             await transport.wait_joined(timeout)
             if owner is not None or address.invitation is not None:
-                await client._show_ticket(owner, timeout)
+                await client.show_ticket(owner, timeout)
         except BaseException:
             await transport.close()
             raise
@@ -248,7 +250,7 @@ class RunClient:
                 looking.cancel()
         return client
 
-    async def _show_ticket(self, owner: Signer | None, timeout: float) -> None:
+    async def show_ticket(self, owner: Signer | None, timeout: float) -> None:
         """Become a guest if the run has tickets. The owner signs a ticket that lasts as long as this process."""
         manifest, address = await self.manifest(timeout), self._address
         invitation = address.invitation

@@ -17,6 +17,7 @@ from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import NetworkError, ResourceError, TransportError, UsageError
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.anchor import Anchor, next_number, seal_anchor
+from atoll.protocol.wire.connection import can_connect
 from atoll.protocol.wire.delegation import PREFIX, Delegation, grant, grant_to_text
 from atoll.protocol.wire.identity import Signer, is_peer_id, load_identity
 from atoll.protocol.wire.messages import Head, better
@@ -127,7 +128,7 @@ async def find(
         return peer, answer.best
 
     # Peer records are seconds old, so in a fast run their heads are outdated or already pruned from the logs.
-    asked = [PeerId(record.peer) for record in records if record.reachable][:ASKED]
+    asked = [PeerId(record.peer) for record in records if can_connect(record)][:ASKED]
     found = [answer for answer in await asyncio.gather(*map(head_of, asked)) if answer is not None]
     if not found:
         why = "; ".join(reasons) or "no participating peer is reachable"

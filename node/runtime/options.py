@@ -9,6 +9,7 @@ from pathlib import Path
 
 from atoll.node.islands.world_options import WorldOptions
 from atoll.node.monitor.console import LogStyle
+from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.libp2p.ports import ALL_INTERFACES
 from atoll.protocol.watch.options import WatchOptions
 
@@ -92,6 +93,8 @@ class NodeOptions:
     offload: Offload = Offload.auto
     skip_check: bool = False
     """Start even if the calculated need for device memory, RAM or disk space exceeds what is free."""
+    caps: Caps = UNCAPPED
+    """The upload and download caps."""
 
 
 @dataclass(frozen=True)
@@ -117,3 +120,5 @@ class ObserverOptions:
     """The size of the cache of shards in bytes, or None for the default."""
     watch: WatchOptions = field(default_factory=WatchOptions)
     """The web page, TensorBoard and Weights & Biases."""
+    caps: Caps = UNCAPPED
+    """The upload and download caps."""

@@ -14,6 +14,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum
 from typing import NewType, ParamSpec, TypeVar
 
+from atoll.protocol.base.rates import UNCAPPED, Caps
+
 PeerId = NewType("PeerId", str)
 """A libp2p peer id in base58 text (``12D3KooW…``). Ed25519 ids carry the public key."""
 
@@ -182,6 +184,8 @@ class Transport(ABC):
     """Who may take part. :func:`atoll.protocol.membership.admission.open_admission` sets it."""
     random: random.Random
     """The only source of randomness for protocol code. If seeded, it repeats its sequence after a restart."""
+    caps: Caps = UNCAPPED
+    """The upload and download caps that the transport enforces."""
 
     @abstractmethod
     def nonce(self) -> bytes:
