@@ -195,7 +195,11 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         if options.relay_rate is not None:
             from .relay import Relay
 
-            relay = Relay(transport, run.manifest.admits, options.relay_rate, log.write)
+            admission, has_tickets = transport.admission, run.manifest.access.admit == "ticket"
+            relay = Relay(
+                transport, admission.admits, options.relay_rate, log.write,
+                is_guest=lambda peer: has_tickets and admission.allows(peer, "sync/1"),
+            )  # fmt: skip
             tasks.append(asyncio.create_task(relay.run()))
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

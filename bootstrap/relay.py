@@ -80,16 +80,19 @@ class Relay:
         admits: Tells whether a peer is a member now. It is asked for every stream, and again while the stream lasts.
         rate: The most bytes per second that are forwarded, over all circuits and both directions.
         events: The event log.
+        is_guest: Tells whether a peer that is no member may call members, as ``atoll status`` with a ticket does.
     """
 
     def __init__(
-        self, transport: HivemindTransport, admits: Callable[[PeerId], bool], rate: float, events: Events
-    ) -> None:
+        self, transport: HivemindTransport, admits: Callable[[PeerId], bool], rate: float, events: Events, *,
+        is_guest: Callable[[PeerId], bool] = lambda peer: False,
+    ) -> None:  # fmt: skip
         self.bytes_relayed = 0
         self.circuits = 0
         """The number of open circuits."""
         self._transport = transport
         self._admits = admits
+        self._is_guest = is_guest
         self._events = events
         self._limiters = [Limiter(rate), *filter(None, transport.limiters)]
         self._reservations: dict[PeerId, _Reservation] = {}
@@ -106,7 +109,7 @@ class Relay:
         while True:
             await asyncio.sleep(CHECK_EVERY)
             for pipe, peer in list(self._streams.items()):
-                if not self._admits(peer):
+                if not (self._admits(peer) or self._is_guest(peer)):
                     pipe.close()
             counts = len(self._reservations), self.circuits, self.bytes_relayed
             if counts != reported and self._transport.now() - reported_at >= REPORT_EVERY:
@@ -115,7 +118,7 @@ class Relay:
 
     async def _handle(self, peer: PeerId, pipe: Pipe, seen: Endpoint | None) -> None:
         host = "" if seen is None else seen.host
-        if not self._admits(peer):
+        if not (self._admits(peer) or self._is_guest(peer)):
             return await self._refuse(pipe, "not a member")
         if len(self._streams) >= MAX_STREAMS or self._held[peer] >= MAX_PER_PEER or self._held[host] >= MAX_PER_HOST:
             return await self._refuse(pipe, "full")
@@ -125,6 +128,8 @@ class Relay:
             async with asyncio.timeout(PATIENCE):
                 request = await read_message(pipe, Reserve | Connect | Accept, peer)
             match request:
+                case Reserve() if not self._admits(peer):
+                    await self._refuse(pipe, "not a member")
                 case Reserve():
                     await self._reserve(peer, pipe)
                 case Connect():

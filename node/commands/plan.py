@@ -16,7 +16,7 @@ from atoll.protocol.base.errors import ResourceError, UsageError
 
 from .arguments import JsonOption
 from .counts import parse_count
-from .manifest_new import Codec, Optimizer, new
+from .manifest_new import Admit, Codec, Optimizer, new
 from .model_options import BaseDtypeOption, ContextOption, FromScratchOption, LoraOption, ModelOption
 
 if TYPE_CHECKING:
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from atoll.node.planning.prediction import Prediction
 
 DEFAULT_NODES = 4
+MAX_TICKET_GROUP = 128
+"""The most peers in a round of a run with tickets."""
 
 
 class PlannedCodec(StrEnum):
@@ -105,6 +107,7 @@ def plan(
     data: Annotated[
         list[str] | None, typer.Option(metavar="PATH", help="With -o: the data, as for `atoll manifest new`.")
     ] = None,
+    admit: Annotated[Admit, typer.Option(help="With -o: whether anybody may join, or only by ticket.")] = Admit.open,
     force: Annotated[bool, typer.Option("--force", help="Overwrite the manifest.")] = False,
     plot: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Also draw the utilisation against bandwidth as a PNG file.")
@@ -161,6 +164,8 @@ def plan(
     )  # fmt: skip
     fixed = {"batch": batch, "inner_steps": inner_steps, "fragments": fragments, "overlap": overlap, "stages": stages}
     fixed = _given(fixed | {"codec": codec and codec.value, "max_group": max_group})
+    if admit is Admit.ticket and max_group is None and job.nodes > MAX_TICKET_GROUP * 0.8:
+        fixed["max_group"] = MAX_TICKET_GROUP
     if lora is not None and (stages or 1) > 1:
         raise UsageError("--stages: a LoRA run cannot be cut into stages; leave out one of the two")
     found = choose(job, fixed, may_cut=lora is None)
@@ -175,7 +180,7 @@ def plan(
     if output is not None and found.fits:
         choice = {"preset": preset, "model": model, "from_scratch": from_scratch, "context": context, "lora": lora}
         with contextlib.redirect_stdout(sys.stderr if as_json else sys.stdout):
-            _write(found, output=output, force=force, data=data, base_dtype=base_dtype, **choice)
+            _write(found, output=output, force=force, data=data, admit=admit, base_dtype=base_dtype, **choice)
         if not data:
             typer.echo("atoll: warning: the manifest trains on Python's own sources; choose data with --data", err=True)
     if as_json:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from atoll.protocol.base.errors import TransportError
+from atoll.protocol.wire.connection import can_connect
 from atoll.protocol.wire.messages import GENESIS, Head
 from atoll.protocol.wire.transport import PeerId
 
@@ -53,7 +54,7 @@ class RecentClipping:
     async def _follow(self, best: Head, records: Sequence[Record], patience: float) -> bool:
         if self._transport.now() < self._not_before:
             return False
-        for record in [record for record in records if record.head == best and record.reachable][:ASKED]:
+        for record in [record for record in records if record.head == best and can_connect(record)][:ASKED]:
             self._transport.learn(PeerId(record.peer), list(record.addresses))
             try:
                 async with asyncio.timeout(patience):

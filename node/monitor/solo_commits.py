@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from atoll.protocol.base.errors import TransportError
+from atoll.protocol.wire.connection import can_connect
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transport import PeerId
 
@@ -54,7 +55,7 @@ class LoneCommits:
             return self._counted[1]
         if self._transport.now() < self._not_before:
             return None
-        for record in [record for record in records if record.head == best and record.reachable][:ASKED]:
+        for record in [record for record in records if record.head == best and can_connect(record)][:ASKED]:
             self._transport.learn(PeerId(record.peer), list(record.addresses))
             try:
                 async with asyncio.timeout(patience):

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from atoll.node.sizing import host
-from atoll.node.sizing.device import RUNTIME, Fit, fit
+from atoll.node.sizing.device import RUNTIME, Fit, device_memory, fit
 from atoll.node.sizing.device import Settings as DeviceSettings
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.rules.manifest import rounds_in_flight
@@ -71,6 +71,8 @@ class Settings:
     overlap: int = 0
     max_group: int = 16
     stages: int = 1
+    in_flight: int = 0
+    """The micro-batches in a lane at once, or 0 for the default."""
 
 
 @dataclass(frozen=True)
@@ -153,6 +155,11 @@ def as_nodes(machine: Machine, stages: int) -> Machine:
     return replace(machine, count=machine.count * gpus, gpus=1, up=machine.up / gpus, down=machine.down / gpus, ram=ram)
 
 
+def in_flight(settings: Settings) -> int:
+    """Return the number of micro-batches that a lane holds at once."""
+    return settings.in_flight or 3 * settings.stages
+
+
 @lru_cache(maxsize=4096)
 def _fit(shape: ModelShape, capacity: int, wanted: DeviceSettings) -> Fit:
     return fit(shape, capacity, wanted)
@@ -162,10 +169,15 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
     """Return the memory and the speed of one node, with the memory model that the node and ``atoll doctor`` use."""
     shape, gpu, is_cpu = stage_of(job.shape, settings.stages), machine.gpu, machine.gpu.name == "cpu"
     wanted = DeviceSettings(
-        micro_batch=math.ceil(settings.batch / machine.gpus) if settings.stages == 1 else 1, optimizer=job.optimizer,
-        precision=gpu.precision, shards=machine.gpus, runtime=0 if is_cpu else RUNTIME,
+        micro_batch=math.ceil(settings.batch / machine.gpus), optimizer=job.optimizer, precision=gpu.precision,
+        shards=machine.gpus, runtime=0 if is_cpu else RUNTIME,
     )  # fmt: skip
-    device = _fit(shape, int(gpu.gigabytes * 2**30), wanted)
+    capacity = int(gpu.gigabytes * 2**30)
+    if settings.stages == 1:
+        device = _fit(shape, capacity, wanted)
+    else:  # A stage has no fallbacks, and keeps the activations of every micro-batch in flight.
+        wanted = replace(wanted, micro_batch=min(settings.batch, in_flight(settings)))
+        device = Fit(wanted, device_memory(shape, wanted), capacity)
     on_host = host.HostSettings(
         codec=settings.codec, group=min(settings.max_group, job.nodes), fragments=settings.fragments,
         in_flight=rounds_in_flight(settings.overlap, settings.fragments, settings.inner_steps),
@@ -198,7 +210,8 @@ def _pipelined(job: Job, settings: Settings, machine: Machine, compute: float) -
     transfer = LINK_OVERHEAD * size / min(machine.up, machine.down)
     each = max(compute / settings.batch, min(settings.stages - 1, 2) * transfer)  # A middle stage sends both ways.
     hops = settings.stages - 1
-    return (settings.batch + hops) * each + 2 * hops * (job.rtt / 2 + transfer)
+    passage = (hops + 1) * each + 2 * hops * (job.rtt / 2 + transfer)  # One micro-batch goes there and back.
+    return passage + (settings.batch - 1) * max(each, passage / in_flight(settings))
 
 
 def predict(job: Job, settings: Settings) -> Prediction:

@@ -57,6 +57,11 @@ def warnings(found: Prediction) -> list[str]:
         notes.append(f"the run has only {several(found.rounds, 'round')}, which is too few for DiLoCo to do well")
     if math.isinf(found.join):
         notes.append("a newcomer on the slowest link downloads more slowly than the run advances, so it cannot join")
+    steps = [kind.step_seconds for kind in found.needs]
+    if max(steps) > 2 * min(steps):
+        notes.append(
+            "robust merging clips the work of a few much faster nodes; set round.robust = false if you trust all of them"
+        )
     if min(found.replicas, found.settings.max_group) > 64:
         notes.append("groups of more than 64 peers have not been tested")
     return notes

@@ -25,14 +25,16 @@ from atoll.node.models.module_config import require_known_model
 from atoll.node.monitor.console import human_bytes, several
 from atoll.node.monitor.run_client import RunClient
 from atoll.node.sizing.shape import ModelShape
-from atoll.protocol.base.errors import AtollError, NetworkError, StateError
+from atoll.protocol.base.errors import AtollError, NetworkError, StateError, TicketRefused
 from atoll.protocol.base.host_limits import available_memory, cores
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.libp2p.ports import reserve
 from atoll.protocol.libp2p.reachability import Answer, ReachabilityWatch, judge
 from atoll.protocol.libp2p.transport import HivemindTransport
+from atoll.protocol.membership.admission import refusal_of
 from atoll.protocol.membership.clock_skew import POSSIBLE, TOLERANCE, ClockWatch, correction
+from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity, load_or_create_identity
@@ -248,9 +250,12 @@ async def _check_network(options: NodeOptions, scratch: Path, report: Report, *,
             client_mode=True,
         )  # fmt: skip
         await transport.wait_joined(options.timeout)
-        manifest = await RunClient(address, transport, signer).manifest(options.timeout)
+        client = RunClient(address, transport, signer)
+        manifest = await client.manifest(options.timeout)
         message = f"{manifest.name} answers, and averages {manifest.state.parameters:,} parameters"
         report.add(Finding("run", "ok", message))
+        if manifest.access.admit == "ticket":
+            report.add(await _check_ticket(client, address, manifest, options))
         report.add(await _check_clock(transport))
         report.add(await _check_reachability(transport, options, can_listen=can_listen))
     except AtollError as error:
@@ -259,6 +264,24 @@ async def _check_network(options: NodeOptions, scratch: Path, report: Report, *,
         if transport is not None:
             await transport.close()
     return manifest
+
+
+async def _check_ticket(client: RunClient, address: RunAddress, manifest: Manifest, options: NodeOptions) -> Finding:
+    """Show the invitation as a guest, which takes none of its uses."""
+    if address.invitation is None:
+        if TicketFile(options.state, address.run_id).exists():
+            return Finding(
+                "admission", "skipped", "the state folder has joined before; only the node can check its seat"
+            )
+        return Finding.of_error("admission", refusal_of("missing", manifest, None))
+    ticket = address.invitation.ticket
+    try:
+        await client.show_ticket(None, options.timeout)
+    except TicketRefused as error:
+        return Finding.of_error("admission", error)
+    if not ticket.uses:
+        return Finding.of_error("admission", refusal_of("overused", manifest, ticket))
+    return Finding("admission", "ok", f"ticket {ticket.id} is valid; a new state folder needs one of its uses")
 
 
 async def _check_clock(transport: HivemindTransport) -> Finding:

@@ -61,7 +61,7 @@ from .ticket_file import TicketFile
 PUBLIC = frozenset({PROTOCOL, "manifest/1", "/atoll/run/1"})
 """The services that need no ticket."""
 READ_ONLY = frozenset(
-    {DHT_READ, "sync/1", "files/1", "watch/1", "anchor/1", "delegated-anchor/1", "archive/1", "clock/1"}
+    {DHT_READ, "sync/1", "files/1", "watch/1", "anchor/1", "delegated-anchor/1", "archive/1", "clock/1", "dialback/1"}
 )
 """The services that a guest may use. Every other service needs a seat."""
 EVERY = 10.0

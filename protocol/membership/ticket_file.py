@@ -31,6 +31,10 @@ class TicketFile:
     def __init__(self, folder: Path | None, run_id: bytes) -> None:
         self._path = None if folder is None else folder / f"tickets-{run_id.hex()[:12]}"
 
+    def exists(self) -> bool:
+        """Return whether a peer has stored tickets of this run in the folder."""
+        return self._path is not None and self._path.exists()
+
     def load(self, book: TicketBook, warn: Callable[[str], None]) -> Seat | None:
         """Add the stored entries to ``book``, and return the peer's own seat. Damage is reported to ``warn``."""
         fix = "they are fetched from other peers again, and a node may need its invitation"

@@ -1,0 +1,57 @@
+"""The steps of docs/public-runs.md: tickets, a relay, an archive and robust merging in one run."""
+
+import json
+import signal
+import sys
+
+import pytest
+
+from atoll.protocol.wire.identity import load_identity
+
+from .harness import LEAVE, LOOPBACK, OWNER, START, Process, lies_at, place, small_manifest, text_folder
+from .test_anchor import atoll, key
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
+
+
+def test_invited_nodes_without_open_ports_train_and_the_archive_keeps_the_result(tmp_path):
+    manifest = small_manifest(
+        text_folder(tmp_path / "text"), budget={"rounds": 5}, access={"admit": "ticket"},
+        round={"quorum": 2, "robust": True}, outer={"group_scaling": True},
+    )  # fmt: skip
+    (tmp_path / "run.toml").write_text(manifest.to_toml())
+    owner = key(tmp_path / "owner.key", OWNER)
+    with place(tmp_path) as here:
+
+        def start(name, *arguments):
+            return Process(here, name, [*arguments, "--state", str(tmp_path / name)])
+
+        def succeed(*arguments):
+            done = atoll(here, *arguments, "--json")
+            assert done.returncode == 0, done.stdout + done.stderr
+            return json.loads(done.stdout)
+
+        options = "--listen", LOOPBACK, "--archive", "--relay", "--anchor-every", "1"
+        server = start("server", "bootstrap", "-m", str(tmp_path / "run.toml"), *options)
+        address = server.wait("its address", lambda: server.out.read_text().strip())
+        delegated = atoll(here, "anchor", "delegate", address, "--key", owner, "-o", str(server.state / "delegation"))
+        assert delegated.returncode == 0, delegated.stderr
+        invitation = succeed("ticket", "issue", address, "--key", owner, "--uses", "2")["invitation"]
+
+        common = "--device", "cpu", *lies_at(manifest)
+        findings = succeed("doctor", invitation, "--state", str(tmp_path / "a"), "--listen", LOOPBACK, *common)
+        assert "is valid" in json.dumps(findings)
+        nodes = [start(name, "node", invitation, "--client", "--threads", "1", *common) for name in "ab"]
+        assert [node.ended(START) for node in nodes] == [0, 0]
+        assert nodes[0].digests() == nodes[1].digests()
+
+        server.wait("the last commit", lambda: server.all("commit", outer_step=5))
+        server.wait_for("anchor")
+        verified = succeed("verify", invitation)
+        assert (verified["ok"], verified["complete"]) == (True, True)
+        assert all(load_identity(node.state / "identity.key").peer_id in json.dumps(verified) for node in nodes)
+        exported = atoll(here, "export", invitation, "-o", str(tmp_path / "model"))
+        assert exported.returncode == 0, exported.stderr
+        assert (tmp_path / "model" / "model.safetensors").exists()
+        server.signal(signal.SIGTERM)
+        assert server.ended(LEAVE) == 0
