@@ -44,15 +44,19 @@ from atoll.protocol.sim.loop import current_process
 from .commands import add_faults, run_command
 from .simulated import sizes
 from .simulated.accounts import SAMPLE_EVERY, Accounts
+from .simulated.archive import Archived, with_owner
 from .simulated.faults import KINDS, NAMED, Chaos
 from .simulated.sizes import Sizes
 from .simulated.swarm import Swarm, manifest
+from .simulated.tickets import TicketSwarm, with_tickets
 
 PARAMETERS, CHUNK = 128, 64
 LEAST_PARAMS = 1 << 14
 """Of a model whose averaging is to take its time."""
 STEP_TOKENS = 40
 """Of the simulated islands."""
+POISONED = -10.0
+"""With ``--robust``, the value towards which the last peer trains its weights. The others train towards 1."""
 CALM = 6
 """Rounds without faults at the end, within which all must be together again and have contributed."""
 MANY = 20
@@ -157,10 +161,14 @@ def draw(args: argparse.Namespace, seed: int) -> dict[str, Any]:
         settings["every"] *= round_seconds(settings) / length  # as many faults in a round
         settings["computing"] *= random.Random(f"computing {seed}").choice([0.0, 0.1, 1.0])
     settings["quorum"] = min(settings["quorum"], settings["peers"], args.max_group)
+    if args.robust:
+        settings["robust"] = True
     if args.stale and not (args.stale == "shorten" and several_in_flight(settings)):
         settings["stale"] = args.stale
     if settings["every"] is None:
         settings["every"] = 20 * length / settings["peers"]
+    if args.archive:
+        settings["archive"] = True
     if settings["keep"] is None:
         settings["keep"] = length / 4
     if settings["back"] is None:
@@ -244,21 +252,29 @@ def manifest_of(settings: dict[str, Any], max_group: int, seed: int, parameters:
     # As organisers are told to: with a whole Nesterov step for each of several groups the parameters diverge.
     groups = math.ceil(peers / max_group)
     outer = {"optimizer": "delayed-nesterov", "period": groups} if groups > 1 else {}
+    if settings.get("robust"):
+        rules["robust"], outer = True, {"group_scaling": True}
     return manifest(parameters=parameters, round=rules, outer=outer, state=state, codec=codec, budget={"rounds": 10**6})
 
 
 def build(run: Manifest, settings: dict[str, Any], seed: int, links: Sizes | None) -> Swarm:
     """The swarm of a seed, with all its peers."""
-    swarm = Swarm(
+    kind, run = (TicketSwarm, with_tickets(run)) if "expiry" in settings else (Swarm, run)
+    swarm = kind(
         run, seed=seed, latency=settings["latency"], jitter=settings["jitter"], bandwidth=settings["bandwidth"],
         log=False, keep_every=settings["keep"], donors=links.donors if links is not None else None,
         window=links.window if links is not None else None,
+        targets={f"p{settings['peers'] - 1}": POISONED} if settings.get("robust") else {},
     )  # fmt: skip
+    if settings.get("archive") and not run.owner:
+        swarm.manifest = with_owner(run)
     rng = random.Random(f"speeds {seed}")
     for index in range(settings["peers"]):
         name = f"p{index}"
         swarm.steps = {**swarm.steps, name: settings["step_time"] * rng.uniform(1, settings["uneven"])}
         link = {"upload": links.bandwidths[index], "download": links.bandwidths[index]} if links is not None else {}
+        if isinstance(swarm, TicketSwarm):
+            swarm.seat(name, swarm.issue(until=settings["expiry"] if index == 0 else None))
         swarm.add(name, reachable=index >= settings["hidden"], **link)
     return swarm
 
@@ -270,7 +286,9 @@ def take_time(accounts: Accounts, seed: int) -> None:
     def seconds(*_: object) -> float:
         drawn, process = pace.uniform(0.0, accounts.computing), current_process()
         assert process is not None
-        accounts.works(process.name.partition("#")[0], drawn)  # it is named by host and incarnation
+        name = process.name.partition("#")[0]  # it is named by host and incarnation
+        if name in accounts.swarm.lives:  # the bootstrap peer of a run with tickets is not judged
+            accounts.works(name, drawn)
         return drawn
 
     accounts.swarm.network.offload_seconds = seconds
@@ -301,9 +319,12 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
     """Let the swarm of a seed live, and judge it."""
     seed, settings = result.seed, result.settings
     peers, length = settings["peers"], settings["inner_steps"] * settings["step_time"]
-    swarm = build(manifest_of(settings, args.max_group, seed, args.params), settings, seed, links)
     seconds = args.rounds * round_seconds(settings) if args.rounds else args.hours * 3600
     seconds = SAMPLE_EVERY * math.ceil(seconds / SAMPLE_EVERY)  # else the accounts end before the last look
+    if args.tickets:
+        moments = random.Random(f"tickets {seed}")
+        settings |= {key: round(seconds * moments.uniform(0.2, 0.6)) for key in ("expiry", "revocation")}
+    swarm = build(manifest_of(settings, args.max_group, seed, args.params), settings, seed, links)
     result.peers, result.seconds, result.violations = peers, seconds, swarm.violations
     chaos = None
     if args.faults:
@@ -322,6 +343,7 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
     if links is not None:
         # As many as may be gone at once fetch the state at once, of the same donors.
         quiet += links.rounds * inner * (1 + links.share) * max(peers // 2, 1)
+    archived = Archived.under_churn(swarm, seed, seconds, length) if args.archive else None
     used = 0
     pending = 0
     dead = 0.0
@@ -329,7 +351,13 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
 
     async def main() -> None:
         nonlocal used, pending, dead, trained
-        await accounts.watch(seconds)
+        if isinstance(swarm, TicketSwarm):
+            swarm.returns_after = settings["back"]
+            await asyncio.gather(
+                accounts.watch(seconds), swarm.end_two_tickets(settings["expiry"], settings["revocation"])
+            )
+        else:
+            await accounts.watch(seconds)
         islands = [life.island for lives in swarm.lives.values() for life in lives if life.island is not None]
         used = sum(len(span) for island in islands for span in island.used)
         pending = round(sum(swarm.pending(lives[-1]) for lives in swarm.lives.values() if lives[-1].ended is None))
@@ -343,6 +371,9 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
         if chaos is not None:
             chaos.stop()
         swarm.violations += await calm(accounts, seconds, inner, quiet)
+        if archived is not None:
+            swarm.violations += await archived.judge()
+            swarm.violations += await archived.exodus(quiet)
         swarm.violations += await swarm.shut_down(20 * settings["silence"])
 
     try:
@@ -351,6 +382,8 @@ def run(args: argparse.Namespace, result: Result, links: Sizes | None) -> None:
         swarm.violations.append(f"the run ended with {last_line(error)}")
     result.trace = swarm.network.trace.hexdigest()
     swarm.check_samples()
+    if isinstance(swarm, TicketSwarm) and sorted(swarm.refusals) != [("p0", "expired"), ("p1", "revoked")]:
+        swarm.violations.append(f"the ticket of p0 expired and that of p1 was revoked; refused were {swarm.refusals}")
     swarm.violations += accounts.check_progress(seconds)
     after = accounts.averaged_after(seconds, trained)
     conclude(result, accounts, seconds, used, pending - after, after)
@@ -491,6 +524,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="seconds between two savings of uncommitted inner steps, 0 for never [default: a quarter of a round's]",
     )  # fmt: skip
     parser.add_argument("--quorum", type=at_least(1))
+    parser.add_argument(
+        "--archive", action="store_true",
+        help="add an archive that anchors and crashes; at the end every node loses its disk, and continues from it",
+    )  # fmt: skip
     parser.add_argument("--max-group", type=at_least(1), default=64)
     parser.add_argument("--silence", type=above_zero, help="T, seconds")
     parser.add_argument("--latency", type=at_least(0, float), help="seconds one way")
@@ -506,6 +543,9 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )  # fmt: skip
     parser.add_argument("--stale", choices=["keep", "shorten", "drop"],
                         help="what becomes of what has missed rounds, whatever --vary draws")  # fmt: skip
+    parser.add_argument(
+        "--robust", action="store_true", help="use robust merging and group scaling, and let one peer send bad updates"
+    )
     parser.add_argument("--params", type=at_least(1), default=PARAMETERS, help="parameters of the model")
     parser.add_argument(
         "--averaging", type=span, metavar="N|A..B",
@@ -519,6 +559,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="write the results here, a line a seed; with --seeds, those that are there already are not run again, if "
         "the code was the same",
     )  # fmt: skip
+    parser.add_argument(
+        "--tickets", action="store_true",
+        help="admit peers by ticket; one ticket expires, one is revoked, and their peers return with new ones",
+    )  # fmt: skip
     parser.add_argument("--jobs", type=at_least(1), default=1, metavar="N", help="processes that share the seeds [1]")
     args = parser.parse_args(arguments)
     if args.averaging is not None and (args.averaging[0] < 1 or args.params < LEAST_PARAMS):
@@ -526,6 +570,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
             f"--averaging is 1 % or more, of a model of {LEAST_PARAMS} --params or more: of a smaller one, links carry "
             "words about rounds more than parameters"
         )
+    if args.tickets and args.peers[0] < 2:
+        parser.error("--tickets needs 2 or more --peers")
     if args.peers[0] < 1:
         parser.error("--peers is 1 or more")
     if args.quorum is not None and args.quorum > min(args.peers[0], args.max_group):

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from atoll.node.monitor.console import LogStyle
+from atoll.node.runtime.options import Offload
 from atoll.protocol.base.errors import UsageError, why_unreadable
 from atoll.protocol.libp2p.ports import ALL_INTERFACES
 
@@ -18,7 +19,7 @@ AddressArgument = Annotated[
     typer.Argument(
         metavar="ADDRESS",
         envvar="ATOLL_ADDRESS",
-        help="The run address that `atoll bootstrap` printed, or @FILE to read it from a file.",
+        help="The run address that `atoll bootstrap` printed, an invitation, or @FILE to read it from a file.",
         show_default=False,
     ),
 ]
@@ -36,8 +37,8 @@ StateOption = Annotated[
 
 def _device(name: str) -> str:
     """Validate a device name in any letter case before any work starts, and return it in lower case."""
-    if re.fullmatch(r"auto|cpu|cuda(:\d+)?", name.lower()) is None:
-        raise UsageError(f"device {name!r} is unknown; use auto, cpu, cuda or cuda:N")
+    if re.fullmatch(r"auto|cpu|mps|cuda(:\d+)?", name.lower()) is None:
+        raise UsageError(f"device {name!r} is unknown; use auto, cpu, mps, cuda or cuda:N")
     return name.lower()
 
 
@@ -47,8 +48,16 @@ DeviceOption = Annotated[
         "--device",
         envvar="ATOLL_DEVICE",
         metavar="NAME",
-        help="The device to use: auto, cpu, cuda or cuda:N.",
+        help="The device to use: auto, cpu, mps, cuda or cuda:N. auto takes the GPU with the most free memory.",
         callback=_device,
+    ),
+]
+OffloadOption = Annotated[
+    Offload,
+    typer.Option(
+        "--offload",
+        envvar="ATOLL_OFFLOAD",
+        help="Keep the run's state in memory-mapped files (disk) or in RAM (none). auto uses the disk if RAM is short.",
     ),
 ]
 ThreadsOption = Annotated[

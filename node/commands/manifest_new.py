@@ -6,7 +6,7 @@ import contextlib
 import os
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -29,8 +29,13 @@ from .model_options import (
 )
 from .stage_options import ActivationsOption, BottleneckOption, StagesOption
 
-if TYPE_CHECKING:
-    pass
+SCALED = "follows the model, --tokens and --peers"
+
+
+class Decay(StrEnum):
+    linear = "linear"
+    cosine = "cosine"
+    wsd = "wsd"
 
 
 class Optimizer(StrEnum):
@@ -56,6 +61,11 @@ class Weights(StrEnum):
     equal = "equal"
 
 
+class Admit(StrEnum):
+    open = "open"
+    ticket = "ticket"
+
+
 class Codec(StrEnum):
     float32 = "float32"
     float16 = "float16"
@@ -74,6 +84,21 @@ def _interval(every: str | float | None, *, is_tokens: bool) -> float | None:
             return value
     expected = "a number of tokens, such as 500k" if is_tokens else "a number of seconds, or of tokens with --by tokens"
     raise typer.BadParameter(f"{str(every)[:40]!r} is not {expected}", param_hint="'--every'")
+
+
+def _features(protocol: int | None, robust: bool | None, group_scaling: bool | None) -> tuple[bool, bool]:
+    """Return whether to use robust merging and group scaling. Each is on unless an option rules it out."""
+    from atoll.protocol.base.errors import UsageError
+    from atoll.protocol.rules.versions import MERGING_PROTOCOL, NEWEST_PROTOCOL
+
+    if protocol is not None and protocol > NEWEST_PROTOCOL:
+        raise UsageError(f"--protocol {protocol}: this atoll speaks versions 1 to {NEWEST_PROTOCOL}")
+    if protocol is None or protocol >= MERGING_PROTOCOL:
+        return robust is not False, group_scaling is not False
+    if robust or group_scaling:
+        option = "--robust" if robust else "--group-scaling"
+        raise UsageError(f"{option} needs protocol {MERGING_PROTOCOL}; leave out {option} or --protocol {protocol}")
+    return False, False
 
 
 def new(
@@ -106,9 +131,9 @@ def new(
             show_default=False,
         ),
     ] = None,
-    batch: Annotated[int | None, typer.Option(help="Sequences in one step of one node.", show_default="4")] = None,
+    batch: Annotated[int | None, typer.Option(help="Sequences in one step of one node.", show_default=SCALED)] = None,
     inner_steps: Annotated[
-        int | None, typer.Option("--inner-steps", "-H", help="Inner steps in a round.", show_default="50")
+        int | None, typer.Option("--inner-steps", "-H", help="Inner steps in a round.", show_default=SCALED)
     ] = None,
     fragments: Annotated[
         int | None,
@@ -132,7 +157,7 @@ def new(
     quorum: Annotated[int | None, typer.Option(help="Peers needed to start a round.", show_default="2")] = None,
     max_group: Annotated[
         int | None,
-        typer.Option(help="Maximum peers in a round, up to 256. Allow for all that may join.", show_default="16"),
+        typer.Option(help="Maximum peers in a round, up to 256. More nodes than this take turns.", show_default="16"),
     ] = None,
     average: Annotated[
         Average | None, typer.Option(help="How contributions are averaged.", show_default="mean")
@@ -167,12 +192,47 @@ def new(
         int | None,
         typer.Option(
             min=1,
-            help="With --tokens: the number of nodes that you expect, so that each takes about H steps a round.",
+            help="The number of nodes that you expect. The batch and the length of a round follow from it.",
             show_default="the quorum",
         ),
     ] = None,
     val_data: ValDataOption = None,
     text_field: TextFieldOption = None,
+    decay: Annotated[
+        Decay | None,
+        typer.Option(
+            help="How the learning rate falls. wsd (warm-up, stable, decay) keeps the peak until the last fifth, so "
+            "that a new run can continue from an earlier checkpoint.",
+            show_default="linear; cosine for the demo",
+        ),
+    ] = None,
+    robust: Annotated[
+        bool | None,
+        typer.Option(
+            "--robust/--no-robust",
+            help="Limit each peer's influence on the average. \\[default: on]",
+            show_default=False,
+        ),
+    ] = None,
+    group_scaling: Annotated[
+        bool | None,
+        typer.Option(
+            "--group-scaling/--no-group-scaling",
+            help="Shorten the outer steps when more than --max-group nodes train. \\[default: on]",
+            show_default=False,
+        ),
+    ] = None,
+    protocol: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="Use no feature beyond this protocol version, so that older nodes can join. Every release speaks 1.",
+        ),
+    ] = None,
+    admit: Annotated[
+        Admit, typer.Option(help="Who may join: anybody, or only peers that you invite with `atoll ticket issue`.")
+    ] = Admit.open,
     stages: StagesOption = None,
     activations: ActivationsOption = None,
     bottleneck: BottleneckOption = None,
@@ -192,19 +252,20 @@ def new(
     from atoll.node.data.apart import check_apart, outside
     from atoll.node.data.pinning import absolute, as_list, sharded_table, survey_of
     from atoll.node.models.data_config import DataConfig
+    from atoll.node.organiser.manifest_defaults import protocol_needed
     from atoll.node.organiser.manifest_draft import Tables, draft, new_manifest
     from atoll.node.organiser.manifest_edit import write_manifest
     from atoll.node.organiser.model_choice import ModelChoice
+    from atoll.node.organiser.scaling import is_scaled
     from atoll.node.organiser.stage_drafts import untying_notice
     from atoll.node.organiser.unused_settings import unused_settings, warn
     from atoll.protocol.base.errors import UsageError
 
     if tokens is not None and rounds is not None:
         raise UsageError("--tokens and --rounds both set the length of the run; give only one of them")
-    if peers is not None and tokens is None:
-        raise UsageError("--peers only divides a token budget into rounds; give --tokens too, or leave it out")
     if os.path.lexists(output) and not force:
         raise UsageError(f"{output} exists; name another file with -o, or overwrite it with --force")
+    is_robust, scales_groups = _features(protocol, robust, group_scaling)
     interval = _interval(every, is_tokens=by is By.tokens)
     paths = source_names(as_list(data)) or ["stdlib"]
     is_named = paths in (["stdlib"], ["private"])
@@ -241,8 +302,17 @@ def new(
             codec=codec.value,
             rank=rank,
             rounds=rounds,
+            inner={} if decay is None else {"decay": decay.value},
+            scaled=True,
+            access={"admit": admit.value},
             digest=False,  # The draft leaves the digest to signing.
         )
+    if protocol is not None and manifest.protocol > protocol:
+        raise UsageError(
+            f"this run needs protocol {manifest.protocol}, but --protocol {protocol} was given; version 1 has only the "
+            "built-in byte-level models and small text folders, so choose those or leave out --protocol"
+        )
+    manifest = manifest.replace(round={"robust": is_robust}, outer={"group_scaling": scales_groups})
     if manifest.data["source"] == "text" and "|" not in absolute(paths)[0]:
         surveys = [survey_of(DataConfig.from_table(sharded_table(absolute(paths))), None)]
     write_manifest(output, draft(manifest))
@@ -250,14 +320,16 @@ def new(
     warn([*unused_settings(manifest), *untying_notice(table, manifest)])
     if tokens is not None and by is By.steps:
         warn(["--by steps has no effect with --tokens, which starts rounds by tokens"])
-    if peers is not None and interval:
+    if peers is not None and tokens is None and not is_scaled(manifest.model, manifest.state.parameters):
+        warn(["--peers has no effect on this model without --tokens"])
+    elif peers is not None and interval:
         warn(["--peers has no effect with --every, which already sets the tokens in a round"])
     elif peers is not None and peers > manifest.round.max_group:
         warn([f"--peers has no effect above --max-group, which is {manifest.round.max_group}; raise --max-group too"])
     for survey in surveys[-1:]:
         typer.echo(summary(survey))
-    if manifest.protocol > 1:
-        describe_model(manifest, Tables.of(manifest.model_dump()))
+    if protocol_needed(tables := Tables.of(manifest.model_dump())) > 1:
+        describe_model(manifest, tables)
     key = outside(next(iter(folders), None), Path("owner.key"))
     typer.echo(f"next: atoll manifest sign {shell_word(output)} --key {shell_word(key)}")
     return 0

@@ -6,10 +6,12 @@ from typing import Annotated
 
 import typer
 
+from atoll.node.islands.world_options import DEFAULT_TIMEOUT, Endpoint, WorldOptions
 from atoll.node.monitor.console import LogStyle
-from atoll.node.runtime.options import Encode, Finish, NodeOptions
+from atoll.node.runtime.options import Encode, Finish, NodeOptions, Offload
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
+from atoll.protocol.libp2p.rate_options import read_caps
 from atoll.protocol.watch.options import WatchOptions
 
 from .arguments import (
@@ -19,6 +21,7 @@ from .arguments import (
     DeviceOption,
     ListenOption,
     LogOption,
+    OffloadOption,
     SeedOption,
     StateOption,
     ThreadsOption,
@@ -27,9 +30,20 @@ from .arguments import (
     run_state,
     where_to_listen,
 )
+from .cap_options import MaxDownloadOption, MaxUploadOption
 from .data import ValDataOption
+from .device_options import CompileOption, DeviceMemoryOption
 from .stage_options import StageOption
 from .watch_options import HttpOption, TensorboardOption, WandbOption
+from .world_options import (
+    GpusOption,
+    NnodesOption,
+    NodeRankOption,
+    ProcessesOption,
+    RdzvEndpointOption,
+    RdzvIdOption,
+    RdzvTimeoutOption,
+)
 
 
 def node(
@@ -72,7 +86,7 @@ def node(
         typer.Option(
             "--client",
             envvar="ATOLL_CLIENT",
-            help="Accept no connections from other machines; only dial out. Not with --listen or --announce.",
+            help="Open no port to other machines; only dial out. Not with --listen or --announce.",
         ),
     ] = False,
     seed: SeedOption = None,
@@ -99,9 +113,27 @@ def node(
     log: LogOption = LogStyle.auto,
     val_data: ValDataOption = None,
     data_cache: DataCacheOption = 4.0,
+    compile: CompileOption = False,
+    device_memory: DeviceMemoryOption = None,
     http: HttpOption = None,
     tensorboard: TensorboardOption = None,
     wandb: WandbOption = None,
+    gpus: GpusOption = None,
+    processes: ProcessesOption = 1,
+    nnodes: NnodesOption = 1,
+    node_rank: NodeRankOption = None,
+    rdzv_endpoint: RdzvEndpointOption = None,
+    rdzv_id: RdzvIdOption = "",
+    rdzv_timeout: RdzvTimeoutOption = DEFAULT_TIMEOUT,
+    offload: OffloadOption = Offload.auto,
+    skip_check: Annotated[
+        bool,
+        typer.Option(
+            "--skip-check", envvar="ATOLL_SKIP_CHECK", help="Start even if the run seems too large for this machine."
+        ),
+    ] = False,
+    max_upload: MaxUploadOption = None,
+    max_download: MaxDownloadOption = None,
     stage: StageOption = None,
 ) -> int:
     """Join a run and train on this machine.
@@ -119,6 +151,9 @@ def node(
       ATOLL_ADDRESS=@/run/atoll/address atoll node          (containers: every option has an ATOLL_ variable)
     """
     address = read_address(address)
+    endpoint = Endpoint.parse(rdzv_endpoint) if rdzv_endpoint is not None else None
+    world = WorldOptions(gpus, processes, nnodes, node_rank, endpoint, rdzv_id, rdzv_timeout)
+    world.check(device, encode)
     for option, given in (("--listen", listen), ("--announce", announce)):
         if client and given:
             raise UsageError(
@@ -129,8 +164,9 @@ def node(
         from atoll.protocol.wire.peer_records import check_name
 
         name = check_name(name)
-    folder = run_state(address, state, data=data)
-    ctx.obj["state"] = folder
+    folder = None
+    if not world.is_member:
+        folder = ctx.obj["state"] = run_state(address, state, data=data)
     options = NodeOptions(
         address=address,
         state=folder,
@@ -138,6 +174,8 @@ def node(
         device=device,
         threads=threads,
         encode=encode,
+        compile=compile,
+        device_memory=None if device_memory is None else int(device_memory * 1e9),
         data=data[0] if data and len(data) == 1 else data or None,
         val_data=tuple(val_data or ()),
         data_cache=int(data_cache * 1e9),
@@ -150,8 +188,12 @@ def node(
         keep_every=keep_every,
         keep_contributions=keep_contributions,
         log=log,
+        offload=offload,
+        skip_check=skip_check,
         stage=stage,
         watch=WatchOptions(http, tensorboard, wandb),
+        world=world,
+        caps=read_caps(max_upload, max_download),
     )
     from atoll.node.runtime.daemon import run_node
 

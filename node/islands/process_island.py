@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -18,6 +19,7 @@ from atoll.node.data.cache import FOLDER
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig
 from atoll.node.training.microbatch import FIRST_TRY
+from atoll.node.training.options import DeviceOptions
 from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
 from atoll.protocol.base.errors import AtollError, ResourceError
 from atoll.protocol.diloco.overlap import move
@@ -39,16 +41,18 @@ from .device_encoder import TrainerEncoder, encoded_bytes
 from .lease_gate import Feed
 from .leases import Leases, Orders, Spending, Tally
 from .shared_memory import Counters, SharedMemory
-from .supervisor import Hooks, Log, Supervisor
+from .supervisor import IN_VAIN, Hooks, Log, Supervisor
+from .world import World, WorldSupervisor
 
 
 class TrainerProcess(Island):
     """Trains in a child process. Create it with :meth:`start` and end it with :meth:`close`.
 
     When the child dies, ``local`` holds the last known weights, and the counters describe them. On a CPU, these are the
-    weights after the last step, including a partial update if the child was killed during one. On CUDA, they are the
-    weights at the last freeze or resume. If the child encodes on its device (``encoder`` is set), they are the global
-    weights, and the counters are 0. Sample units that the child had drawn are never granted again.
+    weights after the last step, including a partial update if the child was killed during one. On CUDA or with
+    several ranks, they are the weights at the last freeze or resume. If the child encodes on its device (``encoder`` is
+    set), they are the global weights, and the counters are 0. Sample units that the child had drawn are never
+    granted again.
 
     The next child continues training unless a freeze was requested in between. If :meth:`freeze` raised
     :class:`ResourceError`, the island stays frozen until :meth:`resume`. The caller may overwrite ``local`` first and
@@ -73,17 +77,23 @@ class TrainerProcess(Island):
         folder: Path | None = None,
         log: Log | None = None,
         feed: Feed | None = None,
+        options: DeviceOptions | None = None,
+        world: World | None = None,
+        offload: bool = False,
     ) -> None:
         """Allocate the shared memory. Use :meth:`start`, which also starts the child."""
         self.device = device
         """The requested device until the child is ready, and then the one that it uses, such as ``cuda:0``."""
         self.threads = 0
-        """The number of CPU threads that the child uses, once it is ready."""
+        """The number of CPU threads that the trainer uses on this machine, once it is ready."""
         self.folder = folder
         self.encoder: TrainerEncoder | None = None
+        self._world = world
+        coding = coding if world is None else None  # No rank has the whole model.
         spec = spec_of(model)
         encoded = encoded_bytes(spec.parameters, fragments, coding) if coding is not None else 0
-        self._memory = SharedMemory.create(spec.parameters, frozen=overlap, encoded=encoded)
+        scratch = folder if offload else None
+        self._memory = SharedMemory.create(spec.parameters, frozen=overlap, encoded=encoded, folder=scratch)
         self.local = self._memory.array
         self.frozen = self._memory.frozen
         setup = Setup(
@@ -104,6 +114,7 @@ class TrainerProcess(Island):
             encoded=encoded,
             cache=str(folder / FOLDER) if folder is not None else None,
             is_fed=feed is not None,
+            options=options or DeviceOptions(),
         )
         self._batch = inner.batch
         self._several = several
@@ -116,7 +127,7 @@ class TrainerProcess(Island):
             lambda message: self._supervisor.send(message),
             lambda: self._supervisor.is_connected,
         )
-        self._supervisor: Supervisor = Supervisor(
+        self._supervisor: Supervisor = (Supervisor if world is None else partial(WorldSupervisor, world))(
             setup,
             self._memory,
             self._leases,
@@ -147,6 +158,9 @@ class TrainerProcess(Island):
         folder: Path | None = None,
         log: Log | None = None,
         feed: Feed | None = None,
+        options: DeviceOptions | None = None,
+        world: World | None = None,
+        offload: bool = False,
     ) -> TrainerProcess:
         """Start a child and wait until it is ready, which takes 2 to 10 seconds because it imports torch.
 
@@ -156,7 +170,7 @@ class TrainerProcess(Island):
             inner: The ``[inner]`` table.
             inner_steps: The number of inner steps between two rounds of one fragment.
             rounds: The number of rounds of each fragment in the whole run, for the learning-rate schedule.
-            device: ``auto``, ``cpu``, ``cuda`` or ``cuda:N``.
+            device: ``auto``, ``cpu``, ``mps``, ``cuda`` or ``cuda:N``.
             threads: The number of torch's CPU threads. None chooses by the size of the model.
             micro_batch: The number of sequences in a forward pass to start with. None means the whole batch.
             overlap: Whether snapshots will be taken. They need four more bytes per parameter.
@@ -167,10 +181,14 @@ class TrainerProcess(Island):
                 None, that file goes into the system's temporary folder.
             log: Called with an event's name (``warning``, ``reading``, ``trainer`` or ``ended``) and fields.
             feed: Prepares sharded data in the background. Without it, the child reads the data itself.
+            options: Whether to compile, and how much device memory to plan for.
+            world: The devices and machines over which the model is sharded. It overrides ``device`` and ``coding``.
+            offload: Whether the memory shared with the child is a scratch file in ``folder``. This suits only a GPU.
 
         Raises:
             DataError: The data is missing or differs from the pinned data.
             ResourceError: The device is absent, or there is not enough memory.
+            NetworkError: The other machines of ``world`` did not arrive in time.
         """
         self = cls(
             model,
@@ -188,6 +206,9 @@ class TrainerProcess(Island):
             folder=folder,
             log=log,
             feed=feed,
+            options=options,
+            world=world,
+            offload=offload,
         )
         try:
             await self._supervisor.start()
@@ -244,7 +265,7 @@ class TrainerProcess(Island):
             units=counters.units,
             leased=self._leases.remaining() // self._batch * self._batch,
             step_time=step_time,
-            loss=counters.loss if counters.loss == counters.loss else None,
+            loss=counters.loss if counters.loss == counters.loss and counters.in_vain < IN_VAIN else None,
             fields={
                 "tokens_per_s": rate,
                 "rate": counters.rate,
@@ -391,7 +412,7 @@ class TrainerProcess(Island):
     @property
     def _shares(self) -> bool:
         """Whether the child trains directly in ``local``, so that the parent must not write it."""
-        return self.device.startswith("cpu") and self.encoder is None
+        return self.device.startswith("cpu") and self.encoder is None and self._world is None
 
     def _snapshot(self, answer: Frozen, stopped: float) -> Snapshot:
         drawn = answer.drawn if answer.epoch == self._leases.epoch else 0
@@ -414,7 +435,7 @@ class TrainerProcess(Island):
             await asyncio.to_thread(self.encoder.end)
 
     def _on_ready(self, ready: Ready) -> None:
-        self.device, self.threads = ready.device, ready.threads
+        self.device, self.threads = ready.device, ready.threads * (len(self._world.devices) if self._world else 1)
         if ready.encodes and self.encoder is None:
             self.encoder = TrainerEncoder(self)
         elif not ready.encodes:

@@ -183,8 +183,8 @@ class HFModelConfig(_ModelFiles):
     """The modules that get adapters, separated by commas. The default, ``all-linear``, is every linear layer but the
     output head."""
     base_dtype: Literal["float32", "bfloat16", "nf4"] | None = None
-    """How nodes hold the frozen weights of a LoRA run; ``nf4`` is 4-bit QLoRA. By default, GPUs that support bfloat16
-    use it and other devices use float32."""
+    """How nodes hold the frozen weights of a LoRA run; ``nf4`` is 4-bit QLoRA. By default, each node holds them in
+    the precision that it trains in."""
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
@@ -247,8 +247,9 @@ class InnerConfig(Table):
     """The number of sequences (sample units) in one inner step of one peer."""
     warmup: float = Field(default=INNER["warmup"], ge=0, le=0.5)
     """The fraction of the run over which the learning rate rises to its peak."""
-    decay: Literal["cosine", "linear"] = INNER["decay"]
-    """How the learning rate falls from its peak to ``final_lr``."""
+    decay: Literal["cosine", "linear", "wsd"] = INNER["decay"]
+    """How the learning rate falls from its peak to ``final_lr``. ``wsd`` keeps the peak until the last fifth of the
+    run, so that a new run can continue from any earlier checkpoint."""
     final_lr: float = Field(default=INNER["final_lr"], ge=0, le=1)
     """The learning rate at the end of the run, as a fraction of the peak."""
     grad_clip: float = Field(default=1.0, ge=0)

@@ -16,6 +16,7 @@ import msgspec
 from atoll.protocol.base.event_log import is_missing
 from atoll.protocol.base.printable import printable
 
+from .divergence import describe_divergence
 from .join_diagnostics import in_words
 
 if TYPE_CHECKING:
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 
 PROGRESS_EVERY = 10.0
 """Seconds between progress lines when the output is not a terminal."""
+WARNINGS = ("warning", "refused", "void", "ended", "unreachable")
+"""The events that are shown in yellow."""
 BELOW_QUORUM = "nothing is committed until more arrive; nodes that have samples keep training for the next round"
 ALONE = "such commits are discarded if other peers have committed together in the meantime"
 """Explains a single-peer commit to the user, as :data:`BELOW_QUORUM` explains a missing quorum."""
@@ -60,6 +63,18 @@ def outer_step(event: dict[str, Any], of: Any = None) -> str:
     return f"outer step {event.get('outer_step', '?')}{total}"
 
 
+def _fitted(event: dict[str, Any]) -> str:
+    """Return the settings that a trainer chose for its device."""
+    parts = [f"training on {event.get('device')} ({event.get('name')}) in {event.get('precision')}"]
+    parts += [f"micro-batch {event.get('micro_batch')}"]
+    parts += ["activation checkpointing"] * bool(event.get("checkpointing"))
+    parts += ["8-bit optimizer state"] * (event.get("optimizer_bits") == 8)
+    parts += ["compiled"] * bool(event.get("compiled"))
+    if free := event.get("memory_free"):
+        parts += [f"about {human_bytes(event.get('memory_needed') or 0)} of {human_bytes(free)}"]
+    return ", ".join(parts)
+
+
 def describe(event: dict[str, Any], of: Any = None) -> str | None:
     """Return the console line for an event, or None if it has none.
 
@@ -84,6 +99,10 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         reason = event.get("reason")
         means = f"; {BELOW_QUORUM}" if below_quorum(event) else ""
         return f"now {event.get('state')}" + (f": {reason}{means}" if reason else "")
+    if kind == "resources":
+        memory, disk = (human_bytes(event.get(name) or 0) for name in ("memory", "disk"))
+        where = "; the run's state is kept on disk" if event.get("offload") == "disk" else ""
+        return f"this node needs about {memory} of RAM and up to {disk} of disk space{where}"
     if kind == "web":
         return f"watch the run at {event.get('url')}"
     if kind == "resumed":
@@ -93,8 +112,12 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return f"downloading {event.get('file')}: {human_bytes(event.get('done') or 0)}{total}"
     if kind == "verifying":
         return f"checking the data: {human_bytes(event.get('done') or 0)} of {human_bytes(event.get('total') or 0)}"
+    if kind == "trainer" and (event.get("memory_free") or event.get("compiled")):
+        return _fitted(event)
     if kind == "reading":
         return f"the trainer is reading {_number(event, 'bytes', '.3g')} bytes of text before it starts"
+    if kind == "island":
+        return str(event.get("message"))
     if kind == "ended":
         return (
             f"the trainer {'hung' if event.get('hung') else 'exited'} and is being restarted; lost: "
@@ -130,6 +153,10 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return f"{outer_step(event, of)}: held-out loss {_number(event, 'val_loss', '.4f')}"
     if kind == "refused":
         return f"refused {short(event.get('from'))} ({event.get('fault', 'hostile')}): {event.get('reason')}"
+    if kind == "ticket":
+        days = (float(event.get("expires") or 0) - float(event.get("t") or 0)) / 86400
+        left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} hours"
+        return f"admitted with ticket {event.get('ticket')}, which expires in {left}"
     if kind == "anchor":
         held = event.get("held")
         where = (
@@ -138,6 +165,12 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return f"the organiser anchors commit {short(event.get('commit'))}, {outer_step(event, of)}{where}"
     if kind == "reachable":
         return describe_reachable(event)
+    if kind == "unreachable":
+        return describe_unreachable(event)
+    if kind == "diverged":
+        return describe_divergence(event)
+    if kind == "recovered":
+        return f"{outer_step(event, of)}: training has recovered from its divergence"
     if kind == "warning":
         return f"warning: {event.get('message')}"
     if kind == "exit":
@@ -151,11 +184,24 @@ def describe_reachable(event: dict[str, Any]) -> str:
     if event.get("reachable"):
         return f"peers can open connections to this node, at TCP port {ports}"
     answers, seen = event.get("answers", "?"), " or ".join(event.get("seen") or ["its address"])
+    through = "the run's relay" if event.get("relayed") else "reachable peers, which do its share of the averaging"
     return (
         f"peers cannot open connections to this node: {answers} tried and failed at {seen}, TCP port {ports}. It "
-        "still takes part through reachable peers, which do its share of the averaging. To make it reachable, "
+        f"still takes part through {through}. To make it reachable, "
         "allow incoming TCP connections to that port: forward it in the router and open it in the firewall. "
         "--listen /ip4/0.0.0.0/tcp/31337 keeps the port the same at every start"
+    )
+
+
+def describe_unreachable(event: dict[str, Any]) -> str:
+    """Describe an ``unreachable`` event: the other node, what happened at each of its addresses, and the remedies."""
+    reports = [report for report in event.get("addresses") or [] if isinstance(report, dict)]
+    found = "; ".join(f"{report.get('address')}: {report.get('detail')}" for report in reports)
+    remedies = [remedy for remedy in dict.fromkeys(str(report.get("remedy") or "") for report in reports) if remedy]
+    return (
+        f"cannot reach the node {event.get('name') or '-'} ({short(event.get('from'))}), which is in the run: "
+        f"{found or 'it announces no address'}. To fix this, "
+        + "; ".join([*remedies, "one of the two nodes must accept connections, or the bootstrap peer needs --relay"])
     )
 
 
@@ -328,7 +374,9 @@ class ConsoleEcho:
     @staticmethod
     def _style(event: dict[str, Any]) -> str | None:
         kind = event["event"]
-        if kind in ("warning", "refused", "void", "ended") or event.get("lone") or event.get("held") is False:
+        if kind == "diverged":
+            return "red"
+        if kind in WARNINGS or event.get("lone") or event.get("held") is False:
             return "yellow"
         if kind == "reachable" and not event.get("reachable"):
             return "yellow"

@@ -9,7 +9,8 @@ attempts to commit, from 1. It runs ahead, because aborted rounds and rounds tha
 ``looking``     The first event of a start: run, at (the multiaddresses in the run address).
 ``unreached``   No peer answers: reasons (by peer id). It repeats when they change, and is empty once a peer answers.
 ``start``       run, name, version, pid, addresses, device, rounds (the run's total outer steps).
-``trainer``     A trainer process is ready: pid, device, name, threads, precision, micro_batch, encode.
+``trainer``     A trainer process is ready: pid, device, name, threads, precision, micro_batch, encode,
+                checkpointing, optimizer_bits, compiled, memory_needed, memory_free (device bytes; null on a CPU).
 ``download``    A model file is being downloaded: file, done, total (bytes; 0 if unknown).
 ``verifying``   The node is hashing its own data files: done, total (bytes).
 ``reading``     The trainer is reading text before it starts, which may take minutes: bytes.
@@ -38,7 +39,9 @@ attempts to commit, from 1. It runs ahead, because aborted rounds and rounds tha
                 seal), bytes_sent (by this peer in this round), lone (a single-peer commit), took_part (false if the
                 node only caught up), averaged (false if it only grants leases), trained, held, waited, stopped (with
                 overlap, the seconds that training paused since the seal), lost_tokens (with the overwrite rule, those
-                trained during the round), stale_tokens (dropped because they missed too many rounds).
+                trained during the round), stale_tokens (dropped because they missed too many rounds), clipped
+                (with robust merging, the share of each contribution that was clipped away), group_share (with group
+                scaling, the share of a full outer step that was taken).
 ``digest``      The state digest after a commit: round, outer_step, commit, digest (hex).
 ``resync``      The node switched chains or fast-forwarded: round, outer_step, left and left_round (its previous head),
                 lost_commits (abandoned commits; a lower bound if lost_more is set), lost_averaged (its tokens in them),
@@ -49,12 +52,18 @@ attempts to commit, from 1. It runs ahead, because aborted rounds and rounds tha
 ``checkpoint``  The weights were exported: round, outer_step, path.
 ``anchor``      The organiser's newest anchor: number, commit, round, outer_step, height, held (whether this peer's
                 chain contains it; a bootstrap peer has no chain). It repeats when held changes.
+``ticket``      The ticket that this peer joins with: ticket (its id), expires (Unix time), role (member or guest).
 ``evaluation``  An observer's score: round, outer_step, tokens, bytes, val_loss (nats per token).
 ``ngrams``      An observer's baselines: the held-out loss of each n-gram model, by name.
 ``probe``       A bandwidth measurement: upload, download (bytes per second), stated (the two rates that the node now
                 announces), partners (peer ids).
 ``reachable``   Logged when first known and on a change: reachable (whether others can connect), answers (the number of
-                peers that tried), seen (the IP addresses that they tried), ports (TCP).
+                peers that tried), seen (the IP addresses that they tried), ports (TCP), relayed (whether a
+                relay passes connections on to it).
+``unreachable`` A node that this one needs for a round cannot be reached: from, name, addresses (each with address,
+                cause, detail and remedy).
+``diverged``    Training has diverged: kind (loss or not_finite), outer_step, reason, remedy.
+``recovered``   Training is back to normal after a ``diverged`` event: outer_step.
 ``refused``     A peer was ignored: from, reason, fault (hostile, slow or gone).
 ``web``         url of the web page or of the Weights & Biases run, source ("monitor", as in the monitor's warnings)
 ``warning``     message.
@@ -81,6 +90,7 @@ __all__ = [
     "last_event",
     "last_events",
     "last_head_time",
+    "last_step_time",
     "lone_commits",
     "read_events",
 ]
@@ -212,6 +222,25 @@ def last_head_time(path: Path) -> float | None:
             continue  # Every start logs the stored state, which is no sign of progress.
         if event.get("event") in ("commit", "digest") and isinstance(event.get("t"), int | float):
             return float(event["t"])
+    return None
+
+
+def last_step_time(path: Path, *, with_own_work: bool) -> float | None:
+    """Return the Unix time at which the peer last applied an outer step, or None if it never did.
+
+    Args:
+        path: The event log.
+        with_own_work: Whether to count only the outer steps to which the peer contributed tokens.
+    """
+    for line in _lines_backwards(path, (b'"commit"',)):
+        with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            event = _DECODER.decode(line)
+            if event.get("event") != "commit" or not isinstance(event.get("t"), int | float):
+                continue
+            shares = event.get("contributors")
+            is_own = not isinstance(shares, dict) or shares.get(str(event.get("peer")))
+            if event.get("averaged", True) and (is_own or not with_own_work):
+                return float(event["t"])
     return None
 
 

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from atoll.protocol.base.errors import NetworkError, PeerMisbehaved
+from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.membership.admission import open_admission, refusal_of
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.connection import connection_of, has_relay
 from atoll.protocol.wire.messages import GENESIS, Head, better
+from atoll.protocol.wire.ticket import LATEST, Invitation
 from atoll.protocol.wire.transport import PeerId
 
+from .clipping import RecentClipping
 from .join_diagnostics import Reasons, in_words, tell_reasons
 from .solo_commits import AGAIN, LoneCommits
 
@@ -37,6 +42,8 @@ ASKED = 3
 """The number of peers, besides those in the run address, that are asked in turn for the manifest."""
 PATIENCE = 10.0
 """Seconds to wait for one peer to send the manifest or its commit log. The status is shown without them."""
+POLLED, POLL_TIMEOUT = 16, 2.0
+"""The most peers that are asked how their training is going, and the seconds that they get to answer."""
 
 
 @dataclass(frozen=True)
@@ -54,13 +61,24 @@ class Snapshot:
     quorum: int | None = None
     """The number of peers that a round needs, or None if the manifest is unavailable."""
     capacity: int | None = None
-    """The number of peers that the run is sized for (``round.max_group`` × ``outer.period``), if known."""
+    """The number of peers that the run is sized for, if known."""
     admitted: frozenset[str] | None = None
     """The ids of the peers in ``records`` that the manifest admits, if known."""
     over: bool = False
     """Whether all outer steps of the run have been taken."""
     lone: int | None = None
     """The number of consecutive single-peer commits that end in the best head, as far as a log reaches, if known."""
+    offenders: list[dict[str, Any]] | None = None
+    """The peers that robust merging has clipped repeatedly, or None if it is off or no commit log is available."""
+    divergences: Mapping[str, str] = field(default_factory=dict)
+    """For each peer that answered, why its training counts as diverged, or an empty string."""
+    reasons: Mapping[str, str] = field(default_factory=dict)
+    """For each peer that answered, why it waits, or an empty string."""
+
+    @property
+    def diverged(self) -> bool | None:
+        """Whether more than half of the peers that answered have diverged, or None if none answered."""
+        return 2 * sum(map(bool, self.divergences.values())) > len(self.divergences) if self.divergences else None
 
     def holds(self, record: Record) -> bool:
         """Return whether a peer claims that its chain contains the anchor."""
@@ -96,18 +114,23 @@ class Snapshot:
             "live": self.live(now),
             "below_quorum": self.below_quorum(now),
             "lone_commits": self.lone,
+            "offenders": self.offenders,
+            "diverged": self.diverged,
             "anchor": self.anchor and {"number": self.anchor.number, "head": _head(self.anchor.head)},
             "peers": [
                 {
                     "peer": record.peer,
                     "name": record.name,
                     "state": record.state,
+                    "reason": self.reasons.get(record.peer) or None,
+                    "divergence": self.divergences.get(record.peer) or None,
                     "head": _head(record.head),
                     "behind": best.height - record.head.height,
                     "anchored": self.holds(record),
                     "step_time": record.step_time,
                     "tokens": record.tokens,
                     "reachable": record.reachable,
+                    "connection": connection_of(record.reachable, has_relay(record.addresses)),
                     "addresses": list(record.addresses),
                     "version": record.version,
                     "age": round(now - record.issued, 1),
@@ -142,9 +165,11 @@ class RunClient:
         self._told = False
         """Whether the user has been warned that the manifest is unavailable."""
         self._lone: LoneCommits | None = None
+        self._clipping: RecentClipping | None = None
         self._clock = ClockWatch(
             transport, lonely=lambda: True, corrected=lambda: None, warn=print_warning, admits=lambda _: True
         )
+        self._has_ticket = False
         self._asked = False
         """Whether any peer has answered a request for its time."""
 
@@ -183,7 +208,9 @@ class RunClient:
         return manifest
 
     @classmethod
-    async def open(cls, address: RunAddress, folder: Path, timeout: float, *, quiet: bool = False) -> RunClient:
+    async def open(
+        cls, address: RunAddress, folder: Path, timeout: float, *, quiet: bool = False, owner: Signer | None = None
+    ) -> RunClient:
         """Connect to a run.
 
         Args:
@@ -191,6 +218,7 @@ class RunClient:
             folder: A folder for the temporary identity.
             timeout: Seconds to wait for a peer.
             quiet: Whether to omit the messages about unreachable peers while waiting.
+            owner: The key of the run's owner, who needs no invitation to a run with tickets.
 
         Raises:
             NetworkError: No peer of the run answered in time.
@@ -209,15 +237,43 @@ class RunClient:
             client_mode=True,
         )
         looking = None if quiet else asyncio.create_task(tell_reasons(transport, _print_reasons))
+        client = cls(address, transport, signer)
         try:
             await transport.wait_joined(timeout)
+            if owner is not None or address.invitation is not None:
+                await client.show_ticket(owner, timeout)
         except BaseException:
             await transport.close()
             raise
         finally:
             if looking is not None:
                 looking.cancel()
-        return cls(address, transport, signer)
+        return client
+
+    async def show_ticket(self, owner: Signer | None, timeout: float) -> None:
+        """Become a guest if the run has tickets. The owner signs a ticket that lasts as long as this process."""
+        manifest, address = await self.manifest(timeout), self._address
+        invitation = address.invitation
+        if owner is not None:
+            if owner.peer_id != manifest.owner:
+                return  # The caller reports the wrong key.
+            invitation = Invitation.issue(address.run_id, owner, address.peer_ids, uses=0, expires=LATEST)
+        await open_admission(
+            self._transport, self._signer, manifest, "guest", address.peer_ids, invitation=invitation, timeout=timeout
+        )
+        self._has_ticket = True
+
+    async def _check_ticket(self, timeout: float) -> None:
+        """Raise :class:`TicketRefused` if a ticket is the reason why no record can be read."""
+        self._transport.admission.check()
+        if self._has_ticket:
+            return
+        try:
+            manifest = await self.manifest(timeout)
+        except NetworkError:
+            return
+        if manifest.access.admit == "ticket":
+            raise refusal_of("missing", manifest, None)
 
     async def read(self, timeout: float) -> Snapshot:
         """Read all valid peer records, waiting up to ``timeout`` seconds for the first."""
@@ -242,6 +298,8 @@ class RunClient:
                         )
                     except PeerMisbehaved:
                         refused += 1
+            if not records:
+                await self._check_ticket(min(timeout, PATIENCE))
             if records or time.monotonic() > deadline:
                 break
             await asyncio.sleep(0.5)
@@ -251,7 +309,32 @@ class RunClient:
                 "check that the bootstrap peer is up and the address is current"
             )
         order = sorted(records.values(), key=lambda r: (r.state not in TRAINERS, -r.tokens, r.name, r.peer))
-        return await self._with_rules(Snapshot(self._address, tuple(order), refused), min(timeout, PATIENCE))
+        snapshot = await self._with_rules(Snapshot(self._address, tuple(order), refused), min(timeout, PATIENCE))
+        return await self._with_reports(snapshot)
+
+    async def _with_reports(self, snapshot: Snapshot) -> Snapshot:
+        """Add what only the peers themselves know: why they wait, and whether their training has diverged."""
+        from atoll.protocol.watch.messages import STATUS_LIMIT, GetStatus, Status, public_reason
+        from atoll.protocol.watch.poller import ask
+
+        found: dict[str, Status] = {}
+
+        async def poll(record: Record) -> None:
+            self._transport.learn(PeerId(record.peer), list(record.addresses))
+            with contextlib.suppress(TransportError, TimeoutError):
+                async with asyncio.timeout(POLL_TIMEOUT):
+                    found[record.peer] = await ask(
+                        self._transport, PeerId(record.peer), GetStatus(), Status, STATUS_LIMIT
+                    )
+
+        present = [record for record in snapshot.records if self.wall() - record.issued <= OVERDUE]
+        asked = [record for record in present if record.state in (*LIVE, "finished", "observing") and record.addresses]
+        await asyncio.gather(*map(poll, sorted(asked, key=lambda record: not record.reachable)[:POLLED]))
+        return replace(
+            snapshot,
+            divergences={peer: public_reason(status.divergence) for peer, status in found.items()},
+            reasons={peer: public_reason(status.reason) for peer, status in found.items()},
+        )
 
     async def _ask_time(self) -> None:
         """Compare clocks with other peers. With a clock that is half a minute off, all records look invalid."""
@@ -260,6 +343,9 @@ class RunClient:
 
     async def _with_rules(self, snapshot: Snapshot, timeout: float) -> Snapshot:
         """Add what needs the manifest or a commit log: the anchor, the quorum and the single-peer commits."""
+        from atoll.protocol.rules.group_share import capacity
+        from atoll.protocol.sync.anchor_gossip import newest_anchor
+
         try:
             manifest = await self.manifest(timeout, snapshot.records)
         except NetworkError as error:
@@ -268,14 +354,19 @@ class RunClient:
             self._told = True
             return snapshot
         self._lone = self._lone or LoneCommits(self._transport, manifest, self._signer)
+        self._clipping = self._clipping or RecentClipping(self._transport, manifest, self._signer)
         best = snapshot.best
         anchor, sealed = self._newest(snapshot.records, PeerId(manifest.owner))
+        # Records cannot carry an anchor that the owner's delegate signed, so the archives are asked for it.
+        archives = [PeerId(r.peer) for r in snapshot.records if r.state == "serving" and r.head.height][:ASKED]
+        anchor = await newest_anchor(self._transport, self._signer, manifest, archives, anchor)
         return replace(
             snapshot, anchor=anchor, sealed=sealed, quorum=manifest.round.quorum,
-            capacity=manifest.round.max_group * manifest.outer.period,
+            capacity=capacity(manifest),
             admitted=frozenset(record.peer for record in snapshot.records if manifest.admits(PeerId(record.peer))),
             over=best.outer_step >= manifest.outer_steps,
             lone=await self._lone.up_to(best, snapshot.records, timeout),
+            offenders=await self._clipping.offenders(best, snapshot.records, timeout),
         )  # fmt: skip
 
     def _newest(self, records: Sequence[Record], owner: PeerId) -> tuple[Anchor | None, bytes]:

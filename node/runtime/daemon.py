@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,38 +15,44 @@ from numpy.typing import NDArray
 import atoll
 from atoll.node.data.cache import FOLDER as DATA_FOLDER
 from atoll.node.data.loader import open_samples
-from atoll.node.models import export as checkpoint
+from atoll.node.islands.local_ranks import local_devices
+from atoll.node.islands.world import World, open_world
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho
+from atoll.node.monitor.divergence import DivergenceDetector
 from atoll.node.monitor.watch import NodeWatch
 from atoll.protocol.averaging.island import Island
-from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.host_limits import cores
+from atoll.protocol.base.process_limits import return_freed_memory
 from atoll.protocol.base.shutdown import aside, ending, on_signals
+from atoll.protocol.base.vectors import SMALL
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.peer_cache import PeerBook
 from atoll.protocol.libp2p.reachability import Finding, ReachabilityWatch
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.transport import PeerId
 
 from .contribution_log import FOLDER, Contributions
 from .contributors import contributors_of, names_of
 from .data_feed import DataFeed, open_feed
+from .exporter import EXPORTS as EXPORTS
+from .exporter import LEAVING as LEAVING
+from .exporter import MAX_CONTRIBUTORS as MAX_CONTRIBUTORS
+from .exporter import Exporter, Waiting
+from .member import run_member
 from .names import public_name
 from .options import Finish, NodeOptions, ObserverOptions
+from .peer_checks import IdentityCheck, report_unreachable
 from .preflight import has_to_compile, prepare
+from .resources import check_resources
 from .session import Session, open_session, started, telling_failure
 from .stage_session import StageSession
 
 PROGRESS_EVERY = 1.0
 """Seconds between two ``progress`` events."""
-EXPORTS = 4
-"""The maximum number of exports that wait to be written. On a slow disk the oldest are dropped."""
-MAX_CONTRIBUTORS = 10_000
-"""The most contributors that a checkpoint names."""
-LEAVING = 3.0
-"""Seconds that a stopping node waits for pending exports."""
 IN_ORDER = 5.0
 """Seconds that a peer gets to stop cleanly, so that Ctrl-C ends a node within ten.
 
@@ -56,25 +62,25 @@ initial weights.
 CUT_OFF = 2.0
 """Seconds that a peer gets to clean up after it has been cancelled."""
 
-Waiting = Callable[["asyncio.Future[None]", float], Coroutine[Any, Any, bool]]
-"""Waits for a task without cancelling it, and returns whether it finished. A signal limits the wait to the given
-seconds.
-"""
-
 
 async def run_node(options: NodeOptions) -> int:
     """Take part in a run until it ends or a signal arrives, and return the exit code. Raises AtollError."""
     echo = ConsoleEcho(options.log)
     try:
+        devices = await local_devices(options.device, options.world, is_single=options.encode == "device")
+        if options.world.is_member:
+            return await run_member(options, devices, echo)
+        options, run = replace(options, device=devices[0]), RunAddress.parse(options.address).run_id.hex()
         watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None)
-        async with watch, open_session(
+        async with open_world(options.world, run, devices) as world, watch, open_session(
             address=options.address, state=options.state, prefix="", listen=options.listen,
             announce=options.announce, client_mode=options.client_mode, seed=options.seed, timeout=options.timeout,
-            data=options.data, val_data=options.val_data, echo=watch.on_event,
+            data=options.data, val_data=options.val_data, echo=watch.on_event, caps=options.caps,
+            check=partial(check_resources, options, processes=len(devices), machines=options.world.machines),
         ) as session:  # fmt: skip
             name = options.name if options.name is not None else public_name(session.signer.peer_id)
             work = watch.during(
-                _train(session, options, name), session, options.address, reachable=not options.client_mode
+                _train(session, options, name, world), session, options.address, reachable=not options.client_mode
             )
             return await _logged(session, work)
     finally:
@@ -89,7 +95,7 @@ async def run_observer(options: ObserverOptions) -> int:
         async with watch, open_session(
             address=options.address, state=options.state, prefix="observer-", listen=options.listen, announce=(),
             client_mode=False, seed=options.seed, timeout=options.timeout, data=options.data,
-            echo=watch.on_event, val_data=options.val_data,
+            echo=watch.on_event, val_data=options.val_data, caps=options.caps,
         ) as session:  # fmt: skip
             return await _logged(session, watch.during(_fetch_and_observe(session, options), session, options.address))
     finally:
@@ -104,35 +110,40 @@ async def _logged(session: Session, work: Coroutine[Any, Any, None]) -> int:
     return ending().code
 
 
-async def _train(session: Session, options: NodeOptions, name: str) -> None:
+async def _train(session: Session, options: NodeOptions, name: str, world: World | None) -> None:
     if session.manifest.stage_manifests:
         from .stage_node import StageNode
 
-        await StageNode(session, options, name).run()
+        await StageNode(session, options, name, world).run()
         return
     if options.stage is not None:
         session.event("warning", message="--stage has no effect, because this run has no stages")
     async with open_feed(session, RunAddress.parse(options.address).peer_ids, options.data_cache) as feed:
-        await _train_on(feed, session, options, name)
+        await _train_on(feed, session, options, name, world)
 
 
-async def _train_on(feed: DataFeed | None, session: Session, options: NodeOptions, name: str) -> None:
+async def _train_on(
+    feed: DataFeed | None, session: Session, options: NodeOptions, name: str, world: World | None
+) -> None:
     from atoll.node.islands.device_encoder import coding_of
     from atoll.node.islands.process_island import TrainerProcess
+    from atoll.node.training.options import DeviceOptions, had_gpu, remember_device
 
     manifest = session.manifest
     compiling = {"reason": "compiling kernels, which happens once per machine"} if await aside(has_to_compile) else {}
     session.event("state", state="starting", **compiling)
-    coding, why = coding_of(manifest, options.encode, options.device)
+    coding, why = coding_of(manifest, options.encode if world is None else "host", options.device)
     if why:
         session.event("warning", message=f"contributions are encoded on the host: {why}")
     prepared = asyncio.create_task(aside(prepare))
     try:
         island = await TrainerProcess.start(
-            session.model, session.data, session.inner, manifest.round.inner_steps, manifest.budget.rounds,
+            session.model, session.data, session.inner, manifest.round.inner_steps, manifest.budget.rounds, world=world,
             device=options.device, threads=options.threads or None, overlap=manifest.round.overlap > 0,
             fragments=manifest.round.fragments, coding=coding, several=manifest.round.in_flight > 1,
             folder=session.folder, log=lambda event, fields: session.event(event, **fields), feed=feed,
+            offload=session.host is not None and session.host.shares_on_disk,
+            options=DeviceOptions(options.compile, options.device_memory, had_gpu(session.folder)),
         )  # fmt: skip
     except BaseException:
         prepared.cancel()
@@ -142,6 +153,7 @@ async def _train_on(feed: DataFeed | None, session: Session, options: NodeOption
         if manifest.round.overlap and island.device == "cpu":
             # A round that overlaps training must leave the trainer's cores alone.
             session.transport.use_threads(min(cores() - island.threads, 2))
+        remember_device(session.folder, island.device)
         started(session, name, island.device)
         await run_peer(
             session,
@@ -187,10 +199,13 @@ async def run_peer(
         over: Called when the run finishes, even if the peer keeps serving.
         on_peer: Called with the peer before it starts.
         make_peer: Builds the peer from the arguments of :class:`Peer`.
+
+    Raises:
+        NonFinite: The island's gradients are no longer finite, or the run has ended while its training was diverged.
     """
     manifest = session.manifest
-    exporter = _Exporter(session, export) if export is not None else None
-    counted, use = 0, UseOfTime()
+    counted, use, divergence = 0, UseOfTime(), _divergence_detector(session)
+    exporter = Exporter(session, export) if export is not None else None
 
     def events(event: str, /, **fields: Any) -> None:
         nonlocal counted
@@ -204,6 +219,8 @@ async def run_peer(
         session.event(event, **fields)
         if event == "digest" and exporter is not None:
             exporter.digest(fields["commit"], fields["digest"])
+        if event == "digest" and manifest.state.parameters > SMALL:
+            asyncio.get_running_loop().run_in_executor(None, return_freed_memory)  # The round's chunks are free now.
         if over is not None and event == "state" and fields["state"] == "finished":
             over()
 
@@ -213,6 +230,13 @@ async def run_peer(
         if on_head is not None:
             await on_head(position, peer.replica.params)
 
+    identity = IdentityCheck(session)
+    await identity.prepare()
+
+    def initial() -> NDArray[np.float32]:
+        spec = spec_of(session.model)
+        return spec.initial(session.store.vectors.zeros(spec.parameters))
+
     witnesses = None
     if keep_contributions:
         witnesses = Contributions(
@@ -220,7 +244,7 @@ async def run_peer(
         )
     peer = make_peer(
         transport=session.transport, signer=session.signer, manifest=manifest, store=session.store,
-        theta0=spec_of(session.model).initial, events=events, island=island, name=name,
+        theta0=initial, events=events, island=island, name=name,
         version=atoll.__version__, reachable=reachable, on_head=head,
         linger=float("inf") if finish is Finish.stay else 30.0, keep_every=keep_every, witnesses=witnesses,
     )  # fmt: skip
@@ -239,6 +263,9 @@ async def run_peer(
 
     if ask and session.transport.listening():
         beside = (*beside, _watch_reachability(session, peer))
+    if island is not None:
+        beside = (*beside, report_unreachable(session, peer), _watch_divergence(peer, divergence))
+    beside = (*beside, identity.run(peer))
     tasks = [asyncio.create_task(work) for work in (_progress(session, peer, use), *beside)]
     for task in tasks:
         task.add_done_callback(ended)
@@ -267,6 +294,27 @@ async def run_peer(
         _tell_progress(session, peer, use)  # Log the final counters.
     if failure is not None:
         raise failure
+    if island is not None and peer.finished and ending().signal is None:
+        _note_divergence(peer, divergence)
+        divergence.check()
+
+
+def _divergence_detector(session: Session) -> DivergenceDetector:
+    return DivergenceDetector(spec_of(session.model).vocabulary, session.event)
+
+
+async def _watch_divergence(peer: Peer, detector: DivergenceDetector) -> None:
+    while not peer.finished:
+        await asyncio.sleep(PROGRESS_EVERY)
+        _note_divergence(peer, detector)
+
+
+def _note_divergence(peer: Peer, detector: DivergenceDetector) -> None:
+    progress = peer.progress
+    detector.on_progress(
+        peer.transport.now(), outer_step=peer.head.outer_step, loss=progress.loss,
+        work=peer.contributed + progress.tokens, skipped=int(progress.fields.get("skipped", 0)), is_last=peer.finished,
+    )  # fmt: skip
 
 
 async def _leaves(peer: Peer, told: asyncio.Event) -> bool:
@@ -313,7 +361,7 @@ async def _watch_reachability(session: Session, peer: Peer) -> None:
         peer.set_reachable(finding.reachable)
         session.event(
             "reachable", reachable=finding.reachable, ports=list(finding.ports), seen=list(finding.seen),
-            answers=finding.answers,
+            answers=finding.answers, relayed=has_relay(session.transport.addresses()),
         )  # fmt: skip
 
     known = partial(list[PeerId], peer.directory.known)
@@ -356,67 +404,6 @@ class UseOfTime:
         return now
 
 
-class _Exporter:
-    """Exports the global weights as safetensors, every ``checkpoint_every`` outer steps and at the run's end."""
-
-    def __init__(self, session: Session, folder: Path) -> None:
-        self._session = session
-        self._folder = folder
-        self._waiting: dict[str, tuple[Position, NDArray[np.float32]]] = {}
-        self._digest = "", ""
-        """The last commit whose digest is known, and the digest."""
-        self._due: deque[tuple[Position, NDArray[np.float32], str]] = deque(maxlen=EXPORTS)
-        self._writing: asyncio.Task[None] | None = None
-        self._contributors = checkpoint.newest_provenance(folder).contributors
-
-    def credit(self, contributors: dict[str, str]) -> None:
-        """Record the contributors of a commit, for the model card."""
-        for peer, name in contributors.items():
-            if peer in self._contributors or len(self._contributors) < MAX_CONTRIBUTORS:
-                self._contributors[peer] = name or self._contributors.get(peer, "")
-
-    async def head(self, position: Position, params: NDArray[np.float32]) -> None:
-        """Copy ``params`` if this commit is due for export, because the next commit changes them in place."""
-        manifest, step = self._session.manifest, position.head.outer_step
-        if step and (step % manifest.state.checkpoint_every == 0 or step >= manifest.outer_steps):
-            # Copying a large model takes seconds, and must not block the event loop.
-            self._waiting[position.head.id.hex()] = (position, await asyncio.to_thread(params.copy))
-            self.digest(*self._digest)
-
-    def digest(self, commit: str, digest: str) -> None:
-        """Record a commit's digest, and start the export that was waiting for it."""
-        self._digest = commit, digest
-        waiting = self._waiting.pop(commit, None)
-        if waiting is not None:
-            self._due.append((*waiting, digest))
-            if self._writing is None or self._writing.done():
-                self._writing = asyncio.create_task(self._write_all())
-
-    async def _write_all(self) -> None:
-        while self._due:
-            await self._write(*self._due.popleft())
-
-    async def _write(self, position: Position, params: NDArray[np.float32], digest: str) -> None:
-        session = self._session
-        metadata = checkpoint.Metadata.at(session.manifest, position, digest)
-        provenance = checkpoint.Provenance(
-            position.head.id.hex(), dict(session.manifest.data), dict(self._contributors)
-        )
-        try:
-            path = await aside(partial(checkpoint.save, self._folder, params, metadata, provenance=provenance))
-            session.event("checkpoint", round=position.head.round, outer_step=position.head.outer_step, path=str(path))
-        except AtollError as error:
-            session.event("warning", message=str(error))
-
-    async def close(self, wait: Waiting) -> None:
-        """Wait for pending exports. After a signal the wait is short, since the node can resume without them."""
-        if self._writing is not None and not await wait(self._writing, LEAVING):
-            self._writing.cancel()
-            self._session.event(
-                "warning", message="the disk is slow: the newest weights were not exported to checkpoints/"
-            )
-
-
 async def _fetch_and_observe(session: Session, options: ObserverOptions) -> None:
     from .stage_follower import open_stages
 
@@ -444,11 +431,17 @@ async def _observe(session: Session, options: ObserverOptions, stages: Sequence[
     async def head(position: Position, params: NDArray[np.float32]) -> None:
         step = position.head.outer_step
         if is_due(step):
-            copy = await asyncio.to_thread(params.copy)
+            try:
+                copy = await asyncio.to_thread(session.store.vectors.copy, params)
+            except REFUSED as error:
+                session.event("warning", message=f"outer step {step} is not evaluated: {error}")
+                return
             # Evaluation can lag behind a fast swarm, so drop the oldest entries to bound the queue.
             while due.qsize() > 2:
                 due.get_nowait()
             due.put_nowait((position, copy))
+
+    divergence = _divergence_detector(session)
 
     async def score() -> None:
         scored = -1
@@ -461,6 +454,7 @@ async def _observe(session: Session, options: ObserverOptions, stages: Sequence[
             session.event(
                 "evaluation", round=position.head.round, outer_step=scored, tokens=position.tokens, val_loss=loss
             )
+            divergence.on_evaluation(scored, loss)
 
     async def rest(wait: Waiting) -> None:
         due.put_nowait(None)
@@ -477,6 +471,8 @@ async def _observe(session: Session, options: ObserverOptions, stages: Sequence[
     finally:
         scoring.cancel()
         await asyncio.gather(scoring, return_exceptions=True)
+    if ending().signal is None:
+        divergence.check()
 
 
 async def _ends(task: asyncio.Task[None]) -> None:

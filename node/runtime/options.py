@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
+from atoll.node.islands.world_options import WorldOptions
 from atoll.node.monitor.console import LogStyle
+from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.libp2p.ports import ALL_INTERFACES
 from atoll.protocol.watch.options import WatchOptions
 
@@ -32,6 +34,17 @@ class Encode(StrEnum):
     """On the trainer's device, of whatever type."""
 
 
+class Offload(StrEnum):
+    """Where a node keeps the global weights, the outer momentum and the residual. The bits are the same."""
+
+    auto = "auto"
+    """On disk if RAM is short, and otherwise in RAM."""
+    disk = "disk"
+    """In memory-mapped files in the state folder."""
+    none = "none"
+    """In RAM."""
+
+
 @dataclass(frozen=True)
 class NodeOptions:
     """A node's options; the defaults are those of the command line."""
@@ -43,7 +56,7 @@ class NodeOptions:
     name: str | None = None
     """The public name. None derives one from the peer id, and "" publishes no name."""
     device: str = "auto"
-    """auto | cpu | cuda | cuda:N"""
+    """auto | cpu | mps | cuda | cuda:N"""
     threads: int = 0
     """The trainer's CPU threads. With 0 the node chooses."""
     encode: Encode = Encode.auto
@@ -71,6 +84,17 @@ class NodeOptions:
     """The size of the cache of shards in bytes, or None for the default."""
     watch: WatchOptions = field(default_factory=WatchOptions)
     """The web page, TensorBoard and Weights & Biases."""
+    compile: bool = False
+    """Whether to compile the model with ``torch.compile``."""
+    device_memory: int | None = None
+    """The bytes of each device to fit the training into. None means all that is free on a GPU."""
+    world: WorldOptions = field(default_factory=WorldOptions)
+    """The GPUs, processes and machines that train together."""
+    offload: Offload = Offload.auto
+    skip_check: bool = False
+    """Start even if the calculated need for device memory, RAM or disk space exceeds what is free."""
+    caps: Caps = UNCAPPED
+    """The upload and download caps."""
     stage: int | None = None
     """In a run with stages, the stage to hold. With None the node chooses, and moves where it is needed."""
 
@@ -98,3 +122,5 @@ class ObserverOptions:
     """The size of the cache of shards in bytes, or None for the default."""
     watch: WatchOptions = field(default_factory=WatchOptions)
     """The web page, TensorBoard and Weights & Biases."""
+    caps: Caps = UNCAPPED
+    """The upload and download caps."""

@@ -7,7 +7,7 @@ import contextlib
 import importlib
 import os
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -23,9 +23,11 @@ from atoll.node.monitor.join_diagnostics import tell_reasons
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError, DataError, ManifestError, NetworkError, ResourceError, UsageError
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
+from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.state_folder import StateFolder, default_state
 from atoll.protocol.libp2p.peer_cache import PeerBook
+from atoll.protocol.membership.admission import Role, open_admission
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.stages import stage_folder
 from atoll.protocol.sync.files import FileServer
@@ -38,6 +40,7 @@ from .model_download import fetch_model
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from atoll.node.sizing.host import HostSettings
     from atoll.protocol.libp2p.transport import HivemindTransport
     from atoll.protocol.storage.store import Store
 
@@ -62,6 +65,8 @@ class Session:
     log: EventLog
     files: FileServer | None = None
     """Serves the files that the manifest pins to other peers."""
+    host: HostSettings | None = None
+    """How a node uses this machine's RAM and disk, if that has been checked."""
 
     def event(self, event: str, /, **fields: Any) -> None:
         """Log an event. A field named ``peer`` refers to another peer, and is stored as ``from``."""
@@ -73,10 +78,14 @@ async def open_session(
     *, address: str, state: Path | None, prefix: str, listen: tuple[str, ...], announce: tuple[str, ...],
     client_mode: bool, seed: int | None, timeout: float, data: Paths | None,
     echo: Callable[[dict[str, Any]], None] | None, needs_data: bool = True, val_data: Paths | None = None,
+    check: Callable[[Manifest, Store, EventLog], Awaitable[HostSettings]] | None = None, role: Role = "member",
+    caps: Caps = UNCAPPED,
 ) -> AsyncIterator[Session]:  # fmt: skip
     """Lock the folder, join the network, fetch the manifest and the model, and open the store.
 
-    If a step fails, its error is raised and the existing contents of the folder stay intact.
+    If a step fails, its error is raised and the existing contents of the folder stay intact. ``check`` compares the
+    machine with the run's needs before the model's weights are downloaded. In a run with tickets, ``role``
+    says whether this peer takes one of its ticket's seats.
     """
     run = RunAddress.parse(address)
     folder = state if state is not None else default_state(run.run_id, prefix)
@@ -100,7 +109,8 @@ async def open_session(
             transport = await HivemindTransport.create(
                 identity_path=folder / IDENTITY_FILE, run_id=run.run_id, listen=list(listen),
                 announce=list(announce) or None, seeds=[*run.peers, *often], known=known, validator=gate,
-                client_mode=client_mode, seed=seed, threads=2, require_seed=False,
+                client_mode=client_mode, seed=seed, threads=2, require_seed=False, caps=caps,
+                reserves_relays=not announce,
             )  # fmt: skip
             stack.push_async_callback(transport.close)
             # With a saved manifest the node starts without the network, so this task may outlive the setup.
@@ -126,6 +136,10 @@ async def open_session(
                 source = data_of(manifest, data, val_data, may_download=True)
             from atoll.protocol.sync.server import serve_manifest
 
+            await open_admission(
+                transport, signer, manifest, role, run.peer_ids, invitation=run.invitation, folder=folder,
+                events=log.write, timeout=timeout,
+            )  # fmt: skip
             await serve_manifest(transport, to_toml(manifest).encode())
             store = Store.open(
                 folder / "store", run.run_id, manifest.layout, warn=lambda text: log.write("warning", message=text)
@@ -136,6 +150,12 @@ async def open_session(
                 replace_file(folder / MANIFEST_FILE, to_toml(manifest).encode())
             files = FileServer(transport, manifest.admits)
             await files.start()
+            host = None
+
+            async def check_host() -> None:
+                nonlocal host
+                host = await check(manifest, store, log) if check is not None else None
+
             if manifest.stage_manifests:  # Each stage fetches its own part of the model; see stage_session.
                 first = manifest.stage_manifests[0]
                 store = Store.open(
@@ -144,12 +164,12 @@ async def open_session(
                 )  # fmt: skip
                 stack.callback(store.close)
             else:
-                await fetch_model(model, transport, run.peer_ids, folder, log, timeout)
+                await fetch_model(model, transport, run.peer_ids, folder, log, timeout, check_host)
                 for digest in served_digests(model.pins().values()):
                     files.add(digest, stored(digest))
         yield Session(
             folder, run.run_id, manifest, model, source, InnerConfig.from_table(manifest.inner), signer, transport,
-            store, log, files,
+            store, log, files, host=host,
         )  # fmt: skip
 
 

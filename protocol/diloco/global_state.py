@@ -12,10 +12,12 @@ from numpy.typing import NDArray
 from atoll.protocol.base.digest import BytesLike, blake3_digest
 from atoll.protocol.base.errors import NonFinite, PeerMisbehaved
 from atoll.protocol.base.host_limits import cores
+from atoll.protocol.base.vectors import release
 from atoll.protocol.codecs.kernels import frozen, table
 
 from .layout import ChunkLayout
 from .outer_step import check_outer, outer_step
+from .partial_step import partial_step
 
 Floats = NDArray[np.float32]
 T = TypeVar("T")
@@ -47,9 +49,10 @@ def spread(work: Callable[[int], T], items: Sequence[int], size: int, *, spare: 
 class GlobalState:
     """The global weights and outer momentum of one fragment, as two chunked float32 vectors.
 
-    ``params`` and ``momentum`` may be memory that the caller shares with a trainer. They are updated in place and never
-    replaced. Any other code that writes to them must call :meth:`forget`. The class is not thread-safe, except that one
-    thread may run :meth:`hashes` and :meth:`blob` while another only reads.
+    ``params`` and ``momentum`` may be memory that the caller shares with a trainer, or memory-mapped files
+    (:mod:`atoll.protocol.base.vectors`). They are updated in place. Any other code that changes their values must call
+    :meth:`forget`. The class is not thread-safe, except that one thread may run :meth:`hashes` and :meth:`blob` while
+    another only reads.
 
     For transfer and hashing, the state is a list of *blobs* of little-endian float32. Blob 2i is chunk i of the
     weights, and blob 2i + 1 is chunk i of the momentum.
@@ -112,21 +115,24 @@ class GlobalState:
 
     def step(
         self, index: int, mean: Floats, *, lr: float, mu: float, kind: str = "nesterov", phase: int = 0,
-        period: int = 1, buffers: int = 0,
+        period: int = 1, buffers: int = 0, share: float = 1.0,
     ) -> None:  # fmt: skip
         """Apply the outer step to one chunk. The caller must already have validated all chunks of the commit.
 
         The last ``buffers`` elements of the model take the step of ``sgd`` with a learning rate of 1 instead, which
         sets them to the peers' average and leaves their momentum at zero. Several threads may step different chunks at
-        the same time.
+        the same time. A ``share`` below 1 selects :func:`.partial_step.partial_step`.
         """
         span = self.layout.span(index)
         params, momentum = self.params[span], self.momentum[span]
         cut = max(self.layout.parameters - buffers - span.start, 0)
-        if cut > 0:
+        if cut > 0 and share < 1:
+            partial_step(params[:cut], momentum[:cut], mean[:cut], lr, mu, kind, share)
+        elif cut > 0:
             outer_step(params[:cut], momentum[:cut], mean[:cut], lr, mu, kind, phase=phase, period=period)
         if cut < len(params):
             outer_step(params[cut:], momentum[cut:], mean[cut:], 1.0, 0.0, "sgd")
+        release(params, momentum)
         self._hashes[2 * index] = self._hashes[2 * index + 1] = None
 
     @property
@@ -152,6 +158,7 @@ class GlobalState:
         if table().largest(frozen(values)) >= INFINITE_BITS:
             raise PeerMisbehaved(f"blob {index} of the state holds NaN or infinities")
         part[:] = values
+        release(part)
         self._hashes[index] = None
 
     def forget(self) -> None:
@@ -184,4 +191,7 @@ class GlobalState:
         return (self.momentum if index % 2 else self.params)[self.layout.span(index // 2)]
 
     def _hash(self, index: int) -> bytes:
-        return blake3_digest(self._part(index).astype("<f4", copy=False).view(np.uint8).data)
+        part = self._part(index)
+        digest = blake3_digest(part.astype("<f4", copy=False).view(np.uint8).data)
+        release(part)
+        return digest

@@ -33,6 +33,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.store import Store
 from atoll.protocol.sync.anchor_gossip import Guide
 from atoll.protocol.sync.fetcher import Fetcher
+from atoll.protocol.sync.initial_state import InitialOffer
 from atoll.protocol.sync.server import Donor
 from atoll.protocol.wire.control_messages import (
     Ballot,
@@ -138,13 +139,13 @@ class Peer:
         self._transfer_told = float("-inf")
         self._resumed_at = float("-inf")
         """The time at which this process resumed from a stored state."""
-        nonce = transport.nonce()
+        nonce = transport.nonce() + transport.admission.seat
         agenda = Agenda(transport.now)
         self._wake = agenda.wake
         self._events = Refusals(events, transport.now)
         self._refuse = self._events.refuse
         self._flights = Flights(manifest, self.layout)
-        rates = Rates(transport.now())
+        rates = Rates(transport.now(), transport.caps)
 
         def warn(message: str) -> None:
             self._events("warning", message=message)
@@ -205,6 +206,7 @@ class Peer:
         self._engagement = engagement = Engagement(core, succession)
         self._incoming = incoming = Incoming(core, heads, engagement)
         self._restoring = restoring = Restoring(core, heads, theta0)
+        self.donor.initial = InitialOffer(transport, restoring.fresh, store.reaches_start)
         self._ends = ends = Ends(core)
         handing = HandingOver(core, training)
         self._saving = saving = Saving(core, handing, in_use=self.donor.in_use)
@@ -301,12 +303,20 @@ class Peer:
             tasks = self.directory.publish(), self.directory.read(), self._reporting.run()
             for work in (*tasks, self.guide.keep(), self.clock.run()):
                 spawn(work)
+            if self.manifest.access.admit == "ticket":
+                spawn(self._stop_when_refused())
             self._hold_ups.start()
             await asyncio.wait([spawn(self._main(), name="peer")])
             if self._tasks.failure is not None:
                 raise self._tasks.failure
+            if not self.finished:
+                self.transport.admission.check()
         finally:
             await self._leave()
+
+    async def _stop_when_refused(self) -> None:
+        await self.transport.admission.ended()
+        self.stop()
 
     def set_reachable(self, reachable: bool) -> None:
         """Set whether others can connect to this peer. Its record and its roster entries announce this."""

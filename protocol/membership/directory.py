@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ from dataclasses import dataclass
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import BUCKETS, Record, bucket_of, dht_key, open_record, seal_record
@@ -81,6 +83,8 @@ class Directory:
         self._told = told
         self._forgotten = forgotten
         self.known: dict[PeerId, Known] = {}
+        self.issued: deque[float] = deque(maxlen=128)
+        """The times of issue of our own recent records."""
         self._candidates: list[PeerId] | None = None
         self._publish_now = Wakeup()
         self._read_now = Wakeup()
@@ -164,6 +168,11 @@ class Directory:
         known = self.known.get(peer)
         return known is not None and known.record is not None and not known.record.reachable
 
+    def relayed(self, peer: PeerId) -> bool:
+        """Return whether a peer's record says that it can be dialled through a relay."""
+        known = self.known.get(peer)
+        return known is not None and known.record is not None and has_relay(known.record.addresses)
+
     def present(self, most: int, away: Collection[PeerId]) -> int:
         """Count the other training peers that have a recent record or message, whether or not they report to us.
 
@@ -201,6 +210,7 @@ class Directory:
             log.warning("this peer's record was not published: %s", error)
             return False
         self._told_others = True
+        self.issued.append(record.issued)
         return await self._transport.dht.publish(key, sealed, EXPIRES_IN)
 
     async def part(self) -> None:
@@ -232,6 +242,8 @@ class Directory:
 
     def _take(self, peer: PeerId, data: bytes) -> None:
         if peer == self._transport.peer_id or not self._manifest.admits(peer):
+            return
+        if not self._transport.admission.admits(peer):
             return
         known = self.known.get(peer)
         if known is not None and known.record is not None and known.raw == data:

@@ -39,6 +39,8 @@ from atoll.protocol.diloco.radial import Radial
 from atoll.protocol.diloco.round_schedule import Schedule
 from atoll.protocol.diloco.staleness import Stale
 from atoll.protocol.wire.identity import Signer, verify
+from atoll.protocol.wire.messages import MAX_MEMBERS, Member
+from atoll.protocol.wire.ticket import is_seat_of
 from atoll.protocol.wire.transport import PeerId
 
 from .manifest_checks import (
@@ -148,6 +150,8 @@ OPTIONAL: Mapping[tuple[str, str], Any] = MappingProxyType(
         ("round", "eager"): 0.5,
         ("round", "max_age"): 0,
         ("round", "least_steps"): 0,
+        ("round", "robust"): False,
+        ("outer", "group_scaling"): False,
         ("codec", "version"): 1,
         ("codec", "rank"): 0,
         ("codec", "window"): 0,
@@ -232,6 +236,11 @@ class Manifest(Section):
                 f"round.quorum = {self.round.quorum} exceeds the {len(self.access.peers)} peers of access.peers: "
                 "no round could start"
             )
+        if self.access.admit == "ticket" and self.round.max_group > MAX_MEMBERS // 2:
+            raise ValueError(
+                f'access.admit = "ticket" makes rosters larger, and allows round.max_group = {MAX_MEMBERS // 2} at '
+                f"most; found {self.round.max_group}"
+            )
         if self.round.merge == "eager" and self.outer.optimizer == "delayed-nesterov":
             raise ValueError(
                 'round.merge = "eager" previews the outer step of "nesterov" or "sgd", which outer.optimizer = '
@@ -286,7 +295,7 @@ class Manifest(Section):
         """The rule that merges contributions into an average."""
         rules, state = self.round, self.state
         radial = Radial(self.layout, state.layers, state.embeddings) if rules.average == "radial" else None
-        return Merging(rules.weights, rules.weight_cap, rules.inner_steps, radial)
+        return Merging(rules.weights, rules.weight_cap, rules.inner_steps, radial, robust=rules.robust)
 
     @property
     def stale(self) -> Stale:
@@ -357,7 +366,7 @@ class Manifest(Section):
             inner: The ``[inner]`` table.
             **sections: Values for the typed tables, such as ``round`` and ``outer``.
         """
-        raw: dict[str, Any] = {"protocol": lowest_version(sections), "name": name}
+        raw: dict[str, Any] = {"protocol": lowest_version({**sections, "inner": inner}), "name": name}
         raw |= {"model": model or {}, "data": data or {}, "inner": inner or {}}
         for section, values in cls.SUGGESTED.items():
             raw[section] = {**values, **sections.pop(section, {})}
@@ -470,8 +479,17 @@ class Manifest(Section):
         return hash((self.run_id, self.signature))
 
     def admits(self, peer: str) -> bool:
-        """Return whether the access rule lets ``peer`` take part."""
-        return self.access.admit == "open" or peer in self._admitted
+        """Return whether the manifest alone leaves ``peer`` free to take part.
+
+        In a run with tickets this is true of every peer, and ``Transport.admission`` decides.
+        """
+        return self.access.admit != "list" or peer in self._admitted
+
+    def admits_member(self, member: Member) -> bool:
+        """Return whether ``member`` may be in a roster. The answer is the same on every peer and at all times."""
+        if self.access.admit == "ticket":
+            return is_seat_of(member.seat, member.peer, self.run_id, self.owner)
+        return not member.seat and self.admits(member.peer)
 
     @cached_property
     def _admitted(self) -> frozenset[str]:

@@ -160,8 +160,9 @@ class RoundSection(Section):
     )  # fmt: skip
     quorum: int = Field(ge=1, le=MAX_MEMBERS, description="number of peers that must be ready before a round starts")
     max_group: int = Field(
-        ge=1, le=MAX_MEMBERS, description="maximum peers in a round; with more nodes than this the model may diverge"
-    )
+        ge=1, le=MAX_MEMBERS,
+        description="maximum peers in a round; more nodes take turns, which needs outer.group_scaling",
+    )  # fmt: skip
     silence: float = Field(
         ge=0.1, le=120, description="failure timeout: seconds of silence after which a peer counts as failed"
     )
@@ -189,6 +190,10 @@ class RoundSection(Section):
         default="tokens",
         description='weight of a contribution in the average: "tokens", "tokens2/steps" (tokens squared / inner steps, '
         'arXiv 2604.21428) or "equal"',
+    )
+    robust: bool = Field(
+        default=False,
+        description="limit each peer's influence: cap weights at twice the median, and clip outlying contributions",
     )
     # The sum of tokens along the chain must fit in 63 bits.
     weight_cap: Count = Field(le=2**40, description="maximum tokens that one contribution counts for")
@@ -372,6 +377,11 @@ class OuterSection(Section):
     lr: float = Field(gt=0, le=10, description="outer learning rate")
     momentum: float = Field(ge=0, lt=1, description='outer momentum; 0 with "sgd"')
     period: int = Field(ge=1, le=1024, description='outer steps per momentum update of "delayed-nesterov"; 1 otherwise')
+    group_scaling: bool = Field(
+        default=False,
+        description="scale each outer step by its group's share of the swarm's tokens, so that more than "
+        "round.max_group nodes can train",
+    )
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
@@ -519,7 +529,9 @@ class BudgetSection(Section):
 class AccessSection(Section):
     """The ``[access]`` table: who may take part."""
 
-    admit: Literal["open", "list"] = Field(description='"open" admits any peer; "list" admits only those listed')
+    admit: Literal["open", "list", "ticket"] = Field(
+        description='"open" admits any peer, "list" only those listed, "ticket" those invited with `atoll ticket`'
+    )
     peers: Strings = Field(max_length=MAX_PEERS, description='peer ids to admit with admit = "list"')
 
     @model_validator(mode="after")
@@ -533,8 +545,10 @@ class AccessSection(Section):
         problems += [f"{peer} is listed {count} times" for peer, count in Counter(self.peers).items() if count > 1]
         if self.admit == "list" and not self.peers:
             problems.append('admit = "list" with no peers listed: nobody could take part')
-        if self.admit == "open" and self.peers:
-            problems.append('peers are listed, but admit = "open" ignores them; use admit = "list" or peers = []')
+        if self.admit != "list" and self.peers:
+            problems.append(
+                f'peers are listed, but admit = "{self.admit}" ignores them; use admit = "list" or peers = []'
+            )
         if problems:
             raise ValueError("; ".join(problems[:5]))
         return self

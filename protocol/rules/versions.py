@@ -9,6 +9,8 @@ PROTOCOL = 1
 """The protocol version of a manifest that uses no newer feature, so that every release of atoll can join its run."""
 FILES_PROTOCOL = 2
 """The version that introduced pinned model files, sharded data and a user's own module."""
+MERGING_PROTOCOL = 3
+"""The version that introduced robust merging and group scaling."""
 NEWEST_PROTOCOL = 3
 """The highest protocol version that this package speaks. An older node exits with a version error when it meets it."""
 
@@ -35,6 +37,10 @@ class Feature(NamedTuple):
 
 FEATURES: tuple[Feature, ...] = (
     Feature(FILES_PROTOCOL, "state", "buffers"),
+    Feature(3, "inner", "decay", "wsd"),
+    Feature(MERGING_PROTOCOL, "round", "robust"),
+    Feature(MERGING_PROTOCOL, "outer", "group_scaling"),
+    Feature(3, "access", "admit", "ticket"),
     Feature(3, "stages", "count"),
 )
 

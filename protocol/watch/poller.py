@@ -18,6 +18,8 @@ from atoll.protocol.membership.directory import Directory
 from atoll.protocol.membership.messenger import message_limit
 from atoll.protocol.rules.commits import averaged_of, verify_commit
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.offenders import judged_of
+from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import GENESIS, Commit, Head, better, decode, encode, head_of
 from atoll.protocol.wire.transport import PeerId, Transport
@@ -133,7 +135,7 @@ class Poller:
             if self._feed is not None and peer == self._transport.peer_id:
                 status = self._feed.status(request)
             else:
-                status = await self._ask(peer, request, Status, messages.STATUS_LIMIT)
+                status = await ask(self._transport, peer, request, Status, messages.STATUS_LIMIT)
             self._take_notes(peer, status)
             # Only members know how long a round took, so they get one poll's time to deliver a commit first.
             is_new = polled.status is None or not better(polled.status.head, self._tip)
@@ -147,15 +149,6 @@ class Poller:
                 self._backoff.add(peer)
         else:
             self._backoff.discard(peer)
-
-    async def _ask(self, peer: PeerId, request: Request, kind: type[T], limit: int) -> T:
-        stream = await self._transport.open(peer, messages.PROTOCOL, timeout=messages.TIMEOUT)
-        try:
-            async with asyncio.timeout(messages.TIMEOUT):
-                await stream.send(encode(request))
-                return decode(await stream.receive(limit), kind, peer)
-        finally:
-            await stream.close()
 
     def _take_notes(self, peer: PeerId, status: Status) -> None:
         for note in status.notes:
@@ -184,7 +177,7 @@ class Poller:
             page = await self._feed.commits(above)
         else:
             limit = messages.PAGE_BYTES + message_limit(self._manifest.layout.count)
-            page = await self._ask(peer, GetCommits(above), Commits, limit)
+            page = await ask(self._transport, peer, GetCommits(above), Commits, limit)
         return await asyncio.to_thread(self._verify, page, self._transport.wall())
 
     def _verify(self, page: Commits, now: float) -> tuple[list[CommitRow], Head]:
@@ -202,6 +195,7 @@ class Poller:
                     body.height, commit_id.hex(), body.parent.hex(), body.seal.round, body.outer_step, body.tokens,
                     body.weight, max(now - (timed.age or 0.0), 0.0), timed.seconds,
                     {member.peer: count for member, count in zip(body.seal.members, tokens, strict=True)},
+                    judged_of(body, self._manifest.round.inner_steps),
                 )
             )  # fmt: skip
         return chain, head
@@ -217,17 +211,38 @@ class Poller:
         if record is not None and record.expires < self._transport.wall():
             record = None
         tokens, version = (record.tokens, record.version) if record is not None else (0, None)
+        is_relayed = record is not None and has_relay(record.addresses)
         status, lasts = polled.status, STATUS_LASTS + 2 * EVERY * len(self._polled) / ASKED
         if status is not None and self._transport.now() - polled.answered <= lasts:
             return PeerRow(
                 peer, printable(status.name), status.state, status.reachable, status.head.outer_step,
                 status.head.weight, tokens, version, printable(status.device), public_reason(status.reason),
-                status.steps, status.loss, status.tokens_per_second, status.is_finite,
+                status.steps, status.loss, status.tokens_per_second, status.is_finite, public_reason(status.divergence),
+                is_relayed=is_relayed,
             )  # fmt: skip
         if record is None:
             return None
         head = record.head
-        return PeerRow(peer, record.name, record.state, record.reachable, head.outer_step, head.weight, tokens, version)
+        return PeerRow(
+            peer, record.name, record.state, record.reachable, head.outer_step, head.weight, tokens, version,
+            is_relayed=is_relayed,
+        )  # fmt: skip
+
+
+async def ask(transport: Transport, peer: PeerId, request: Request, kind: type[T], limit: int) -> T:
+    """Send one request, and return the response, which must be a ``kind`` of at most ``limit`` bytes.
+
+    Raises:
+        TransportError: The peer is unreachable, does not serve ``watch/1`` or sent an invalid response.
+        TimeoutError: The peer did not answer in time.
+    """
+    stream = await transport.open(peer, messages.PROTOCOL, timeout=messages.TIMEOUT)
+    try:
+        async with asyncio.timeout(messages.TIMEOUT):
+            await stream.send(encode(request))
+            return decode(await stream.receive(limit), kind, peer)
+    finally:
+        await stream.close()
 
 
 def _no_record(expires: float) -> NoReturn:

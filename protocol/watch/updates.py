@@ -49,6 +49,9 @@ class PeerRow(msgspec.Struct, frozen=True):
     loss: float | None = None
     tokens_per_second: float | None = None
     is_finite: bool | None = None
+    divergence: str | None = None
+    is_relayed: bool = False
+    """Whether its record names a relay through which it can be reached."""
     stage: int | None = None
     """The pipeline stage that it holds, in a run with stages."""
 
@@ -68,6 +71,8 @@ class CommitRow(msgspec.Struct, frozen=True):
     seconds: float | None
     members: dict[str, int]
     """The tokens that the commit averaged from each member."""
+    clipped: dict[str, float] = {}
+    """With robust merging, the share of each contribution that was clipped away."""
 
 
 class LossRow(msgspec.Struct, frozen=True):

@@ -47,7 +47,8 @@ app = typer.Typer(
     rich_markup_mode="rich",
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
     epilog="Exit codes: 0 done, 1 defect, 2 usage, 3 manifest or config, 4 address or network, 5 data, "
-    "6 checkpoint or state folder, 7 resources, 8 version, 130 Ctrl-C.",
+    "6 checkpoint or state folder, 7 resources, 8 version, 9 verification failed, 10 history incomplete, "
+    "130 Ctrl-C.",
 )
 
 
@@ -143,9 +144,15 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return _defect(error, known["state"])
 
 
+def _without_secrets(text: str) -> str:
+    from .protocol.wire.ticket import without_secrets
+
+    return without_secrets(text)
+
+
 def _fail(message: str, code: int) -> int:
     with contextlib.suppress(OSError):
-        print(f"atoll: error: {printable(message)}", file=sys.stderr, flush=True)
+        print(f"atoll: error: {printable(_without_secrets(message))}", file=sys.stderr, flush=True)
     return code
 
 
@@ -153,7 +160,7 @@ def _defect(error: BaseException, state: Path | None) -> int:
     """Save the traceback of a bug to a file and tell the user its path. An error after Ctrl-C is not a bug."""
     if early.interrupted():
         return early.INTERRUPTED
-    text = (
+    text = _without_secrets(
         f"atoll {__version__}, Python {platform.python_version()}, {platform.platform()}\n"
         f"command: {' '.join(sys.argv[1:])}\n\n" + "".join(traceback.format_exception(error))
     )

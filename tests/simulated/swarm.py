@@ -14,6 +14,7 @@ from atoll.protocol.averaging.in_flight import Flight
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.disk import MemoryDisk
+from atoll.protocol.base.errors import TicketRefused
 from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.global_state import GlobalState
@@ -36,6 +37,7 @@ from .bound import round_seconds
 from .island import SimulatedIsland
 from .ledger import Ledger
 from .merged import expected
+from .merged import share as expected_share
 from .struck import StruckNetwork
 
 if TYPE_CHECKING:
@@ -196,6 +198,8 @@ class Swarm:
     """What each peer gives at most to those who fetch the state; None: as a node does."""
     window: int | None = None
     """Bytes under way on a stream; None: as the network has it."""
+    targets: Mapping[str, float] = field(default_factory=dict)
+    """By peer name, the value towards which it trains all weights; 1 for the others."""
 
     def __post_init__(self) -> None:
         self.network = self.make_network()
@@ -241,6 +245,13 @@ class Swarm:
         """Start a peer's process; after a crash, on the disk that the last one left."""
 
         async def program(transport: SimTransport) -> None:
+            try:
+                await self.admit(name, transport)
+                await live(transport)
+            except TicketRefused as error:
+                self.refused(name, error)
+
+        async def live(transport: SimTransport) -> None:
             life = self._life(name, transport, trains)
             try:
                 await life.peer.run()
@@ -250,10 +261,18 @@ class Swarm:
             except Exception as error:
                 if transport.process.state == DEAD:
                     return  # the loop is only clearing away what a killed process left
+                if isinstance(error, TicketRefused):
+                    raise
                 life.error = error
                 self.violations.append(f"{name} failed: {type(error).__name__}: {error}")
 
         self.hosts[name].run(program)
+
+    async def admit(self, name: str, transport: SimTransport) -> None:
+        """Get a starting peer admitted, in a run with tickets."""
+
+    def refused(self, name: str, error: TicketRefused) -> None:
+        self.violations.append(f"{name} was refused: {error}")
 
     def make_network(self) -> StruckNetwork:
         window = {} if self.window is None else {"window": self.window}
@@ -267,6 +286,7 @@ class Swarm:
         return SimulatedIsland(
             self.layout.parameters, step_time=self.steps.get(name, 0.1), overlap=self.manifest.round.overlap > 0,
             several=self.manifest.round.in_flight > 1,
+            target=np.full(self.layout.parameters, self.targets.get(name, 1.0), np.float32),
         )  # fmt: skip
 
     def residual_of(self, life: Life) -> np.ndarray | None:
@@ -551,6 +571,10 @@ class Swarm:
             self.violations.append(f"round {body.round}: one roster, two commits")
         if body.chunks:
             self._check_mean(name, stored, roster)
+        if self.manifest.outer.group_scaling:
+            wanted = float(expected_share([commit.body for commit in self.chain(commit_id)], self.manifest))
+            if fields["group_share"] != wanted:
+                self.violations.append(f"round {body.round}: a group share of {fields['group_share']}, not {wanted}")
 
     def _check_mean(self, name: str, commit: Commit, roster: bytes) -> None:
         """The averages that were applied are the weighted means of what exactly the contributors brought, and their

@@ -73,6 +73,12 @@ def test_released_nodes_are_shown_from_their_records(board):
     assert (view["peers"][0]["tokens"], view["peers"][0]["connection"]) == (400, "outbound only")
 
 
+def test_a_peer_is_shown_as_relayed_only_if_it_cannot_be_dialled(board):
+    board.apply(Update([peer(0, reachable=False, is_relayed=True), peer(1, reachable=True, is_relayed=True)]))
+    shown = {row["peer"]: row["connection"] for row in board.view()["peers"]}
+    assert shown == {peer_id(0): "relayed", peer_id(1): "direct"}
+
+
 def test_a_loss_is_the_median_of_the_reports_and_is_logged_once(board):
     board.apply(Update(PEERS, losses=[LossRow("a", 1, False, 2.0), LossRow("b", 1, False, 1e9)]))
     board.apply(Update(PEERS, losses=[LossRow("c", 1, False, 3.0)]))
@@ -126,3 +132,13 @@ def test_an_unusable_history_causes_only_a_warning(tmp_path, fault):
         assert history.add_chain([commit(1)]) == [commit(1)]
     assert len(warnings) == 1
     assert (tmp_path / "history.old").exists() == (fault != "a folder")
+
+
+def test_a_peer_that_is_clipped_repeatedly_is_shown_until_a_fork_replaces_the_commits(board):
+    shares = {peer_id(0): 0.02, peer_id(1): 0.9}
+    board.apply(Update(PEERS, [[replace(commit(height), clipped=shares) for height in (1, 2, 3)]]))
+    view = board.view()
+    assert view["offenders"] == [{"peer": peer_id(1), "name": "node-1", "rounds": 3, "heavy_rounds": 3, "clipped": 0.9}]
+    assert [(row["clipped"], row["offender"]) for row in view["peers"]] == [(0.02, False), (0.9, True)]
+    board.apply(Update(PEERS, [[commit(height, fork="f") for height in (1, 2, 3, 4)]]))
+    assert (board.view()["offenders"], board.view()["peers"][1]["clipped"]) == ([], None)
