@@ -68,7 +68,7 @@ def read_delegation(path: Path, manifest: Manifest, signer: Signer) -> Grant:
         # Windows editors and shells write UTF-16 or a byte order mark.
         encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
         given = grant_from_text(data.decode(encoding, "replace"))
-        check_grant(given, signer, manifest.run_id, manifest.owner)
+        check_grant(given, signer, manifest.whole.run_id, manifest.owner)
     except OSError as error:
         raise UsageError(f"{why_unreadable(path, error)}; {remedy}") from None
     except PeerMisbehaved as error:
@@ -93,7 +93,7 @@ def check_archive(options: ArchiveOptions, manifest: Manifest, signer: Signer) -
 
 def open_archive(
     transport: Transport, signer: Signer, manifest: Manifest, folder: Path, options: ArchiveOptions, *,
-    files: Path | None, events: Events,
+    files: Path | None, events: Events, subfolder: str = "",
 ) -> Archive:  # fmt: skip
     """Open the archive in a state folder.
 
@@ -105,6 +105,7 @@ def open_archive(
         options: The archive's settings.
         files: The folder of the files that the manifest pins.
         events: Receives the archive's events.
+        subfolder: Where in the state folder the archive of a pipeline stage is kept.
     """
     from atoll.protocol.archive.archive import Archive
 
@@ -114,12 +115,12 @@ def open_archive(
         return read_delegation(path, manifest, signer) if options.delegation or path.exists() else None
 
     archive = Archive.open(
-        transport, signer, manifest, folder, events=events, budget=options.budget, delegation=delegation,
-        anchor_every=options.anchor_every, version=atoll.__version__,
+        transport, signer, manifest, folder / subfolder, events=events, budget=options.budget,
+        delegation=delegation, anchor_every=options.anchor_every, version=atoll.__version__,
         initial=lambda: None if files is None else pinned_initial(manifest, files),
     )  # fmt: skip
     if not (folder / MANIFEST_FILE).exists():
-        replace_file(folder / MANIFEST_FILE, manifest.to_toml().encode())
+        replace_file(folder / MANIFEST_FILE, manifest.whole.to_toml().encode())
     return archive
 
 

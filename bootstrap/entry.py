@@ -226,7 +226,8 @@ async def _take_role(
     from atoll.protocol.membership.clock_skew import ClockWatch
 
     run, settings = options.run, options.archive
-    if settings is None:
+    events = archive_events(log.write, lambda message: _warn(log, message))
+    if settings is None or run.manifest.stage_manifests:
         keeper = AnchorKeeper(transport, signer, run.manifest, run.folder, log)
         await keeper.start()
         clock = ClockWatch(
@@ -235,8 +236,13 @@ async def _take_role(
         )  # fmt: skip
         await clock.start()
         publish = partial(_publish, run, signer, transport, keeper, log)
-        return [publish, clock.run, partial(_look_at_records, keeper.turn, book)], []
-    events = archive_events(log.write, lambda message: _warn(log, message))
+        if not run.manifest.stage_manifests:
+            return [publish, clock.run, partial(_look_at_records, keeper.turn, book)], []
+        from .stages import StageKeepers
+
+        stages = StageKeepers(transport, signer, run.manifest, run.folder, keeper)
+        note = await (stages.keep_anchors(log) if settings is None else stages.archive(settings, events, stack))
+        return [publish, clock.run, partial(_look_at_records, stages.turn, book), *stages.duties], [note]
     archive = open_archive(transport, signer, run.manifest, run.folder, settings, files=run.files, events=events)
     stack.push_async_callback(archive.close)
     await archive.start()
@@ -418,6 +424,7 @@ def _invitation(manifest: Manifest, address: str, file: Path | None, *, is_shari
     """Return the lines that tell the organiser which run this is and how others join it."""
     begins = manifest.round.quorum
     text = " --data PATH" if manifest.data.get("source") in ("text", "files", "private") and not is_sharing else ""
+    begins *= manifest.stages.count
     lines = [
         f"this is the address of run {manifest.run_id.hex()[:12]} ({manifest.name}, rounds: {manifest.budget.rounds}); "
         f"training begins when {begins} {'nodes are' if begins > 1 else 'node is'} there",

@@ -310,7 +310,7 @@ def new(
     if protocol is not None and manifest.protocol > protocol:
         raise UsageError(
             f"this run needs protocol {manifest.protocol}, but --protocol {protocol} was given; version 1 has only the "
-            "built-in byte-level models and small text folders, so choose those or leave out --protocol"
+            "built-in byte-level models and small text folders, without stages, so choose those or leave out --protocol"
         )
     manifest = manifest.replace(round={"robust": is_robust}, outer={"group_scaling": scales_groups})
     if manifest.data["source"] == "text" and "|" not in absolute(paths)[0]:

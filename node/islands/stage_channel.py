@@ -31,6 +31,7 @@ class StageSetup(msgspec.Struct, frozen=True):
     """With 0, the child chooses."""
     cache: str
     is_fed: bool
+    had_gpu: bool
 
 
 class Call(msgspec.Struct, array_like=True, frozen=True):

@@ -51,7 +51,8 @@ class _Worker:
         from atoll.node.models.catalog import spec_of
         from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
         from atoll.node.models.staged import StagedSpec
-        from atoll.node.training.learner import choose_device, default_threads
+        from atoll.node.training.device import choose_device, device_name, dtype_name
+        from atoll.node.training.learner import default_threads
         from atoll.node.training.optim import progress_of_run
         from atoll.node.training.stage_learner import StageLearner
 
@@ -62,7 +63,7 @@ class _Worker:
         assert isinstance(spec, StagedSpec)
         threads = setup.threads or default_threads(spec.parameters)
         torch.set_num_threads(threads)
-        device = choose_device(setup.device)
+        device = choose_device(setup.device, had_gpu=setup.had_gpu)
         use(device)
         if device.type == "cpu":
             be_nice()
@@ -78,8 +79,7 @@ class _Worker:
             spec, InnerConfig.from_table(setup.inner), setup.shape, ActivationCodec(setup.activations), memory.array,
             device=device, progress=progress, samples=samples,
         )  # fmt: skip
-        name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type.upper()
-        return str(device), name, threads, str(self.learner.dtype).removeprefix("torch.")
+        return str(device), device_name(device), threads, dtype_name(self.learner.dtype)
 
     def snapshot(self, parts: Sequence[tuple[int, int]]) -> None:
         for start, stop in parts:

@@ -20,6 +20,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, read_model_table
 from atoll.node.models.staged import StagedSpec
 from atoll.node.models.tensor_specs import longest
+from atoll.node.training.options import had_gpu
 from atoll.protocol.averaging.island import Run
 from atoll.protocol.base.errors import AtollError, NonFinite, ResourceError
 from atoll.protocol.pipeline.compute import Compute, Spans, StepShape
@@ -48,7 +49,7 @@ def step_shape(manifest: StageManifest) -> StepShape:
     """Return the sizes of a step in this run."""
     spec = spec_of(read_model_table(manifest.model))
     assert isinstance(spec, StagedSpec)
-    batch, micro_batch = int(manifest.inner["batch"]), manifest.parent.stages.micro_batch
+    batch, micro_batch = int(manifest.inner["batch"]), manifest.whole.stages.micro_batch
     return StepShape(batch, micro_batch, spec.config.context, spec.width, spec.vocabulary)
 
 
@@ -62,22 +63,25 @@ class StageProcess(Compute):
         device: The value of ``--device``.
         threads: The child's CPU threads. With 0 it chooses.
         feed: Prepares sharded data for the first stage.
+        offload: Whether the memory that is shared with the child is a scratch file in ``folder``.
     """
 
     def __init__(
         self, manifest: StageManifest, data: DataConfig, folder: Path, *, device: str = "auto", threads: int = 0,
-        feed: Feed | None = None,
+        feed: Feed | None = None, offload: bool = False,
     ) -> None:  # fmt: skip
         rules = manifest.round
         self.shape, self.device, self.threads = step_shape(manifest), device, threads
         self.device_name = self.precision = ""
         self._parameters, self._feed = manifest.state.parameters, feed
-        self._memory = SharedMemory.create(self._parameters, frozen=rules.overlap > 0)
+        self._memory = SharedMemory.create(
+            self._parameters, frozen=rules.overlap > 0, folder=folder if offload else None
+        )
         self.local, self.frozen = self._memory.array, self._memory.frozen
         self._setup = StageSetup(
             self._memory.fd, rules.overlap > 0, dict(manifest.model), data.to_table(), dict(manifest.inner), self.shape,
-            manifest.parent.stages.activations, rules.inner_steps, manifest.budget.rounds, rules.fragments, device,
-            threads, str(folder / FOLDER), feed is not None,
+            manifest.whole.stages.activations, rules.inner_steps, manifest.budget.rounds, rules.fragments, device,
+            threads, str(folder / FOLDER), feed is not None, had_gpu(folder),
         )  # fmt: skip
         self._cleanup = contextlib.AsyncExitStack()
         self._cleanup.callback(self._memory.close)

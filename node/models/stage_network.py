@@ -101,6 +101,8 @@ def build_stage(spec: StagedSpec, flat: Tensor) -> Stage:
 class JoinedStages(nn.Module):
     """Consecutive stages on one device, as a :class:`.network.Network`."""
 
+    logits_at_once: int | None = None
+
     def __init__(self, stages: Sequence[Stage], context: int) -> None:
         super().__init__()
         self.stages = nn.Sequential(*stages)

@@ -185,12 +185,11 @@ class StagedSpec(ModelSpec):
 
         untied_model(self, self.unflatten(params)).save_pretrained(folder)
 
-    def _default_initial(self, out: Floats | None = None) -> Floats:
-        out = np.empty(self.parameters, np.float32) if out is None else out
+    def _default_initial(self, out: Floats) -> Floats:
         if self.config.stage is None:
             sizes = [self.stage(index).parameters for index in self._held]
             for index, piece in enumerate(np.split(out, np.cumsum(sizes)[:-1])):
-                piece[:] = self.stage(index).initial()
+                self.stage(index).initial(piece)
             return out
         # A tensor keeps its number in the uncut model, and with it its initial values.
         numbers = {tensor.name: number for number, tensor in enumerate(self.base.tensors)}

@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError
 from atoll.protocol.base.printable import printable
@@ -27,6 +27,7 @@ from .solo_commits import AGAIN, LoneCommits
 
 if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
+    from atoll.protocol.pipeline.census import Census
     from atoll.protocol.rules.manifest import Manifest
     from atoll.protocol.wire.anchor import Anchor
     from atoll.protocol.wire.identity import Signer
@@ -74,6 +75,10 @@ class Snapshot:
     """For each peer that answered, why its training counts as diverged, or an empty string."""
     reasons: Mapping[str, str] = field(default_factory=dict)
     """For each peer that answered, why it waits, or an empty string."""
+    stages: tuple[Snapshot, ...] = ()
+    """In a run with stages, the snapshot of each. ``records`` then holds only those of the bootstrap peers."""
+    census: Census | None = None
+    """The records of all stages, if the run has any."""
 
     @property
     def diverged(self) -> bool | None:
@@ -86,6 +91,9 @@ class Snapshot:
 
     @property
     def best(self) -> Head:
+        """The best head. With stages, it is that of the stage that has taken the fewest outer steps."""
+        if self.stages:
+            return min((stage.best for stage in self.stages), key=lambda head: head.outer_step)
         best = GENESIS
         for record in self.records:
             if better(record.head, best):
@@ -93,7 +101,9 @@ class Snapshot:
         return best
 
     def live(self, now: float) -> int:
-        """Return the number of peers whose records show that they could join a round."""
+        """Return the number of peers whose records show that they could join a round, in the thinnest stage."""
+        if self.stages:
+            return min(stage.live(now) for stage in self.stages)
         return sum(
             record.state in LIVE and now - record.issued <= OVERDUE
             for record in self.records
@@ -105,6 +115,14 @@ class Snapshot:
         return None if self.quorum is None else not self.over and self.live(now) < self.quorum
 
     def to_json(self, now: float) -> dict[str, Any]:
+        fields = self._own_json(now)
+        if self.census is not None:
+            stages = [stage.to_json(now) for stage in self.stages]
+            fields["peers"] += [peer | {"stage": n} for n, stage in enumerate(stages) for peer in stage.pop("peers")]
+            fields |= {"stages": stages, "lanes": self.census.lanes, "problems": self.census.problems()}
+        return fields
+
+    def _own_json(self, now: float) -> dict[str, Any]:
         best = self.best
         return {
             "run_id": self.address.run_id.hex(),
@@ -170,6 +188,7 @@ class RunClient:
             transport, lonely=lambda: True, corrected=lambda: None, warn=print_warning, admits=lambda _: True
         )
         self._has_ticket = False
+        self._stages: list[RunClient] = []
         self._asked = False
         """Whether any peer has answered a request for its time."""
 
@@ -303,14 +322,45 @@ class RunClient:
             if records or time.monotonic() > deadline:
                 break
             await asyncio.sleep(0.5)
-        if not records:
+        if not records and not self._stages:
             raise NetworkError(
                 f"no peer of run {self._address.run_id.hex()[:12]} answered within {timeout:.0f} s; "
                 "check that the bootstrap peer is up and the address is current"
             )
-        order = sorted(records.values(), key=lambda r: (r.state not in TRAINERS, -r.tokens, r.name, r.peer))
+        snapshot = await self._snapshot(records.values(), refused, timeout)
+        if self._manifest is not None and self._manifest.stage_manifests:
+            return await self._with_stages(snapshot, self._manifest, timeout)
+        return snapshot
+
+    async def _snapshot(self, records: Iterable[Record], refused: int, timeout: float) -> Snapshot:
+        order = sorted(records, key=lambda r: (r.state not in TRAINERS, -r.tokens, r.name, r.peer))
         snapshot = await self._with_rules(Snapshot(self._address, tuple(order), refused), min(timeout, PATIENCE))
         return await self._with_reports(snapshot)
+
+    def stages(self, manifest: Manifest) -> list[RunClient]:
+        """Return a client for each of the run's stages, which shares this one's connection and must not be closed."""
+        from atoll.protocol.pipeline.network import StageNetwork
+
+        if not self._stages:
+            self._transport.add_runs(stage.run_id for stage in manifest.stage_manifests)
+            network = StageNetwork(self._transport)
+            for stage in manifest.stage_manifests:
+                transport = cast("HivemindTransport", network.stage(stage.index))
+                self._stages.append(RunClient(RunAddress(stage.run_id, self._address.peers), transport, self._signer))
+                self._stages[-1]._manifest = stage
+        return self._stages
+
+    async def _with_stages(self, snapshot: Snapshot, manifest: Manifest, timeout: float) -> Snapshot:
+        from atoll.protocol.pipeline.census import take_census
+
+        clients = self.stages(manifest)
+        census = await take_census(self._transport, self._signer, manifest)
+        pairs = zip(clients, census.records, strict=True)
+        stages = await asyncio.gather(*(client._snapshot(records, 0, timeout) for client, records in pairs))
+        return replace(
+            snapshot, stages=tuple(stages), census=census, over=all(stage.over for stage in stages),
+            divergences={peer: reason for stage in stages for peer, reason in stage.divergences.items()},
+        )  # fmt: skip
 
     async def _with_reports(self, snapshot: Snapshot) -> Snapshot:
         """Add what only the peers themselves know: why they wait, and whether their training has diverged."""

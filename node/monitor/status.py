@@ -108,7 +108,22 @@ def _with_warning(view: RenderableType, silent: str) -> RenderableType:
 
 
 def render(snapshot: Snapshot, now: float) -> RenderableType:
-    """Render a summary of the run, its warnings and a table of its peers."""
+    """Render a summary of the run, its warnings and a table of its peers. Each stage gets a table of its own."""
+    from rich.console import Group
+    from rich.text import Text
+
+    run = f"run {snapshot.address.run_id.hex()[:12]}"
+    if (census := snapshot.census) is None:
+        return _render_chain(snapshot, now, run)
+    title = (
+        f"{run}: {len(snapshot.stages)} stages, {several(census.lanes, 'lane')} training now, the whole model is at "
+        f"outer step {snapshot.best.outer_step}"
+    )
+    stages = (_render_chain(stage, now, f"\nstage {number}") for number, stage in enumerate(snapshot.stages))
+    return Group(Text(title), *(Text(line, "yellow") for line in census.problems()), *stages)
+
+
+def _render_chain(snapshot: Snapshot, now: float, label: str) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
@@ -132,9 +147,7 @@ def render(snapshot: Snapshot, now: float) -> RenderableType:
             f"\nanchor: commit {anchor.head.id.hex()[:12]}, outer step {anchor.head.outer_step} (round "
             f"{anchor.head.round}), in the chains of {held} of {of} peers"
         )
-    title = Text(
-        f"run {snapshot.address.run_id.hex()[:12]}: {several(nodes, 'node')}, {training} of them training now, {head}"
-    )
+    title = Text(f"{label}: {several(nodes, 'node')}, {training} of them training now, {head}")
     clipped = (Text(printable(line), "yellow") for line in describe_offenders(snapshot.offenders or ()))
     return Group(title, *(Text(line, "yellow") for line in shortcomings(snapshot, now)), table, *clipped)
 

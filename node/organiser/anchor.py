@@ -61,8 +61,6 @@ async def anchor_run(text: str, folder: Path, key: Path, commit: str | None, *, 
         StateError: The key file is unusable.
         NetworkError: No peer answers or accepts the anchor.
     """
-    from atoll.protocol.sync.anchor_gossip import newest_anchor
-
     address = RunAddress.parse(text)
     owner = load_identity(key)
     client = await RunClient.open(address, folder, timeout, quiet=as_json, owner=owner)
@@ -76,29 +74,69 @@ async def anchor_run(text: str, folder: Path, key: Path, commit: str | None, *, 
         snapshot = await client.read(timeout)
         for record in snapshot.records:
             client.transport.learn(PeerId(record.peer), list(record.addresses))
+        if snapshot.stages:
+            _tell_stages(await _anchor_stages(client, manifest, owner, snapshot, commit, timeout), as_json)
+            return 0
         found = await find(client.transport, manifest, owner, snapshot, commit, timeout)
-        everyone = list(dict.fromkeys([*address.peer_ids, *(PeerId(r.peer) for r in snapshot.records)]))
-        known = await newest_anchor(client.transport, owner, manifest, address.peer_ids, snapshot.anchor)
-        anchor = Anchor(manifest.run_id, next_number(known, client.wall()), found.head)
-        given = await bring(client.transport, seal_anchor(anchor, owner), everyone, timeout)
+        anchor, given, peers = await _anchor(client.transport, manifest, owner, snapshot, found.head, timeout)
     finally:
         await client.close()
-    if not given:
+    _tell(anchor, found, given, snapshot, peers, as_json)
+    return 0
+
+
+async def _anchor(
+    transport: Transport, manifest: Manifest, owner: Signer, snapshot: Snapshot, head: Head, timeout: float
+) -> tuple[Anchor, int, int]:
+    """Sign an anchor and send it out. Return it, the number of peers that hold it, and the number that were tried."""
+    from atoll.protocol.sync.anchor_gossip import newest_anchor
+
+    bootstrap = snapshot.address.peer_ids
+    everyone = list(dict.fromkeys([*bootstrap, *(PeerId(r.peer) for r in snapshot.records)]))
+    known = await newest_anchor(transport, owner, manifest, bootstrap, snapshot.anchor)
+    anchor = Anchor(manifest.run_id, next_number(known, transport.wall()), head)
+    if not (given := await bring(transport, seal_anchor(anchor, owner), everyone, timeout)):
         raise NetworkError(
             f"none of {len(everyone)} peers accepted the anchor; check that the bootstrap peer is up, and try again"
         )
-    _tell(anchor, found, given, snapshot, len(everyone), as_json)
-    return 0
+    return anchor, given, len(everyone)
+
+
+async def _anchor_stages(
+    client: RunClient, manifest: Manifest, owner: Signer, snapshot: Snapshot, commit: str | None, timeout: float
+) -> dict[str, Any]:
+    """Anchor one commit of each stage, all at the outer step of ``commit`` or at the newest one that all have taken."""
+    transports = [stage.transport for stage in client.stages(manifest)]
+    chains = [
+        (one, stage, owner, seen)
+        for one, stage, seen in zip(transports, manifest.stage_manifests, snapshot.stages, strict=True)
+    ]
+    found: dict[int, Found] = {}
+    for number, chain in enumerate(chains):
+        try:
+            found[number] = await find(*chain, commit, timeout)
+        except UsageError:  # A given commit is in one stage only.
+            if commit is None or (not found and number == len(chains) - 1):
+                raise
+    step = min(one.head.outer_step for one in found.values())
+    for number, chain in enumerate(chains):
+        if number not in found or found[number].head.outer_step != step:
+            found[number] = await find(*chain, None, timeout, outer_step=step)
+    stages = []
+    for number, chain in enumerate(chains):
+        anchor, given, peers = await _anchor(*chain, found[number].head, timeout)
+        stages.append(_fields(anchor, found[number], given, peers))
+    return {"run_id": manifest.run_id.hex(), "outer_step": step, "stages": stages}
 
 
 async def find(
     transport: Transport, manifest: Manifest, signer: Signer, snapshot: Snapshot, commit: str | None,
-    timeout: float,
+    timeout: float, *, outer_step: int | None = None,
 ) -> Found:  # fmt: skip
     """Find the commit whose id begins with ``commit``, or else the most common head, in a verified commit log.
 
     If the run admits only listed peers, they do not serve their logs to this process, so their signed records are
-    used.
+    used. With ``outer_step``, the result is the commit of that step in the chain of the most common head.
 
     Raises:
         UsageError: There is no such commit.
@@ -113,6 +151,10 @@ async def find(
         heads = Counter(record.head for record in records if record.head.height)
         if not heads:
             raise UsageError(NOTHING)
+        if outer_step is not None:
+            heads = Counter({head: count for head, count in heads.items() if head.outer_step == outer_step})
+            if not heads:
+                raise UsageError(f"the stages are not all at outer step {outer_step}; try again after the next round")
         wanted = commit if commit is not None else _first(heads).id.hex()
         fits = [head for head in heads if head.id.hex().startswith(wanted)]
         return _only(fits, heads, wanted, "is the head of none of the run's peers")
@@ -150,6 +192,10 @@ async def find(
             continue
         logs += 1
         fits = [step.position.head for step in steps if step.position.head.id.hex().startswith(wanted)]
+        if fits and outer_step is not None:
+            fits = [step.position.head for step in steps if step.position.head.outer_step == outer_step][:1]
+            if not fits:
+                raise UsageError(f"outer step {outer_step} is not in the logs of all stages; anchor a newer commit")
         if fits:
             return _only(fits, heads, wanted, "")
     if not logs:
@@ -189,15 +235,27 @@ async def bring(transport: Transport, sealed: bytes, peers: list[PeerId], timeou
     return sum(await asyncio.gather(*(one(peer) for peer in peers)))
 
 
+def _fields(anchor: Anchor, found: Found, given: int, peers: int) -> dict[str, Any]:
+    head = anchor.head
+    return {
+        "run_id": anchor.run.hex(), "number": anchor.number, "commit": head.id.hex(), "round": head.round,
+        "outer_step": head.outer_step, "height": head.height, "reported_by": found.reported, "given_to": given,
+        "peers": peers,
+    }  # fmt: skip
+
+
+def _tell_stages(fields: dict[str, Any], as_json: bool) -> None:
+    lines = [f"anchored all stages at outer step {fields['outer_step']}"] + [
+        f"stage {number}: commit {stage['commit'][:12]}; {stage['given_to']} of {stage['peers']} peers have the anchor"
+        for number, stage in enumerate(fields["stages"])
+    ]
+    print(json.dumps(fields) if as_json else "\n".join(lines), flush=True)
+
+
 def _tell(anchor: Anchor, found: Found, given: int, snapshot: Snapshot, peers: int, as_json: bool) -> None:
     head = anchor.head
     if as_json:
-        fields = {
-            "run_id": anchor.run.hex(), "number": anchor.number, "commit": head.id.hex(), "round": head.round,
-            "outer_step": head.outer_step, "height": head.height, "reported_by": found.reported, "given_to": given,
-            "peers": peers,
-        }  # fmt: skip
-        print(json.dumps(fields), flush=True)
+        print(json.dumps(_fields(anchor, found, given, peers)), flush=True)
         return
     print(
         f"anchored commit {head.id.hex()[:12]} (outer step {head.outer_step}), the head of "

@@ -67,7 +67,9 @@ def read_initial(path: Path) -> dict[str, NDArray[Any]]:
 
 
 def _is_state_folder(folder: Path) -> bool:
-    return os.path.isfile(folder / MANIFEST_FILE) and os.path.isdir(folder / "store")
+    return os.path.isfile(folder / MANIFEST_FILE) and any(
+        os.path.isdir(parent / "store") for parent in (folder, folder / stage_folder(0))
+    )
 
 
 def _holds_stages(folder: Path) -> bool:

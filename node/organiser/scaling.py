@@ -30,6 +30,8 @@ MIN_INNER_STEPS, MAX_INNER_STEPS = 10, 100
 """The inner steps are chosen to give :data:`ROUNDS` rounds, within these limits."""
 ADAMW_PER_MUON = 0.5
 """The highest rate of the embeddings, norms and head relative to Muon's."""
+SEQUENCES_PER_STAGE = 4
+"""The smallest batch of a lane, per stage. With it, a stage computes for at most about 80 % of a step."""
 MAX_BATCH = 1 << 16
 WARMUP_STEPS, MIN_WARMUP, MAX_WARMUP = 40, 0.02, 0.2
 
@@ -100,6 +102,8 @@ def scaled_settings(
     # These settings are only valid for some lengths of a round, so that length must stay what their author assumed.
     if "batch" not in given["inner"] and "every" not in chosen:
         batch = batch_size(shape, budget, peers, optimizer)
+        if "stages" in manifest:
+            batch = max(batch, SEQUENCES_PER_STAGE * manifest["stages"]["count"])
     step_tokens = batch * shape.context * peers
     if not chosen & {"inner_steps", "every", "overlap", "fragments"}:
         steps_per_round = inner_steps(budget / step_tokens)

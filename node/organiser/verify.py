@@ -14,7 +14,7 @@ from typing import Any
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.monitor.console import several
-from atoll.node.monitor.run_client import RunClient
+from atoll.node.monitor.run_client import RunClient, Snapshot
 from atoll.node.runtime.contributors import logged_contributors
 from atoll.node.runtime.session import MANIFEST_FILE
 from atoll.protocol.archive.folder import LocalHistory
@@ -24,10 +24,11 @@ from atoll.protocol.archive.verifier import OnProgress, Report, Verifier
 from atoll.protocol.base.errors import AtollError, NetworkError, StateError, TransportError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.diloco.global_state import GlobalState
-from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest import Manifest, StageManifest
+from atoll.protocol.rules.stages import model_digest, stage_folder
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
-from atoll.protocol.wire.transport import PeerId
+from atoll.protocol.wire.transport import PeerId, Transport
 
 FAILED = 9
 """The exit code if something does not verify."""
@@ -68,7 +69,39 @@ class Verified:
         } | fields
 
 
-async def verify_folder(folder: Path, *, replay: bool, on_progress: OnProgress) -> Verified:
+@dataclass
+class VerifiedStages:
+    """The reports on all stages of a run."""
+
+    manifest: Manifest
+    stages: list[Verified]
+
+    @property
+    def outer_step(self) -> int:
+        """The newest outer step up to which every stage has a valid commit."""
+        return min(stage.report.head.outer_step if stage.report.head else 0 for stage in self.stages)
+
+    @property
+    def digest(self) -> str | None:
+        """The digest of the whole model, if the replay of every stage ends at :attr:`outer_step`."""
+        reports, step = [stage.report for stage in self.stages], self.outer_step
+        digests = [bytes.fromhex(r.digest) for r in reports if r.digest and r.head and r.head.outer_step == step]
+        return model_digest(self.manifest.run_id, step, digests).hex() if len(digests) == len(reports) else None
+
+    def exit_code(self, *, complete: bool) -> int:
+        codes = [stage.exit_code(complete=complete) for stage in self.stages]
+        return FAILED if FAILED in codes else max(codes)
+
+    def to_json(self) -> dict[str, Any]:
+        manifest, stages = self.manifest, [stage.to_json() for stage in self.stages]
+        return {
+            "run_id": manifest.run_id.hex(), "name": manifest.name, "owner": manifest.owner,
+            "ok": all(stage["ok"] for stage in stages), "complete": all(stage["complete"] for stage in stages),
+            "outer_step": self.outer_step, "digest": self.digest, "tokens": stages[0]["tokens"], "stages": stages,
+        }  # fmt: skip
+
+
+async def verify_folder(folder: Path, *, replay: bool, on_progress: OnProgress) -> Verified | VerifiedStages:
     """Verify the state folder of an archive or a node. The folder is not changed, and may be in use.
 
     Raises:
@@ -76,15 +109,22 @@ async def verify_folder(folder: Path, *, replay: bool, on_progress: OnProgress) 
         ManifestError: Its manifest is invalid.
     """
     manifest = _manifest_in(folder)
-    verifier = Verifier(
-        manifest, Ed25519Signer.generate(), LocalHistory.open(folder, manifest), initial=_initial_of(manifest),
-        on_progress=on_progress,
-    )  # fmt: skip
-    return Verified(manifest, str(folder), await verifier.run(replay=replay), logged_contributors([folder]))
+    names = logged_contributors([folder])
+
+    async def verify(chain: Manifest, place: Path) -> Verified:
+        verifier = Verifier(
+            chain, Ed25519Signer.generate(), LocalHistory.open(place, chain), initial=_initial_of(chain),
+            on_progress=on_progress,
+        )  # fmt: skip
+        return Verified(chain, str(place), await verifier.run(replay=replay), names)
+
+    stages = [await verify(stage, folder / stage_folder(stage.index)) for stage in manifest.stage_manifests]
+    return VerifiedStages(manifest, stages) if stages else await verify(manifest, folder)
 
 
 def _manifest_in(folder: Path) -> Manifest:
-    if not os.path.isfile(folder / MANIFEST_FILE) or not os.path.isdir(folder / STORE_FOLDER):
+    has_store = any(os.path.isdir(parent / STORE_FOLDER) for parent in (folder, folder / stage_folder(0)))
+    if not os.path.isfile(folder / MANIFEST_FILE) or not has_store:
         what = "is not a state folder that you may read" if os.path.lexists(folder) else "does not exist"
         raise StateError(f"{folder} {what}; give a run address, or the state folder of an archive or a node")
     manifest = Manifest.load(folder / MANIFEST_FILE)
@@ -92,7 +132,9 @@ def _manifest_in(folder: Path) -> Manifest:
     return manifest
 
 
-async def verify_address(text: str, folder: Path, *, replay: bool, timeout: float, on_progress: OnProgress) -> Verified:
+async def verify_address(
+    text: str, folder: Path, *, replay: bool, timeout: float, on_progress: OnProgress
+) -> Verified | VerifiedStages:
     """Verify the history that a run's archive serves, or else the log of one of its nodes.
 
     Args:
@@ -110,30 +152,41 @@ async def verify_address(text: str, folder: Path, *, replay: bool, timeout: floa
     try:
         snapshot = await client.read(timeout)
         manifest = await client.manifest(timeout, snapshot.records)
-        transport, reasons = client.transport, []
-        records = [record for record in snapshot.records if record.head.height and record.state != "leaving"]
-        # Archives come first, and among them those that the organiser has put in the address.
-        records.sort(
-            key=lambda r: (r.state != "serving", r.peer not in address.peer_ids, not r.reachable, -r.head.height)
+        if not snapshot.stages:
+            return await _verify_peers(client.transport, manifest, snapshot, replay, on_progress)
+        stages = zip(client.stages(manifest), manifest.stage_manifests, snapshot.stages, strict=True)
+        return VerifiedStages(
+            manifest,
+            [await _verify_peers(one.transport, stage, seen, replay, on_progress) for one, stage, seen in stages],
         )
-        # A record can be seconds old, so an archive may have commits that it does not show yet.
-        records += [record for record in snapshot.records if record.name == "archive" and not record.head.height]
-        for record in records[:ASKED]:
-            peer, is_archive = PeerId(record.peer), record.state == "serving"
-            transport.learn(peer, list(record.addresses))
-            verifier = Verifier(
-                manifest, Ed25519Signer.generate(), RemoteHistory(transport, manifest, peer, is_archive=is_archive),
-                initial=_initial_of(manifest), offload=asyncio.to_thread, on_progress=on_progress,
-            )  # fmt: skip
-            try:
-                report = await verifier.run(replay=replay)
-            except TransportError as error:
-                reasons.append(str(error))
-                continue
-            names = {other.peer: other.name for other in snapshot.records}
-            return Verified(manifest, f"{'archive' if is_archive else 'node'} {peer}", report, names)
     finally:
         await client.close()
+
+
+async def _verify_peers(
+    transport: Transport, manifest: Manifest, snapshot: Snapshot, replay: bool, on_progress: OnProgress
+) -> Verified:
+    """Verify one chain as the first peer in ``snapshot`` that answers serves it."""
+    address, reasons = snapshot.address, []
+    records = [record for record in snapshot.records if record.head.height and record.state != "leaving"]
+    # Archives come first, and among them those that the organiser has put in the address.
+    records.sort(key=lambda r: (r.state != "serving", r.peer not in address.peer_ids, not r.reachable, -r.head.height))
+    # A record can be seconds old, so an archive may have commits that it does not show yet.
+    records += [record for record in snapshot.records if record.name == "archive" and not record.head.height]
+    for record in records[:ASKED]:
+        peer, is_archive = PeerId(record.peer), record.state == "serving"
+        transport.learn(peer, list(record.addresses))
+        verifier = Verifier(
+            manifest, Ed25519Signer.generate(), RemoteHistory(transport, manifest, peer, is_archive=is_archive),
+            initial=_initial_of(manifest), offload=asyncio.to_thread, on_progress=on_progress,
+        )  # fmt: skip
+        try:
+            report = await verifier.run(replay=replay)
+        except TransportError as error:
+            reasons.append(str(error))
+            continue
+        names = {other.peer: other.name for other in snapshot.records}
+        return Verified(manifest, f"{'archive' if is_archive else 'node'} {peer}", report, names)
     if not reasons:
         raise NetworkError("no peer of the run has a commit; wait for the first round, or give a state folder")
     hint = "" if manifest.admits(transport.peer_id) else "; give the state folder of an admitted peer with --state"
@@ -168,10 +221,19 @@ def progress_printer() -> OnProgress:
     return on_progress
 
 
-def render(verified: Verified, *, replay: bool) -> str:
+def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
     """Return the report as text."""
+    if isinstance(verified, VerifiedStages):
+        whole = f"OK: all stages are valid up to outer step {verified.outer_step}"
+        whole += f", and make the model {verified.digest[:16]}" if verified.digest else ""
+        if failed := [str(n) for n, stage in enumerate(verified.stages) if stage.report.problems]:
+            whole = f"FAILED: there are problems in stage {', '.join(failed)}"
+        elif empty := [str(n) for n, stage in enumerate(verified.stages) if stage.report.head is None]:
+            whole = f"OK: the stored commits are valid, but none is stored of stage {', '.join(empty)}"
+        return "\n\n".join([*(render(stage, replay=replay) for stage in verified.stages), whole])
     report, manifest = verified.report, verified.manifest
-    lines = [f"run {manifest.run_id.hex()[:12]} ({manifest.name}), read from {printable(verified.source)}"]
+    part = f"stage {manifest.index} of " if isinstance(manifest, StageManifest) else ""
+    lines = [f"{part}run {manifest.whole.run_id.hex()[:12]} ({manifest.name}), read from {printable(verified.source)}"]
     if (head := report.head) is not None:
         rows = {
             "head": f"commit {head.height} ({head.id.hex()[:16]}), outer step {head.outer_step}",

@@ -333,6 +333,12 @@ def _check_run(manifest: Manifest, options: NodeOptions, report: Report, process
         data_of(manifest, options.data, options.val_data, may_download=True)
     except AtollError as error:
         report.add(Finding.of_error("run", error))
+    if manifest.stage_manifests:  # A node may be given any stage, and trains it on one device.
+        manifest, processes = max(manifest.stage_manifests, key=lambda stage: stage.state.parameters), 1
+        size = f"{manifest.state.parameters:,} parameters"
+        report.add(
+            Finding("stages", "ok", f"a node holds one of {manifest.whole.stages.count} stages, with at most {size}")
+        )
     try:
         try:
             shape = ModelShape.from_manifest(manifest)

@@ -137,9 +137,12 @@ def assess(
     model, inner = read_model_table(manifest.model), InnerConfig.from_table(manifest.inner)
     is_pretrained, cards = "weights" in model.pins(), survey.usable(options.device)
     is_cuda, shards = bool(cards) and cards[0].device != "mps", processes * machines
-    coding, _ = coding_of(manifest, options.encode if shards == 1 else "host", options.device if is_cuda else "cpu")
+    stages = manifest.whole.stages
+    encode = options.encode if shards == stages.count == 1 else "host"
+    coding, _ = coding_of(manifest, encode, options.device if is_cuda else "cpu")
     training = Settings(
-        micro_batch=inner.batch,
+        # A stage keeps the activations of every micro-batch in flight.
+        micro_batch=inner.batch if stages.count == 1 else min(inner.batch, stages.in_flight * stages.micro_batch),
         optimizer=inner.optimizer,
         shards=shards,
         encoding_vectors=0 if coding is None else 1 + (coding.decay is not None),
@@ -150,6 +153,13 @@ def assess(
         card = cards[:processes][-1]  # Each rank takes the same share, so the card with the least free memory decides.
         card = msgspec.structs.replace(card, free=min(card.free, options.device_memory or card.free))
         fitted, finding = _check_device(shape, training, card)
+        if (
+            stages.count > 1
+            and fitted.fits
+            and (fitted.settings.checkpointing or fitted.settings.micro_batch < training.micro_batch)
+        ):
+            message = f"{finding.message}, but a stage always keeps {training.micro_batch} sequences and may not fit"
+            finding = Finding(finding.check, "warning", message, "use a larger device")
         findings.append(finding)
         training = fitted.settings
     settings = host.HostSettings.from_manifest(

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 import atoll
 from atoll.node.models.catalog import spec_of
+from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.pipeline.network import StageNetwork
 from atoll.protocol.pipeline.whole import Assembly, StageState, WholeModel
@@ -57,9 +58,13 @@ class StageFollower:
     async def _on_head(self, stage: int, position: Position, params: NDArray[np.float32] | None = None) -> None:
         if not self._is_wanted(position.head.outer_step):
             return
-        replica = self.peers[stage].replica
-        digest = await replica.digest(self.stages[stage].transport)
-        state = StageState(position, digest, await asyncio.to_thread(replica.params.copy))
+        replica, session = self.peers[stage].replica, self.stages[stage]
+        digest = await replica.digest(session.transport)
+        try:
+            state = StageState(position, digest, await asyncio.to_thread(session.store.vectors.copy, replica.params))
+        except REFUSED as error:
+            session.event("warning", message=f"outer step {position.head.outer_step} is left out: {error}")
+            return
         if (states := self._assembly.add(stage, state)) is not None:
             await self._on_model(await asyncio.to_thread(WholeModel.of, self._manifest, states))
 

@@ -8,6 +8,8 @@ from functools import partial
 
 import atoll
 from atoll.node.islands.stage_process import StageProcess, TrainerLost
+from atoll.node.islands.world import World
+from atoll.node.training.options import remember_device
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.shutdown import aside, ending, on_signals
@@ -22,6 +24,7 @@ from .daemon import run_peer, saving_every
 from .data_feed import open_feed
 from .options import NodeOptions
 from .preflight import has_to_compile, prepare
+from .resources import check_resources
 from .session import Session, started
 from .stage_session import open_stage
 
@@ -38,12 +41,27 @@ class StageNode:
         session: The session of the whole run.
         options: The node's options.
         name: Its display name.
+        world: The ranks that the node would use in a run without stages, if there are several.
     """
 
-    def __init__(self, session: Session, options: NodeOptions, name: str) -> None:
+    def __init__(self, session: Session, options: NodeOptions, name: str, world: World | None = None) -> None:
         count = session.manifest.stages.count
         if options.stage is not None and options.stage >= count:
             raise UsageError(f"--stage {options.stage}: this run has the stages 0 to {count - 1}; choose one of them")
+        advice = "start one node for each GPU instead, each with its own --device cuda:N and --state"
+        if max(options.world.gpus or 1, options.world.processes, options.world.machines) > 1:
+            raise UsageError(f"this run has stages, and a stage trains on one device; {advice}")
+        if world is not None:
+            session.event(
+                "warning", message=f"a stage trains on one device, so only {options.device} is used; {advice}"
+            )
+        given = {
+            "--compile": options.compile,
+            "--device-memory": options.device_memory,
+            "--encode": options.encode == "device",
+        }
+        for option in filter(given.__getitem__, given):
+            session.event("warning", message=f"{option} has no effect in a run with stages")
         self._session, self._options, self._name = session, options, name
         self._network = StageNetwork(session.transport)
         self._bootstrap = RunAddress.parse(options.address).peer_ids
@@ -94,17 +112,20 @@ class StageNode:
                 prepared = asyncio.ensure_future(aside(prepare))
                 stack.callback(prepared.cancel)
                 enter = stack.enter_async_context
-                session = await enter(open_stage(whole, self._network, stage, self._bootstrap, options.timeout))
+                check = partial(check_resources, options)
+                session = await enter(open_stage(whole, self._network, stage, self._bootstrap, options.timeout, check))
                 feed = await enter(open_feed(session, self._bootstrap, options.data_cache)) if stage == 0 else None
                 process = StageProcess(
-                    manifest, session.data, session.folder, device=options.device, threads=options.threads, feed=feed
-                )
+                    manifest, session.data, session.folder, device=options.device, threads=options.threads, feed=feed,
+                    offload=session.host is not None and session.host.shares_on_disk,
+                )  # fmt: skip
                 await enter(process)
                 await prepared
             session.event(
                 "trainer", pid=process.pid, device=process.device, name=process.device_name, threads=process.threads,
                 precision=process.precision, micro_batch=process.shape.micro_batch, encode="host",
             )  # fmt: skip
+            remember_device(session.folder, process.device)
             if not self._has_started:
                 self._has_started = True
                 started(whole, self._name, process.device)

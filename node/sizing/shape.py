@@ -8,9 +8,10 @@ from typing import Any, Literal
 
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import HFModelConfig, ModelConfig, read_model_table
+from atoll.node.models.cuts import parse_cuts
 from atoll.node.models.files import MissingFile, folder_of, read_settings
 from atoll.node.models.spec import ModelSpec
-from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest import Manifest, StageManifest
 
 FrozenType = Literal["float32", "bfloat16", "nf4"]
 
@@ -100,13 +101,23 @@ class ModelShape:
     def from_manifest(cls, manifest: Manifest) -> ModelShape:
         """Return the shape of a run's model. At most the ``config.json`` of a Hugging Face model is downloaded.
 
-        A user's own module has no known proportions, so only its parameter count is meaningful.
+        A user's own module has no known proportions, so only its parameter count is meaningful. For the manifest of a
+        pipeline stage, the shape is that stage's.
 
         Raises:
             MissingFile: The frozen model of a LoRA run is not on the Hub, and its configuration was not fetched yet.
             NetworkError: The Hub cannot be reached.
         """
         config, trained = read_model_table(manifest.model), manifest.state.parameters
+        if isinstance(manifest, StageManifest):
+            whole, cuts = cls.from_manifest(manifest.whole), parse_cuts(str(manifest.model["cuts"]))
+            bounds = (0, *cuts, max(whole.layers, cuts[-1] + 1))
+            is_first, is_last = manifest.index == 0, manifest.index == len(cuts)
+            layers = bounds[manifest.index + 1] - bounds[manifest.index]
+            tables = min(whole.vocab * whole.width, trained) * (is_first or is_last)
+            return replace(
+                whole, trained=trained, layers=layers, vocab=whole.vocab if is_last else 1, embeddings=tables
+            )
         if isinstance(config, ModelConfig):
             return cls.from_spec(spec_of(config))
         if not isinstance(config, HFModelConfig):

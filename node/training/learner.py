@@ -213,16 +213,7 @@ class Learner:
     def move(self, shift: torch.Tensor, start: int, stop: int, keep: float) -> None:
         """Set the weights from ``start`` to ``stop`` to ``keep · weights + shift``. ``shift`` is a full-length host
         vector."""
-        with torch.no_grad():
-            for at in range(start, stop, MOVED_AT_ONCE):
-                part = slice(at, min(at + MOVED_AT_ONCE, stop))
-                mine, here = self.flat[part], shift[part].to(self.device)
-                if keep == 0:
-                    mine.copy_(here)
-                else:
-                    if keep != 1:
-                        mine.mul_(keep)
-                    mine.add_(here)
+        move_weights(self.flat, shift, start, stop, keep)
 
     def progress(self, outer_step: int, steps: int) -> float:
         """Return the run's progress, from 0 to 1, at ``steps`` inner steps after ``outer_step``."""
@@ -381,6 +372,20 @@ def within_memory(device: torch.device) -> Iterator[None]:
             f"the memory of {device} ran out, which a node may be using: {str(error).splitlines()[0]}; "
             "try again with --device cpu"
         ) from None
+
+
+@torch.no_grad()
+def move_weights(flat: torch.Tensor, shift: torch.Tensor, start: int, stop: int, keep: float) -> None:
+    """Apply :meth:`Learner.move` to a flat vector on any device."""
+    for at in range(start, stop, MOVED_AT_ONCE):
+        part = slice(at, min(at + MOVED_AT_ONCE, stop))
+        mine, here = flat[part], shift[part].to(flat.device)
+        if keep == 0:
+            mine.copy_(here)
+        else:
+            if keep != 1:
+                mine.mul_(keep)
+            mine.add_(here)
 
 
 def default_threads(parameters: int) -> int:

@@ -70,7 +70,7 @@ class Anchoring:
         given = await self._transport.offload(self._delegation)
         if given is None:
             return ""
-        check_grant(given, peer.signer, peer.manifest.run_id, peer.manifest.owner)
+        check_grant(given, peer.signer, peer.manifest.whole.run_id, peer.manifest.owner)
         delegation, known = given.delegation, self._anchors.newest
         if now >= delegation.expires:
             return f"the archive does not anchor, because its delegation has expired; {RENEW}"

@@ -27,6 +27,7 @@ from atoll.protocol.base.errors import (
 )
 from atoll.protocol.base.refusal_log import Events, Refusals
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.stages import without_stage
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.ticket import (
@@ -170,7 +171,7 @@ class TicketAdmission(Admission):
         return peer in self._bootstrap_peers or self.book.admits(peer, self.now())
 
     def allows(self, peer: PeerId, service: str) -> bool:
-        return service in PUBLIC or self.admits(peer) or (service in READ_ONLY and self._is_guest(peer))
+        return service in PUBLIC or self.admits(peer) or (without_stage(service) in READ_ONLY and self._is_guest(peer))
 
     def standing(self, peer: PeerId) -> Standing | None:
         if self.admits(peer):

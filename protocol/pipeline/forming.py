@@ -205,7 +205,7 @@ class Forming:
         return Side(hello.stage - self._lane.stage)
 
     def _attach(self, side: Side, stream: Stream) -> Link:
-        stages = self._manifest.parent.stages
+        stages = self._manifest.whole.stages
         limit = frame_limit(stages.activations, self._member.compute.shape)
         link = Link(stream, silence=self._silence, limit=limit, backlog=8 * stages.in_flight + 32)
         self._failed.discard(stream.peer)

@@ -58,7 +58,7 @@ class LaneMember(Island):
     """
 
     def __init__(self, transport: Transport, manifest: StageManifest, compute: Compute) -> None:
-        stages = manifest.parent.stages
+        stages = manifest.whole.stages
         self.compute, self.local, self.frozen = compute, compute.local, compute.frozen
         self.lane = Lane(transport.peer_id, manifest.index, stages.count)
         self.has_begun = False

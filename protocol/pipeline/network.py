@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from atoll.protocol.membership.clock_skew import PROTOCOL as CLOCK
+from atoll.protocol.rules.stages import stage_protocol
 from atoll.protocol.wire.transport import P, PeerId, R, Standing, Stream, Transport
 
 SHARED = frozenset({CLOCK, "watch/1"})
@@ -30,11 +31,12 @@ class StageNetwork:
 
 
 class StageTransport(Transport):
-    """The run's transport, with the stage's number in the name of each protocol."""
+    """The run's transport, with the stage's number in the name of each protocol. Create it after admission."""
 
     def __init__(self, network: StageNetwork, index: int) -> None:
         self._network, self._base, self._index = network, network.transport, index
         self.peer_id, self.dht, self.random = self._base.peer_id, self._base.dht, self._base.random
+        self.admission, self.caps = self._base.admission, self._base.caps
         self._streams: dict[Stream, None] = {}
         self._is_closed = False
 
@@ -43,7 +45,7 @@ class StageTransport(Transport):
         return getattr(self._base, name)
 
     def _name(self, protocol: str) -> str:
-        return protocol if protocol in SHARED else f"stage/{self._index}/{protocol}"
+        return protocol if protocol in SHARED else stage_protocol(self._index, protocol)
 
     async def open(self, peer: PeerId, protocol: str, *, timeout: float) -> Stream:
         return await self._base.open(peer, self._name(protocol), timeout=timeout)

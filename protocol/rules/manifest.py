@@ -274,6 +274,11 @@ class Manifest(Section):
         """The manifest of each pipeline stage. It is empty in a run without stages."""
         return tuple(map(self._stage, range(self.stages.count))) if self.stages.count > 1 else ()
 
+    @property
+    def whole(self) -> Manifest:
+        """The manifest of the whole run, to which tickets and delegations refer. Only for a stage is it another one."""
+        return self
+
     def _stage(self, index: int) -> StageManifest:
         try:
             stage = StageManifest.from_dict(stage_tables(self.model_dump(), index))
@@ -545,8 +550,7 @@ class StageManifest(Manifest):
     _index: int = PrivateAttr()
 
     @property
-    def parent(self) -> Manifest:
-        """The manifest of the whole run."""
+    def whole(self) -> Manifest:
         return self._parent
 
     @property
@@ -564,6 +568,9 @@ class StageManifest(Manifest):
 
     def admits(self, peer: str) -> bool:
         return self._parent.admits(peer)
+
+    def admits_member(self, member: Member) -> bool:
+        return self._parent.admits_member(member)
 
 
 def _not_signed(path: str | os.PathLike[str]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -61,6 +62,16 @@ class StagesSection(Section):
 def stage_run_id(run_id: bytes, stage: int) -> bytes:
     """Return the run id of a stage, which its records, commits and anchors carry."""
     return blake3(b"atoll stage 1\0" + run_id + bytes([stage])).digest()
+
+
+def stage_protocol(stage: int, protocol: str) -> str:
+    """Return the name under which a stage's peers use a stream protocol."""
+    return f"stage/{stage}/{protocol}"
+
+
+def without_stage(protocol: str) -> str:
+    """Undo :func:`stage_protocol`. Any other name is returned unchanged."""
+    return re.sub(r"^stage/\d+/", "", protocol)
 
 
 def stage_folder(stage: int) -> str:

@@ -126,7 +126,8 @@ class Anchors:
         return True
 
     def _open_delegated(self, sealed: bytes, sender: str | None) -> Delegated:
-        return open_delegated(sealed, self._signer, self._manifest.run_id, self._manifest.owner, sender)
+        manifest = self._manifest
+        return open_delegated(sealed, self._signer, manifest.run_id, manifest.owner, sender, manifest.whole.run_id)
 
     def _open(self, sealed: bytes, sender: str | None) -> Anchor:
         return open_anchor(sealed, self._signer, self._manifest.run_id, self._manifest.owner, sender)

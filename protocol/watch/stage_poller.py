@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from atoll.protocol.pipeline.census import COMPUTING, LOADING, Census, take_census
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.transport import PeerId, Transport
 
@@ -69,7 +70,7 @@ class StagePoller(Poller):
                 if row is None or stage:
                     row = PeerRow(
                         record.peer, record.name, record.state, record.reachable, head.outer_step, head.weight,
-                        record.tokens, record.version, device="",
+                        record.tokens, record.version, device="", is_relayed=has_relay(record.addresses),
                     )  # fmt: skip
                 polled[record.peer] = replace(row, stage=stage)
         update.peers = [

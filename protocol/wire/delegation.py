@@ -118,8 +118,12 @@ def peek_delegated(data: bytes, sender: str | None = None) -> Delegated:
     return Delegated(sealed.anchor, sealed.grant.delegation)
 
 
-def open_delegated(data: bytes, verifier: Verifier, run_id: bytes, owner: str, sender: str | None = None) -> Delegated:
+def open_delegated(
+    data: bytes, verifier: Verifier, run_id: bytes, owner: str, sender: str | None = None, whole: bytes | None = None
+) -> Delegated:
     """Decode and verify a delegated anchor. The caller checks :meth:`Delegated.is_current`.
+
+    If ``run_id`` is that of a pipeline stage, ``whole`` is the id of its run, which the delegation names.
 
     Raises:
         PeerMisbehaved: The anchor is malformed, belongs to another run, names no commit, is numbered outside its
@@ -127,7 +131,7 @@ def open_delegated(data: bytes, verifier: Verifier, run_id: bytes, owner: str, s
     """
     sealed = _parse(data, sender)
     anchor, delegation = sealed.anchor, sealed.grant.delegation
-    check_grant(sealed.grant, verifier, run_id, owner, sender)
+    check_grant(sealed.grant, verifier, whole or run_id, owner, sender)
     if anchor.run != run_id or anchor.head.height < 1:
         raise PeerMisbehaved("a delegated anchor that names no commit of this run", sender)
     if not delegation.issued <= anchor.number <= delegation.expires:

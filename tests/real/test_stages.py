@@ -22,11 +22,12 @@ from atoll.protocol.base.errors import CheckpointError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.engine.peer import Peer
+from atoll.protocol.rules.stages import model_digest
 from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.storage.store import Store
-from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.wire.identity import FastSigner, load_or_create_identity
 
-from .harness import MODEL, OWNER, START, Process, Swarm, place, text_folder, until
+from .harness import LEAVE, LOOPBACK, MODEL, OWNER, START, Process, Swarm, place, text_folder
 
 pytestmark = pytest.mark.slow
 
@@ -157,3 +158,63 @@ def test_a_swarm_with_stages_learns_and_leaves_the_whole_model(tmp_path):
     assert "sample" in report["files"]
     with pytest.raises(CheckpointError, match="holds no trained weights of stage"):
         read_weights(out / "node-0")
+
+
+def test_a_ticket_run_survives_the_loss_of_a_stage_and_its_tools_see_the_whole_model(tmp_path):
+    data, key = text_folder(tmp_path / "text"), tmp_path / "owner.key"
+    manifest = new_manifest(
+        data=data, model=MODEL | {"layers": 2}, batch=2, rounds=10_000, overlap=5, stages={"count": 2},
+        round={"inner_steps": 100, "silence": 3.0, "quorum": 1, "robust": True}, access={"admit": "ticket"},
+    ).sign(load_or_create_identity(key))  # fmt: skip
+    (tmp_path / "run.toml").write_text(manifest.to_toml())
+    with place(tmp_path) as here:
+        common = ["--listen", LOOPBACK]
+        serving = ["bootstrap", "--manifest", str(tmp_path / "run.toml"), "--state", str(tmp_path / "archive")]
+        archive = Process(here, "archive", [*serving, *common, "--archive", "--anchor-every", "1"])
+        address = archive.wait("the address", lambda: archive.out.read_text().strip())
+        command(here, "anchor", "delegate", address, "--key", key, "-o", archive.state / "delegation")
+        invitation = command(here, "ticket", "issue", address, "--key", key, "--uses", 5)["invitation"]
+
+        def start(name):
+            own = ["--state", str(tmp_path / name), "--data", str(data), "--device", "cpu", "--log", "quiet"]
+            return Process(here, name, ["node", invitation, *own, *common])
+
+        def contributed(node):
+            return [event["outer_step"] for event in node.all("commit", took_part=True, averaged=True)]
+
+        nodes = [start("a"), start("b")]
+        for node in nodes:
+            node.wait("two outer steps", lambda node=node: len(contributed(node)) >= 2)
+        first, last = sorted(nodes, key=lambda node: node.last("stage")["stage"])
+        os.kill(first.last("trainer")["pid"], signal.SIGKILL)
+        first.next("trainer")
+        first.next("commit", averaged=True)
+        for node in (first, last):
+            node.wait_for("anchor", held=True)
+
+        last.signal(signal.SIGTERM)
+        assert last.ended(LEAVE) == 0
+        status = command(here, "status", invitation)
+        assert status["problems"][0].startswith("stage 1 has no node")
+        assert {peer.get("stage") for peer in status["peers"]} == {None, 0, 1}
+        newcomer = start("c")
+        newcomer.wait("an outer step", lambda: contributed(newcomer))
+        assert contributed(newcomer)[0] > contributed(last)[-1] - 1 > 0
+
+        anchored = command(here, "anchor", address, "--key", key)
+        assert [stage["outer_step"] for stage in anchored["stages"]] == [anchored["outer_step"]] * 2
+        newcomer.wait_for("anchor", commit=anchored["stages"][1]["commit"])
+        exported = command(here, "export", invitation, "-o", tmp_path / "model")
+        logged = [
+            archive.wait_for("digest", stage=stage, commit=commit)
+            for stage, commit in enumerate(exported["commit"].split(","))
+        ]
+        assert [event["outer_step"] for event in logged] == [exported["outer_step"]] * 2
+        digests = [bytes.fromhex(event["digest"]) for event in logged]
+        assert exported["digest"] == model_digest(manifest.run_id, exported["outer_step"], digests).hex()
+        for node in (first, newcomer):
+            node.signal(signal.SIGTERM)
+        for source in (invitation, archive.state):
+            verified = command(here, "verify", source)
+            assert verified["ok"]
+            assert verified["outer_step"] >= exported["outer_step"]
