@@ -60,7 +60,7 @@ def warnings(found: Prediction) -> list[str]:
     steps = [kind.step_seconds for kind in found.needs]
     if max(steps) > 2 * min(steps):
         notes.append(
-            "robust merging clips the work of a few much faster nodes; set round.robust = false if you trust all of them"
+            "robust merging clips the work of a few much faster nodes; if you trust all, set round.robust = false"
         )
     if min(found.replicas, found.settings.max_group) > 64:
         notes.append("groups of more than 64 peers have not been tested")

@@ -271,7 +271,7 @@ async def _check_ticket(client: RunClient, address: RunAddress, manifest: Manife
     if address.invitation is None:
         if TicketFile(options.state, address.run_id).exists():
             return Finding(
-                "admission", "skipped", "the state folder has joined before; only the node can check its seat"
+                "admission", "skipped", "this folder has joined before; only a node can check its seat"
             )
         return Finding.of_error("admission", refusal_of("missing", manifest, None))
     ticket = address.invitation.ticket
