@@ -70,7 +70,7 @@ def _without_model(given: Mapping[str, Any], full: dict[str, Any], tables: Table
         raise ManifestError(f"{min(unknown)}: unknown key")
     if "name" not in full:
         raise ManifestError("name: missing; expected the name of the run")
-    fields = {}
+    fields: dict[str, Any] = {}
     for name, field in Manifest.model_fields.items():
         if name == "stages":  # Most of this table depends on the model's tensors.
             fields |= {name: dict.fromkeys(("parameters", "theta0"), AUTO) | full[name]} if name in full else {}

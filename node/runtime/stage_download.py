@@ -27,6 +27,7 @@ async def download_stages(session: Session, bootstrap: Sequence[PeerId], timeout
     census = await take_census(transport, session.signer, manifest)
     target = max(min(map(census.outer_step, census.stages)), 1)
     result: asyncio.Future[WholeModel] = asyncio.get_running_loop().create_future()
+    progressed_at = transport.now()
 
     async def on_model(whole: WholeModel) -> None:
         if not result.done():
@@ -44,7 +45,7 @@ async def download_stages(session: Session, bootstrap: Sequence[PeerId], timeout
             follower.make_peer(stage, "export", reachable=False, events=partial(on_event, stage), linger=float("inf"))
             for stage in census.stages
         ]
-        running, progressed_at = [asyncio.create_task(peer.run()) for peer in peers], transport.now()
+        running = [asyncio.create_task(peer.run()) for peer in peers]
         try:
             while not result.done():
                 either: list[asyncio.Future[Any]] = [result, *running]

@@ -20,7 +20,8 @@ from atoll.protocol.pipeline.whole import Assembly, StageState, WholeModel
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.wire.transport import PeerId
 
-from .daemon import IN_ORDER, Waiting, run_peer
+from .daemon import IN_ORDER, run_peer
+from .exporter import Waiting
 from .session import Session
 from .stage_session import StageSession, open_stage
 
@@ -47,7 +48,7 @@ class StageFollower:
     def make_peer(self, stage: int, name: str, *, reachable: bool, **arguments: Any) -> Peer:
         """Return the peer that follows a stage. ``arguments`` replace those of :class:`Peer`."""
         session = self.stages[stage]
-        usual = {
+        usual: dict[str, Any] = {
             "transport": session.transport, "signer": session.signer, "manifest": session.manifest,
             "store": session.store, "theta0": spec_of(session.model).initial, "events": session.event,
             "version": atoll.__version__, "on_head": partial(self._on_head, stage),

@@ -13,6 +13,7 @@ from atoll.node.training.options import remember_device
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.shutdown import aside, ending, on_signals
+from atoll.protocol.engine.peer import Peer
 from atoll.protocol.pipeline.member import LaneMember
 from atoll.protocol.pipeline.network import StageNetwork
 from atoll.protocol.pipeline.peer import StagePeer
@@ -81,12 +82,16 @@ class StageNode:
             {"reason": "compiling kernels, which happens once per machine"} if await aside(has_to_compile) else {}
         )
         session.event("state", state="starting", **compiling)
+
+        def interrupt() -> None:
+            task.cancel()
+
         stage: int | None = await self._volunteer.choose(self._previous_stage())
         while stage is not None and ending().signal is None:
             with contextlib.suppress(OSError):  # At worst, the node chooses anew after a restart.
                 replace_file(session.folder / STAGE_FILE, f"{stage}\n".encode())
             try:
-                with on_signals(task.cancel):  # This lasts until the peer runs, which handles signals itself.
+                with on_signals(interrupt):  # This lasts until the peer runs, which handles signals itself.
                     await self._hold(stage)
             except TrainerLost as error:
                 self._losses += 1
@@ -105,7 +110,7 @@ class StageNode:
     async def _hold(self, stage: int) -> None:
         """Load a stage and run its peer until it stops."""
         whole, options = self._session, self._options
-        manifest, peers = whole.manifest.stage_manifests[stage], list[StagePeer]()
+        manifest, peers = whole.manifest.stage_manifests[stage], list[Peer]()
         whole.event("stage", stage=stage, stages=whole.manifest.stages.count, parameters=manifest.state.parameters)
         async with contextlib.AsyncExitStack() as stack:
             async with self._volunteer.loading(stage):

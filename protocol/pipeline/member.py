@@ -262,9 +262,9 @@ class LaneMember(Island):
 
     def _go_on(self, spent: float, of: Snapshot | None, outer_step: int, ahead: int | None, until: int | None) -> None:
         counters, before = self._counters, self._counters.steps
-        counters.steps = left(counters.steps, spent, of and of.steps)
-        counters.tokens = left(counters.tokens, spent, of and of.tokens)
-        counters.units = left(counters.units, spent, of and of.units)
+        counters.steps = left(counters.steps, spent, of.steps if of else None)
+        counters.tokens = left(counters.tokens, spent, of.tokens if of else None)
+        counters.units = left(counters.units, spent, of.units if of else None)
         limits = [counters.steps + ahead] if ahead is not None else []
         limits += [until - (before - counters.steps)] if until is not None else []
         self._until = min(limits, default=None)

@@ -388,7 +388,7 @@ class Manifest(Section):
         return cls.from_dict(raw)
 
     @classmethod
-    def from_dict(cls, raw: Mapping[str, Any]) -> Manifest:
+    def from_dict(cls, raw: Mapping[str, Any]) -> Self:
         """Validate plain values and build a manifest from them.
 
         Raises:
