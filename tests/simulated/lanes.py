@@ -27,6 +27,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.loop import DEAD
 from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.storage.store import Store
+from atoll.protocol.watch.feed import Feed
 from atoll.protocol.wire.identity import FastSigner
 
 PARAMETERS = 64
@@ -231,6 +232,15 @@ class StagedRun:
     async def _follow(self, name, transport):
         network = StageNetwork(transport)
         arguments = [self._arguments(name, network.stage(one.index), one) for one in self.manifest.stage_manifests]
+        feed, log = Feed(transport, arguments[0]["store"], lambda peer: True), arguments[0]["events"]
+
+        def events(kind, /, **fields):
+            log(kind, **fields)
+            if kind in ("commit", "state"):
+                feed.on_event({"event": kind, **fields})
+
+        arguments[0]["events"] = events
+        await feed.start()
         await asyncio.gather(*(Peer(linger=math.inf, **one).run() for one in arguments))
 
     def _on_event(self, event):

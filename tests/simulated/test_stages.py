@@ -11,6 +11,8 @@ import pytest
 
 from atoll.protocol.base.errors import StreamClosed
 from atoll.protocol.pipeline.frames import PROTOCOL, Apply, Backward, Beat, Cancel, Forward, Hello, Mate
+from atoll.protocol.watch.stage_poller import StagePoller
+from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import encode
 
 from .lanes import RESUMES_WITHIN, SHAPE, SILENCE, StagedRun, churn, staged_manifest
@@ -120,6 +122,36 @@ def test_an_empty_stage_is_named_and_resumes_from_a_follower_when_a_node_joins()
         assert (
             min(e.fields["outer_step"] for e in run.named("commit", "newcomer") if e.fields["took_part"]) > stalled[1]
         )
+
+    play(run, scenario)
+
+
+def test_a_monitor_shows_the_outer_step_that_all_stages_have_taken_and_names_an_empty_stage():
+    run, updates, shown = StagedRun(staged_manifest(**ONE_LANE)), [], [0]
+
+    def on_update(update):
+        updates.append(update)
+        shown.extend(commit.outer_step for chain in update.chains for commit in chain)
+        run.check(shown[-1] <= min(run.outer_steps()), f"outer step {shown[-1]} was shown too early")
+
+    async def monitor(transport):
+        await StagePoller(transport, FastSigner(transport.peer_id), run.manifest).run(on_update)
+
+    async def scenario():
+        run.add_lanes(1)
+        run.add("archive", is_archive=True)
+        run.network.host("monitor").run(monitor)
+        await reach(run, 3)
+        assert {row.name: row.stage for row in updates[-1].peers if row.stage is not None} == {
+            "a0": 0,
+            "a1": 1,
+            "a2": 2,
+        }
+        assert updates[-1].problems == []
+        run.network.hosts["a1"].crash()
+        await asyncio.sleep(60)
+        assert shown[-1] == min(run.outer_steps())
+        assert updates[-1].problems[0].startswith("stage 1 has no node")
 
     play(run, scenario)
 
