@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from enum import Enum
 
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.membership.backoff import PutOff
 from atoll.protocol.membership.directory import PUBLISH_EVERY, READ_EVERY
+from atoll.protocol.rules.stages import StageSchedule
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import GENESIS, MAX_ROUND_GAP
 from atoll.protocol.wire.transport import PeerId
@@ -58,6 +60,9 @@ class Timing:
         self._reached = core.agenda.reached
         self.quorum_since: float | None = None
         """The time since which a quorum has been ready on this base."""
+        self._starved_since: float | None = None
+        """In a pipeline stage, the time since which a lease-only round has been due. No regular round may be able to
+        replace it, because the quorum counts only peers with tokens."""
         self.alone_since = core.transport.now()
         """The time since which no other peer has been live at our head."""
         self._elsewhere_since: float | None = None
@@ -93,7 +98,8 @@ class Timing:
             here = self._heads.is_here(peer) and not self._reached(self._reports.gone_at(peer, since))
             if here or not (self._messenger.failing(peer) or self._reached(since + self._silence)):
                 # The order must not block anyone: if a live candidate ahead of us stays idle this long, we take over.
-                ready = self.quorum_since if self.quorum_since is not None else now
+                starved = now if self._starved_since is None else max(self._starved_since, self._core.base_since)
+                ready = self.quorum_since if self.quorum_since is not None else starved
                 ready = max(ready, self._core.elsewhere_until)
                 return self._reached(ready + 3 * self._silence + self._grace(live))
         return True
@@ -140,6 +146,7 @@ class Timing:
         """
         rules, now = self._rules, self._transport.now()
         head, flights = self._core.head, self._flights
+        starved_since, self._starved_since = self._starved_since, None
         if self.looks_for_the_run():
             return None
         # A peer that ignores invitations does not count towards the quorum, whatever it reports.
@@ -171,7 +178,11 @@ class Timing:
             # Lease rounds are cheap, but a peer that claims to have no samples must not trigger them back to back.
             near = wait <= 2 * self._silence or not self._reached(self._core.base_since + self._silence / 2)
             near = near or len(flights) > 0
-            return Due.LEASES if without and not near else None
+            if not without or near:
+                return None
+            if wait == math.inf and isinstance(self._schedule, StageSchedule):
+                self._starved_since = now if starved_since is None else starved_since
+            return Due.LEASES
         if self.quorum_since is None:
             self.quorum_since = now
         if not trainers and flights:

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from atoll.protocol.base.errors import StreamClosed
+from atoll.protocol.engine.leader_election import Succession
 from atoll.protocol.pipeline.frames import PROTOCOL, Apply, Backward, Beat, Cancel, Forward, Hello, Mate
 from atoll.protocol.watch.stage_poller import StagePoller
 from atoll.protocol.wire.identity import FastSigner
@@ -122,6 +123,22 @@ def test_an_empty_stage_is_named_and_resumes_from_a_follower_when_a_node_joins()
         assert (
             min(e.fields["outer_step"] for e in run.named("commit", "newcomer") if e.fields["took_part"]) > stalled[1]
         )
+
+    play(run, scenario)
+
+
+def test_a_new_first_stage_gets_its_lease_although_every_peer_expects_another_to_coordinate(monkeypatch):
+    ordered = Succession.ordered
+    monkeypatch.setattr(Succession, "ordered", lambda self: sorted(ordered(self), key=lambda peer: peer == self._me))
+    run = StagedRun(staged_manifest(rounds=1000))
+
+    async def scenario():
+        run.add_lanes(2)
+        await reach(run, 1)
+        run.network.hosts["b0"].crash()
+        await asyncio.sleep(5 * SILENCE)
+        run.add("newcomer")
+        await reach(run, max(run.outer_steps()) + 1)
 
     play(run, scenario)
 
