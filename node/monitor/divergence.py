@@ -14,7 +14,7 @@ LEARNED, COLLAPSED, RECOVERED = 0.75, 0.95, 0.9
 """Further multiples of that loss. Weights that have overflowed guess uniformly, so the limit falls to ``COLLAPSED``
 once the loss has been below ``LEARNED`` or above :data:`MARGIN`. A divergence ends below ``RECOVERED``."""
 REPORTS = 3
-"""The number of consecutive progress reports with such a loss that count as a divergence."""
+"""The number of consecutive progress reports with new steps and such a loss that count as a divergence."""
 SKIPPED = 30
 """The number of consecutive inner steps without a finite gradient that count as a divergence. Loss scaling skips
 fewer while it finds its scale."""
@@ -39,9 +39,10 @@ class DivergenceDetector:
     Args:
         vocabulary: The size of the model's vocabulary, or None for a model whose loss has no known scale.
         log: Called with the name and the fields of each event.
+        before: The ``diverged`` event that held when the peer last ran. A restart does not repair the weights.
     """
 
-    def __init__(self, vocabulary: int | None, log: Callable[..., None]) -> None:
+    def __init__(self, vocabulary: int | None, log: Callable[..., None], before: dict[str, Any] | None = None) -> None:
         self._guess = math.log(vocabulary) if vocabulary else math.inf
         self._limit = MARGIN * self._guess
         self._log = log
@@ -52,6 +53,13 @@ class DivergenceDetector:
         """The number of consecutive reports with a loss above the limit."""
         self._work = self._skipped = self._outer_step = 0
         """The useful tokens, the skipped steps and the outer step at the last report that showed a useful step."""
+        self._has_warned = False
+        if before and before.get("kind") == "loss":
+            self._tell(0.0, "loss", int(before.get("outer_step") or 0), str(before.get("reason")), RUN_REMEDY)
+
+    @property
+    def is_diverged(self) -> bool:
+        return self._told is not None
 
     def on_progress(
         self, now: float, *, outer_step: int, loss: float | None, work: int, skipped: int, is_last: bool = False
@@ -69,7 +77,8 @@ class DivergenceDetector:
         Raises:
             NonFinite: No gradient has been finite for :data:`GIVE_UP` seconds since that was reported.
         """
-        if work > self._work or skipped < self._skipped:
+        has_stepped = work > self._work
+        if has_stepped or skipped < self._skipped:
             self._skipped, self._outer_step = skipped, outer_step
         self._work, series = work, skipped - self._skipped
         if series >= SKIPPED:
@@ -79,7 +88,7 @@ class DivergenceDetector:
             if now - self._told_at >= GIVE_UP:
                 self.check()
         elif loss is not None and self._is_high(outer_step, loss):
-            self._high += 1
+            self._high += has_stepped
             if self._high >= REPORTS or is_last:
                 self._tell(now, "loss", outer_step, self._too_high("training", loss), RUN_REMEDY)
         else:
@@ -88,13 +97,15 @@ class DivergenceDetector:
                 self._recover(outer_step)
 
     def on_evaluation(self, outer_step: int, loss: float) -> None:
-        """Take note of an observer's validation loss."""
+        """Take note of an observer's validation loss. A high one is only a warning, since overfitting causes it too."""
         if not math.isfinite(loss):
             self._tell(0.0, "not_finite", outer_step, "the validation loss is NaN or infinite", RUN_REMEDY)
-        elif self._is_high(outer_step, loss):
-            self._tell(0.0, "loss", outer_step, self._too_high("validation", loss), RUN_REMEDY)
-        elif loss < RECOVERED * self._guess:
-            self._recover(outer_step)
+            return
+        self._recover(outer_step)
+        if self._is_high(outer_step, loss) and not self._has_warned:
+            self._has_warned = True
+            cause = "the model has overfitted if the nodes' training loss is low, and otherwise it has diverged"
+            self._log("warning", message=f"{self._too_high('validation', loss)}: {cause}")
 
     def check(self) -> None:
         """Raise :class:`NonFinite` with the cause and the remedy if training has diverged and not recovered."""

@@ -40,9 +40,9 @@ def _time_of(event: dict[str, Any]) -> float:
     return float(event.get("t") or 0)
 
 
-def divergence_of(path: Path) -> dict[str, Any]:
+def divergence_of(path: Path, *, across_restarts: bool = False) -> dict[str, Any]:
     """Return the ``diverged`` event of a peer's current process if it has not recovered, or an empty dictionary."""
-    event = last_event(path, ["diverged", "recovered", "start"])
+    event = last_event(path, ["diverged", "recovered", *([] if across_restarts else ["start"])])
     return event if event.get("event") == "diverged" else {}
 
 
@@ -51,7 +51,7 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
 
     A node is healthy if an outer step has averaged its work within ``max_age`` seconds, its training has not diverged,
     and it has not committed alone for longer than that while others are in the run. For a peer that does not train, any
-    outer step counts. After the end of the run, a peer is healthy if it was alive within ``max_age`` seconds.
+    outer step counts. After the end of the run, a peer that has not diverged is healthy while it is alive.
     """
     path, now = event_log_of(state), time.time()
     newest = last_event(path, ["state", "progress"])
@@ -65,12 +65,12 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     stepped = None if latest is None else last_step_time(path, with_own_work=not follows)
     step_age = None if stepped is None else max(0.0, now - stepped)
     healthy = step_age is not None and step_age <= max_age and (apart is None or apart <= max_age)
-    divergence = {} if over else divergence_of(path)
-    healthy = healthy and not divergence
+    divergence = divergence_of(path)
     told = {} if over else last_event(path, ["state"])
     if over:
         alive = max(0.0, now - _time_of(newest))
         healthy = alive <= max_age
+    healthy = healthy and not divergence
     lacking = below_quorum(told)
     if as_json:
         fields = {"healthy": healthy, "head_age": age, "max_age": max_age, "below_quorum": lacking, "finished": over}

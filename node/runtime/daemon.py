@@ -20,9 +20,11 @@ from atoll.node.islands.world import World, open_world
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho
 from atoll.node.monitor.divergence import DivergenceDetector
+from atoll.node.monitor.health import divergence_of
 from atoll.node.monitor.watch import NodeWatch
 from atoll.protocol.averaging.island import Island
 from atoll.protocol.base.disk import REFUSED
+from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.process_limits import return_freed_memory
 from atoll.protocol.base.shutdown import aside, ending, on_signals
@@ -194,7 +196,7 @@ async def run_peer(
         NonFinite: The island's gradients are no longer finite, or the run has ended while its training was diverged.
     """
     manifest = session.manifest
-    counted, use, divergence = 0, UseOfTime(), _divergence_detector(session)
+    counted, use, divergence = 0, UseOfTime(), await _divergence_detector(session)
     exporter = Exporter(session, export) if export is not None else None
 
     def events(event: str, /, **fields: Any) -> None:
@@ -215,7 +217,8 @@ async def run_peer(
             over()
 
     async def head(position: Position) -> None:
-        if exporter is not None:
+        # Exports of diverged weights would replace the last good ones, from which a new run can start.
+        if exporter is not None and (peer.finished or not divergence.is_diverged):
             await exporter.head(position, peer.replica.params)
         if on_head is not None:
             await on_head(position, peer.replica.params)
@@ -284,13 +287,14 @@ async def run_peer(
         _tell_progress(session, peer, use)  # Log the final counters.
     if failure is not None:
         raise failure
-    if island is not None and peer.finished and ending().signal is None:
+    if island is not None and peer.finished:
         _note_divergence(peer, divergence)
         divergence.check()
 
 
-def _divergence_detector(session: Session) -> DivergenceDetector:
-    return DivergenceDetector(spec_of(session.model).vocabulary, session.event)
+async def _divergence_detector(session: Session) -> DivergenceDetector:
+    before = await aside(partial(divergence_of, session.folder / EVENT_FILE, across_restarts=True))
+    return DivergenceDetector(spec_of(session.model).vocabulary, session.event, before)
 
 
 async def _watch_divergence(peer: Peer, detector: DivergenceDetector) -> None:
@@ -422,7 +426,7 @@ async def _observe(session: Session, options: ObserverOptions) -> None:
                 due.get_nowait()
             due.put_nowait((position, copy))
 
-    divergence = _divergence_detector(session)
+    divergence = await _divergence_detector(session)
 
     async def score() -> None:
         scored = -1

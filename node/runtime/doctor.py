@@ -270,9 +270,7 @@ async def _check_ticket(client: RunClient, address: RunAddress, manifest: Manife
     """Show the invitation as a guest, which takes none of its uses."""
     if address.invitation is None:
         if TicketFile(options.state, address.run_id).exists():
-            return Finding(
-                "admission", "skipped", "this folder has joined before; only a node can check its seat"
-            )
+            return Finding("admission", "skipped", "this folder has joined before; only a node can check its seat")
         return Finding.of_error("admission", refusal_of("missing", manifest, None))
     ticket = address.invitation.ticket
     try:

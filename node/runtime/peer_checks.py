@@ -107,6 +107,7 @@ class IdentityCheck:
                 f"{self._session.folder / IDENTITY_FILE})"
             )
             if self._is_second and is_starting:
+                peer.directory.withhold_farewell()
                 raise StateError(message)
             if transport.now() - told_at > REPEAT_AFTER:
                 told_at = transport.now()

@@ -445,7 +445,7 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
         if not hurry and draw(curve, run.bars, title, run.out / "loss.png", alone=not ledger.outside()):
             files["plot"] = "loss.png"
     with _spared(run, "the final checkpoint or its sample", lost):
-        if not interrupted and ledger.commits and ledger.divergence() is None:
+        if not interrupted and ledger.commits and (ledger.divergence() or {}).get("kind") != "not_finite":
             checkpoint = export_checkpoint(run.out, manifest)
             if checkpoint is not None:
                 files["checkpoint"] = str(checkpoint.relative_to(run.out))

@@ -88,7 +88,7 @@ class Directory:
         self._candidates: list[PeerId] | None = None
         self._publish_now = Wakeup()
         self._read_now = Wakeup()
-        self._anew = False
+        self._anew = self._has_twin = False
         self._told_others = False
         """Whether a record of ours may be in the DHT."""
         self._began = transport.now()
@@ -213,12 +213,16 @@ class Directory:
         self.issued.append(record.issued)
         return await self._transport.dht.publish(key, sealed, EXPIRES_IN)
 
+    def withhold_farewell(self) -> None:
+        """Make :meth:`part` do nothing, because another process with our identity stays in the run."""
+        self._has_twin = True
+
     async def part(self) -> None:
         """Publish a final record, so that others do not count on us until the previous one expires.
 
         Call this after :meth:`publish` has ended. It gives up after :data:`FAREWELL` seconds.
         """
-        if not self._told_others:
+        if not self._told_others or self._has_twin:
             return
         with suppress(TimeoutError):
             async with asyncio.timeout(FAREWELL):

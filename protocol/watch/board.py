@@ -95,6 +95,9 @@ class Board:
             if best.outer_step and (not self._pace or best.weight >= self._pace[-1].tokens):
                 self._advance(_Step(self._clock(), best.outer_step, best.weight))
         self.history.name_contributors((peer.peer, peer.name) for peer in update.peers)
+        nodes = [peer for peer in update.peers if peer.divergence is not None and peer.state in (*LIVE, "finished")]
+        if nodes:
+            self.history.is_diverged = 2 * sum(bool(peer.divergence) for peer in nodes) > len(nodes)
         self.history.add_failures(update.failures)
         for loss in update.losses:
             self._add_loss(loss)
@@ -178,7 +181,7 @@ class Board:
             "seconds_per_outer_step": _rounded(step_seconds), "eta_seconds": _rounded(remaining),
             "last_step_time": round(last.time, 1) if self._pace else None, **losses,
             "non_finite_peers": non_finite, "diverged_peers": diverged,
-            "diverging": is_rising or 2 * max(non_finite, diverged) > max(len(live), 1),
+            "diverging": is_rising or self.history.is_diverged or 2 * non_finite > max(len(live), 1),
             "next_round": None if is_finished else self._next_round(live), "nodes": len(live), "quorum": run.quorum,
             "aborted_rounds": self.history.failure_count(), "join": run.join,
             "peer_count": len(peers), "peers": peers, "contributor_count": len(contributors),

@@ -34,6 +34,7 @@ CREATE TABLE IF NOT EXISTS losses (
     is_validation INTEGER, outer_step INTEGER, value REAL, PRIMARY KEY (is_validation, outer_step)
 ) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS failures (round INTEGER PRIMARY KEY, time REAL, reason TEXT);
+CREATE TABLE IF NOT EXISTS flags (name TEXT PRIMARY KEY, value INTEGER);
 CREATE TABLE IF NOT EXISTS contributors (peer TEXT PRIMARY KEY, name TEXT, tokens REAL, rounds INTEGER);
 """
 
@@ -91,6 +92,16 @@ class History:
         except (sqlite3.Error, OSError) as error:
             warn(f"the history cannot be stored in {path} ({error}); it will be lost when this process ends")
             return cls(None, run_id)
+
+    @property
+    def is_diverged(self) -> bool:
+        """Whether most nodes reported a divergence when nodes last answered. It outlasts the nodes."""
+        return self._db.execute("SELECT 1 FROM flags WHERE name = 'diverged' AND value").fetchone() is not None
+
+    @is_diverged.setter
+    def is_diverged(self, value: bool) -> None:
+        if value != self.is_diverged:
+            self._db.execute("INSERT OR REPLACE INTO flags VALUES ('diverged', ?)", (value,))
 
     def flush(self) -> None:
         self._db.commit()

@@ -64,3 +64,6 @@ def test_nodes_that_cannot_reach_each_other_name_the_address_and_a_copied_identi
         assert copy.ended(START + LEAVE) == 6
         assert "has this node's identity" in copy.last("exit")["reason"]
         assert first.code is None
+        status = Process(here, "status", ["status", swarm.address, "--json"])
+        assert status.ended(START) == 0
+        assert "leaving" not in [peer["state"] for peer in json.loads(status.out.read_text())["peers"]]

@@ -79,6 +79,7 @@ function drawSummary(run) {
   }
   $("diverging").hidden = !run.diverging;
   setText("join", run.join ?? "");
+  $("join").closest("section").hidden = run.state === "finished";
   $("join").hidden = $("copy").hidden = !run.join;
   $("closed").hidden = Boolean(run.join);
 }

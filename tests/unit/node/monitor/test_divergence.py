@@ -76,11 +76,30 @@ def test_a_node_without_finite_gradients_reports_it_and_then_gives_up(pace, reme
         detector.on_progress(GIVE_UP + 1, outer_step=1, loss=None, work=7, skipped=10_000)
 
 
-def test_an_observer_judges_the_validation_loss():
+def test_an_observer_only_warns_about_a_high_validation_loss():
     detector, events = make()
-    for outer_step, loss in enumerate([5.6, 3.0, 60.0, 3.0, math.nan]):
+    for outer_step, loss in enumerate([5.6, 3.0, 5.4, 60.0]):
         detector.on_evaluation(outer_step, loss)
-    assert [event.get("kind") for event in events] == ["loss", None, "not_finite"]
+    detector.check()
+    detector.on_evaluation(4, math.nan)
+    assert [event["event"] for event in events] == ["warning", "diverged"]
+    assert "overfitted" in events[0]["message"]
+
+
+def test_one_slow_step_with_a_high_loss_is_no_divergence():
+    detector, events = make()
+    for second in range(10):
+        detector.on_progress(second, outer_step=1, loss=60.0, work=1, skipped=0)
+    assert events == []
+
+
+def test_a_restarted_node_remembers_a_high_loss_until_it_sees_a_low_one():
+    events = []
+    detector = DivergenceDetector(256, lambda name, **fields: events.append(name), DIVERGED)
+    feed(detector, [None])
+    assert detector.is_diverged
+    feed(detector, [3.0])
+    assert events == ["diverged", "recovered"]
 
 
 def commit(averaged=True, share=0.5):
@@ -99,6 +118,7 @@ DIVERGED = {"event": "diverged", "kind": "loss", "reason": "the training loss is
         ([commit(share=0), {"event": "state", "state": "observing"}], None),
         ([commit(False, 0), {"event": "state", "state": "observing"}], "no commit has taken an outer step"),
         ([DIVERGED, commit()], "training has diverged: the training loss is 60; lower the rate"),
+        ([DIVERGED, {"event": "state", "state": "finished"}], "training has diverged"),
         ([DIVERGED, {"event": "recovered"}, commit()], None),
         ([DIVERGED, {"event": "start"}, commit()], None),
     ],

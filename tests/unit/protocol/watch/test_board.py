@@ -142,3 +142,11 @@ def test_a_peer_that_is_clipped_repeatedly_is_shown_until_a_fork_replaces_the_co
     assert [(row["clipped"], row["offender"]) for row in view["peers"]] == [(0.02, False), (0.9, True)]
     board.apply(Update(PEERS, [[commit(height, fork="f") for height in (1, 2, 3, 4)]]))
     assert (board.view()["offenders"], board.view()["peers"][1]["clipped"]) == ([], None)
+
+
+def test_a_divergence_is_remembered_after_the_nodes_have_left(board):
+    board.apply(Update([replace(row, divergence="the training loss is 60") for row in PEERS]))
+    board.apply(Update([]))
+    assert RecordingBoard(board.history).view()["diverging"]
+    board.apply(Update([replace(row, divergence="") for row in PEERS]))
+    assert not board.view()["diverging"]
