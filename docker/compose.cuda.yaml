@@ -2,7 +2,7 @@
 #
 #   CUDA=cu130 TORCH_INDEX_URL=... docker compose -f docker/compose.yaml -f docker/compose.cuda.yaml up --build
 #
-# All nodes use the first GPU by default. To spread them, set ATOLL_DEVICE_1=cuda:0 ATOLL_DEVICE_2=cuda:1 and so on.
+# Each node uses one GPU, by default the freest. To spread them, set ATOLL_DEVICE_1=cuda:0 ATOLL_DEVICE_2=cuda:1 and so on.
 services:
   node:
     deploy:
@@ -13,6 +13,7 @@ services:
               count: all
               capabilities: [gpu]
     environment:
+      ATOLL_GPUS: "1"
       ATOLL_DEVICE_1: ${ATOLL_DEVICE_1:-}
       ATOLL_DEVICE_2: ${ATOLL_DEVICE_2:-}
       ATOLL_DEVICE_3: ${ATOLL_DEVICE_3:-}

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib.metadata
+import os
+import re
+import shutil
 import signal
 import socket
 import sys
@@ -20,6 +24,11 @@ from .exits import exit_text, kill, tail
 from .supervisor import CLOSE_TIMEOUT, START_TIMEOUT
 from .world_options import WorldOptions
 
+SHARDING_TORCH = (2, 13)
+"""The oldest torch that is known to have the FSDP2 functions that the sharded trainer calls."""
+NCCL_SHARED_MEMORY = 1 << 30
+"""The size of ``/dev/shm`` below which NCCL may run out of it, as it does with Docker's default of 64 MB."""
+
 OnFailure = Callable[[Failed], None]
 RANK = "-P", "-m", "atoll.node.islands.rank"
 
@@ -33,12 +42,18 @@ async def local_devices(device: str, options: WorldOptions, *, is_single: bool =
         is_single: Whether the default is one GPU instead of all.
 
     Raises:
-        ResourceError: The machine has fewer usable GPUs than were asked for.
+        ResourceError: The machine has fewer usable GPUs than were asked for, or its torch cannot shard.
     """
+    is_alone, version = options.machines == 1, importlib.metadata.version("torch")
+    can_shard = tuple(map(int, re.findall(r"\d+", version)[:2])) >= SHARDING_TORCH
+    if not can_shard and max(options.gpus or 1, options.processes, options.machines) > 1:
+        raise ResourceError(
+            f"sharding needs torch {SHARDING_TORCH[0]}.{SHARDING_TORCH[1]} or newer, but {version} is installed; "
+            "upgrade torch, or use one device"
+        )
     if device not in ("auto", "cuda"):
         return [device] * options.processes
-    is_alone = options.machines == 1
-    if is_alone and options.gpus is None and (is_single or not _may_have_several_gpus()):
+    if is_alone and options.gpus is None and (is_single or not can_shard or not _may_have_several_gpus()):
         return [device]
     found, alike, why = await _suitable_gpus()
     wanted = options.gpus or (1 if device == "cuda" and not is_alone else 0)
@@ -52,6 +67,9 @@ async def local_devices(device: str, options: WorldOptions, *, is_single: bool =
     chosen = [f"cuda:{index}" for index in sorted(found[: options.gpus] if options.gpus else alike)]
     if is_alone and len(chosen) < 2:
         return ["cuda" if options.gpus else device]
+    with contextlib.suppress(OSError):
+        if chosen and shutil.disk_usage("/dev/shm").total < NCCL_SHARED_MEMORY:
+            os.environ.setdefault("NCCL_SHM_DISABLE", "1")  # The ranks inherit it, and NCCL then uses sockets.
     return chosen or ["cpu"]
 
 

@@ -71,13 +71,14 @@ async def run_node(options: NodeOptions) -> int:
         devices = await local_devices(options.device, options.world, is_single=options.encode == "device")
         if options.world.is_member:
             return await run_member(options, devices, echo)
+        check = partial(check_resources, options, processes=len(devices), machines=options.world.machines)
         options, run = replace(options, device=devices[0]), RunAddress.parse(options.address).run_id.hex()
         watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None)
         async with open_world(options.world, run, devices) as world, watch, open_session(
             address=options.address, state=options.state, prefix="", listen=options.listen,
             announce=options.announce, client_mode=options.client_mode, seed=options.seed, timeout=options.timeout,
             data=options.data, val_data=options.val_data, echo=watch.on_event, caps=options.caps,
-            check=partial(check_resources, options, processes=len(devices), machines=options.world.machines),
+            check=check,
         ) as session:  # fmt: skip
             name = options.name if options.name is not None else public_name(session.signer.peer_id)
             work = watch.during(

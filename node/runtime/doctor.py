@@ -43,7 +43,7 @@ from atoll.protocol.wire.peer_records import RecordGate
 from .device_survey import Survey, run_self_test, survey_devices
 from .options import NodeOptions
 from .preflight import has_to_compile, prepare
-from .resources import Finding, Needs, assess, nearest_existing
+from .resources import Finding, Needs, assess, missing_gpu, nearest_existing
 from .session import IDENTITY_FILE, data_of
 
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
@@ -127,6 +127,8 @@ async def examine(
     else:
         for finding in check_devices(report.survey, options.device):
             report.add(finding)
+    if options.device == "auto" and (lost := missing_gpu(options.device, folder, report.survey)) is not None:
+        report.add(lost)
     cards = report.survey.usable(options.device)
     alike = 1 if options.encode == "device" else sum(card.name == cards[0].name for card in cards)
     if gpus is not None and gpus > len(cards):
@@ -174,6 +176,8 @@ def _test_device(device: str) -> list[Finding]:
             findings.append(Finding("self-test", "ok", message))
         elif check.name.startswith("codec"):
             findings.append(Finding("self-test", "warning", message, f"use --encode host, and {REPORT}"))
+        elif check.name == "8-bit AdamW":
+            findings.append(Finding("self-test", "warning", message, f"only runs with 8-bit AdamW need it; {REPORT}"))
         else:
             findings.append(Finding("self-test", "error", message, f"try another --device, and {REPORT}"))
     return findings

@@ -24,6 +24,7 @@ from atoll.node.monitor.console import human_bytes
 from atoll.node.sizing import host
 from atoll.node.sizing.device import Fit, Precision, Settings, fit
 from atoll.node.sizing.shape import ModelShape
+from atoll.node.training.options import had_gpu
 from atoll.protocol.base.errors import AtollError, ResourceError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.host_limits import available_memory, is_in_memory
@@ -104,6 +105,10 @@ async def check_resources(
     folder = store.vectors.folder.parent
     needs = await aside(partial(assess, manifest, shape, options, folder, survey, processes, machines))
     errors = [finding for finding in needs.findings if finding.status == "error"]
+    if (missing := missing_gpu(options.device, folder, survey)) is not None:
+        if machines > 1:
+            raise ResourceError(str(missing))
+        needs, errors = replace(needs, findings=()), []  # They describe the CPU, and the trainer reports the GPU.
     if errors and not options.skip_check:
         raise ResourceError(f"{'. Also, '.join(map(str, errors))}. To try anyway, add --skip-check")
     log.write("resources", **needs.to_json())
@@ -112,6 +117,15 @@ async def check_resources(
             log.write("warning", message=str(finding))
     store.vectors = Vectors(store.vectors.folder, needs.settings.on_disk)
     return needs.settings
+
+
+def missing_gpu(device: str, folder: Path, survey: Survey) -> Finding | None:
+    """Return an error if a node with this ``--device`` and state folder insists on a GPU, but has none."""
+    if survey.usable(device) or device == "cpu" or (device == "auto" and not had_gpu(folder)):
+        return None
+    what = "this node has lost the GPU that it trained on" if device == "auto" else f"there is no device {device}"
+    message = f"{what}: {survey.problem or 'torch finds no usable GPU'}"
+    return Finding("device", "error", message, f"{survey.fix or 'check the driver'}, or use --device cpu")
 
 
 def assess(

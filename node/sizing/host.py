@@ -155,7 +155,7 @@ def host_memory(
     loading = 4 * shape.trained if is_pretrained and not shape.frozen else 0
     if settings.on_gpu:
         loading += {"nf4": 0, "float32": 4}.get(shape.frozen_dtype or "", 2) * shape.frozen
-        trainer = settings.processes * (GPU_TRAINER + loading)
+        trainer = settings.processes * GPU_TRAINER + loading  # Ranks take turns to load if RAM is short.
     else:
         training = training or Settings(shards=settings.processes)
         on_cpu = replace(training, precision="float32", runtime=0, chunked_loss=False)

@@ -121,7 +121,6 @@ class ShardedLearner(Learner):
         **more: Any,
     ) -> None:
         self.ranks, self._host_memory = ranks, host_memory
-        self._sequences = -(-inner.batch // ranks.size)
         """The number of sequences that each rank computes in a step."""
         self._parameters = spec_of(model).parameters
         super().__init__(
@@ -129,6 +128,7 @@ class ShardedLearner(Learner):
             np.zeros(0, np.float32) if host is None else host, device=ranks.device,
             fit=self._common(fit, fallbacks or Fallbacks()), **more,
         )  # fmt: skip
+        self._at_once.cap()  # A trial that runs out of memory would restart every rank.
 
     def _common(self, own: Fit, fallbacks: Fallbacks) -> Fit:
         """Return the settings of the weakest device."""
@@ -204,10 +204,6 @@ class ShardedLearner(Learner):
     def _order(self, order: _Order) -> None:
         if self.ranks.is_leader:
             self.ranks.tell(order)
-
-    def grow(self, now: float) -> None:
-        if self.micro_batch < self._sequences or self.trying:
-            super().grow(now)
 
     def load(self) -> None:
         self.move(self.host, 0, self._parameters, 0.0)

@@ -174,3 +174,20 @@ def test_the_clock_is_compared_with_the_peers(monkeypatch, offset, words):
 
     monkeypatch.setattr(doctor.ClockWatch, "offsets", offsets)
     assert words in asyncio.run(doctor._check_clock(None)).message
+
+
+def test_a_missing_gpu_is_not_blamed_on_ram_and_stops_an_island(manifest, machine, tmp_path, monkeypatch):
+    machine.memory = GB
+    monkeypatch.setattr(resources, "survey_devices", Survey)
+    store = SimpleNamespace(vectors=Vectors(tmp_path / "store"))
+    log = SimpleNamespace(write=lambda *event, **fields: None)
+
+    def check(device, **island):
+        return asyncio.run(resources.check_resources(NodeOptions("", device=device), manifest, store, log, **island))
+
+    with pytest.raises(ResourceError, match="RAM"):
+        check("auto")
+    check("cuda")
+    (tmp_path / "trained-on-gpu").touch()
+    with pytest.raises(ResourceError, match="has lost the GPU"):
+        check("auto", machines=2)
