@@ -64,15 +64,18 @@ class TicketOffice:
         """Revoke the ticket that ``name`` stands for, and return its row with the number of peers that stored this.
 
         Args:
-            name: A ticket's id or at least its first four digits, its label, or a peer id that has one of its seats.
+            name: A ticket's id or at least its first four digits, its label, or the id of a peer that has one of its
+                seats, of which the last six characters suffice.
 
         Raises:
             UsageError: No ticket or several tickets fit.
             NetworkError: No bootstrap peer stored the revocation.
         """
+        ending = name.lstrip("….")
         fits = [
             row for row in self.rows()
-            if (len(name) >= 4 and row["id"].startswith(name.lower())) or name in (row["label"] or None, *row["peers"])
+            if (len(name) >= 4 and row["id"].startswith(name.lower())) or name == (row["label"] or None)
+            or (len(ending) >= 6 and any(peer.endswith(ending) for peer in row["peers"]))
         ]  # fmt: skip
         fits = [row for row in fits if row["state"] not in ("revoked", "expired")] or fits
         if not fits:

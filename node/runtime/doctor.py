@@ -32,7 +32,7 @@ from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.libp2p.ports import reserve
 from atoll.protocol.libp2p.reachability import Answer, ReachabilityWatch, judge
 from atoll.protocol.libp2p.transport import HivemindTransport
-from atoll.protocol.membership.admission import refusal_of
+from atoll.protocol.membership.admission import TicketAdmission, refusal_of
 from atoll.protocol.membership.clock_skew import POSSIBLE, TOLERANCE, ClockWatch, correction
 from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.rules.manifest import Manifest
@@ -281,7 +281,10 @@ async def _check_ticket(client: RunClient, address: RunAddress, manifest: Manife
         await client.show_ticket(None, options.timeout)
     except TicketRefused as error:
         return Finding.of_error("admission", error)
-    if not ticket.uses:
+    admission, seats = client.transport.admission, 0
+    if isinstance(admission, TicketAdmission) and ticket.id in admission.book.pages:
+        seats = len(admission.book.pages[ticket.id].seats)
+    if not ticket.uses or (seats >= ticket.uses and not TicketFile(options.state, address.run_id).exists()):
         return Finding.of_error("admission", refusal_of("overused", manifest, ticket))
     return Finding("admission", "ok", f"ticket {ticket.id} is valid; a new state folder needs one of its uses")
 

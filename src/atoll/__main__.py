@@ -124,7 +124,11 @@ def run(arguments: Sequence[str] | None = None) -> int:
             return int(error.exit_code)
         context = getattr(error, "ctx", None)
         hint = f" (see '{context.command_path} --help')" if context is not None else ""
-        return _fail(error.format_message() + hint, error.exit_code)
+        message = error.format_message()
+        if "extra argument" in message and any(word.startswith("atoll:") for word in arguments or sys.argv):
+            # The extra words may be the rest of an invitation that an email program has wrapped.
+            message = "there are extra arguments; an address or invitation must be one word, without line breaks"
+        return _fail(message + hint, error.exit_code)
     except (KeyboardInterrupt, typer.Abort):
         return 130
     except (BrokenPipeError, SystemExit):

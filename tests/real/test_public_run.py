@@ -44,6 +44,10 @@ def test_invited_nodes_without_open_ports_train_and_the_archive_keeps_the_result
         nodes = [start(name, "node", invitation, "--client", "--threads", "1", *common) for name in "ab"]
         assert [node.ended(START) for node in nodes] == [0, 0]
         assert nodes[0].digests() == nodes[1].digests()
+        late = atoll(here, "doctor", invitation, "--state", str(tmp_path / "c"), "--listen", LOOPBACK, *common)
+        assert (late.returncode, "is used up" in late.stdout) == (4, True)
+        wrapped = atoll(here, "status", invitation[:90], invitation[90:])
+        assert (wrapped.returncode, invitation[90:120] in wrapped.stderr) == (2, False)
 
         server.wait("the last commit", lambda: server.all("commit", outer_step=5))
         server.wait_for("anchor")

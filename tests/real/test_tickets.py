@@ -75,7 +75,7 @@ def test_volunteers_join_by_invitation_and_leave_when_it_is_revoked(tmp_path):
         assert (stranger.returncode, stranger.stdout) == (4, "")
         assert "admits only peers with a ticket" in stranger.stderr
 
-        revoked = succeed("ticket", "revoke", address, "lab", "--key", owner)
+        revoked = succeed("ticket", "revoke", address, a.peer[-6:], "--key", owner)
         assert (revoked["state"], revoked["peers"], revoked["stored_by"]) == ("revoked", [a.peer], 1)
         refused(a, f"ticket {first['id']} was revoked")
         reached = b.round
