@@ -32,7 +32,7 @@ from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.libp2p.ports import reserve
 from atoll.protocol.libp2p.reachability import Answer, ReachabilityWatch, judge
 from atoll.protocol.libp2p.transport import HivemindTransport
-from atoll.protocol.membership.admission import refusal_of
+from atoll.protocol.membership.admission import TicketAdmission, refusal_of
 from atoll.protocol.membership.clock_skew import POSSIBLE, TOLERANCE, ClockWatch, correction
 from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.rules.manifest import Manifest
@@ -43,7 +43,7 @@ from atoll.protocol.wire.peer_records import RecordGate
 from .device_survey import Survey, run_self_test, survey_devices
 from .options import NodeOptions
 from .preflight import has_to_compile, prepare
-from .resources import Finding, Needs, assess, nearest_existing
+from .resources import Finding, Needs, assess, missing_gpu, nearest_existing
 from .session import IDENTITY_FILE, data_of
 
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
@@ -127,6 +127,8 @@ async def examine(
     else:
         for finding in check_devices(report.survey, options.device):
             report.add(finding)
+    if options.device == "auto" and (lost := missing_gpu(options.device, folder, report.survey)) is not None:
+        report.add(lost)
     cards = report.survey.usable(options.device)
     alike = 1 if options.encode == "device" else sum(card.name == cards[0].name for card in cards)
     if gpus is not None and gpus > len(cards):
@@ -174,6 +176,8 @@ def _test_device(device: str) -> list[Finding]:
             findings.append(Finding("self-test", "ok", message))
         elif check.name.startswith("codec"):
             findings.append(Finding("self-test", "warning", message, f"use --encode host, and {REPORT}"))
+        elif check.name == "8-bit AdamW":
+            findings.append(Finding("self-test", "warning", message, f"only runs with 8-bit AdamW need it; {REPORT}"))
         else:
             findings.append(Finding("self-test", "error", message, f"try another --device, and {REPORT}"))
     return findings
@@ -277,7 +281,10 @@ async def _check_ticket(client: RunClient, address: RunAddress, manifest: Manife
         await client.show_ticket(None, options.timeout)
     except TicketRefused as error:
         return Finding.of_error("admission", error)
-    if not ticket.uses:
+    admission, seats = client.transport.admission, 0
+    if isinstance(admission, TicketAdmission) and ticket.id in admission.book.pages:
+        seats = len(admission.book.pages[ticket.id].seats)
+    if not ticket.uses or (seats >= ticket.uses and not TicketFile(options.state, address.run_id).exists()):
         return Finding.of_error("admission", refusal_of("overused", manifest, ticket))
     return Finding("admission", "ok", f"ticket {ticket.id} is valid; a new state folder needs one of its uses")
 
