@@ -117,7 +117,7 @@ async def _train(session: Session, options: NodeOptions, name: str, world: World
     if session.manifest.stage_manifests:
         from .stage_node import StageNode
 
-        await StageNode(session, options, name, world).run()
+        await StageNode(session, options, name, world, run_peer=run_peer, saving_every=saving_every).run()
         return
     if options.stage is not None:
         session.event("warning", message="--stage has no effect, because this run has no stages")
@@ -470,7 +470,7 @@ async def _observe(session: Session, options: ObserverOptions, stages: Sequence[
     try:
         if stages:
             follower = StageFollower(session, stages, is_due, lambda whole: head(whole.position, whole.params))
-            await follower.observe(_ends(scoring), afterwards=rest)
+            await follower.observe(run_peer, _ends(scoring), afterwards=rest, grace=IN_ORDER / 2)
         else:
             await run_peer(session, None, _ends(scoring), name="observer", ask=True, on_head=head, afterwards=rest)
     finally:

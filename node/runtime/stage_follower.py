@@ -20,7 +20,6 @@ from atoll.protocol.pipeline.whole import Assembly, StageState, WholeModel
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.wire.transport import PeerId
 
-from .daemon import IN_ORDER, run_peer
 from .exporter import Waiting
 from .session import Session
 from .stage_session import StageSession, open_stage
@@ -70,11 +69,16 @@ class StageFollower:
             await self._on_model(await asyncio.to_thread(WholeModel.of, self._manifest, states))
 
     async def observe(
-        self, *beside: Coroutine[Any, Any, None], afterwards: Callable[[Waiting], Coroutine[Any, Any, None]]
-    ) -> None:
+        self, run_peer: Callable[..., Awaitable[None]], *beside: Coroutine[Any, Any, None],
+        afterwards: Callable[[Waiting], Coroutine[Any, Any, None]], grace: float,
+    ) -> None:  # fmt: skip
         """Follow the run as an observer, until all stages have finished or a signal arrives.
 
-        The arguments are those of :func:`.daemon.run_peer`, which runs the first stage.
+        Args:
+            run_peer: Runs the first stage's peer. See :func:`.daemon.run_peer`.
+            beside: Passed to ``run_peer``.
+            afterwards: Passed to ``run_peer``.
+            grace: Seconds that the other stages' peers get to leave.
         """
         later = [self.make_peer(stage, "observer", reachable=True) for stage in range(1, len(self.stages))]
         running = asyncio.gather(*(peer.run() for peer in later))
@@ -99,7 +103,7 @@ class StageFollower:
         finally:
             for peer in later:
                 peer.stop()
-            await asyncio.wait([running], timeout=IN_ORDER / 2)
+            await asyncio.wait([running], timeout=grace)
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
 

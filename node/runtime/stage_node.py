@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import atoll
@@ -21,7 +22,6 @@ from atoll.protocol.pipeline.volunteer import Volunteer
 from atoll.protocol.rules.stages import stage_folder
 from atoll.protocol.wire.address import RunAddress
 
-from .daemon import run_peer, saving_every
 from .data_feed import open_feed
 from .options import NodeOptions
 from .preflight import has_to_compile, prepare
@@ -43,9 +43,14 @@ class StageNode:
         options: The node's options.
         name: Its display name.
         world: The ranks that the node would use in a run without stages, if there are several.
+        run_peer: Runs one stage's peer. See :func:`.daemon.run_peer`.
+        saving_every: Returns the default seconds between two saves of the progress, for a number of parameters.
     """
 
-    def __init__(self, session: Session, options: NodeOptions, name: str, world: World | None = None) -> None:
+    def __init__(
+        self, session: Session, options: NodeOptions, name: str, world: World | None, *,
+        run_peer: Callable[..., Awaitable[None]], saving_every: Callable[[int], float],
+    ) -> None:  # fmt: skip
         count = session.manifest.stages.count
         if options.stage is not None and options.stage >= count:
             raise UsageError(f"--stage {options.stage}: this run has the stages 0 to {count - 1}; choose one of them")
@@ -64,6 +69,7 @@ class StageNode:
         for option in filter(given.__getitem__, given):
             session.event("warning", message=f"{option} has no effect in a run with stages")
         self._session, self._options, self._name = session, options, name
+        self._run_peer, self._saving_every = run_peer, saving_every
         self._network = StageNetwork(session.transport)
         self._bootstrap = RunAddress.parse(options.address).peer_ids
         self._volunteer = Volunteer(
@@ -134,9 +140,11 @@ class StageNode:
             if not self._has_started:
                 self._has_started = True
                 started(whole, self._name, process.device)
-            keep_every = saving_every(manifest.state.parameters) if options.keep_every is None else options.keep_every
+            keep_every = options.keep_every
+            if keep_every is None:
+                keep_every = self._saving_every(manifest.state.parameters)
             try:
-                await run_peer(
+                await self._run_peer(
                     session, LaneMember(session.transport, manifest, process), process.watch(),
                     *([feed.run()] if feed is not None else []), name=self._name,
                     export=session.folder / stage_folder(stage) / "checkpoints", finish=options.finish,

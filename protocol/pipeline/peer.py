@@ -4,17 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from atoll.protocol.engine.peer import LINGER, Peer
 from atoll.protocol.rules.manifest import StageManifest
 from atoll.protocol.wire.peer_records import State
+from atoll.protocol.wire.transport import Transport
 
+from .census import Census
 from .forming import Forming
 from .member import LaneMember
 
-if TYPE_CHECKING:
-    from .volunteer import Volunteer
+
+class Placement(Protocol):
+    """What a stage's peer needs from its :class:`.volunteer.Volunteer`."""
+
+    transport: Transport
+    census: Census
+
+    async def attend(self, peer: StagePeer) -> None: ...
+    def look_again(self) -> None: ...
 
 
 class StagePeer(Peer):
@@ -28,7 +37,7 @@ class StagePeer(Peer):
 
     manifest: StageManifest
 
-    def __init__(self, *, volunteer: Volunteer, island: LaneMember, linger: float = LINGER, **arguments: Any) -> None:
+    def __init__(self, *, volunteer: Placement, island: LaneMember, linger: float = LINGER, **arguments: Any) -> None:
         events = arguments.pop("events")
 
         def on_event(event: str, /, **fields: Any) -> None:

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator, Callable
-from typing import TYPE_CHECKING
 
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.refusal_log import Events
@@ -18,9 +17,7 @@ from atoll.protocol.wire.peer_records import Record, State
 from atoll.protocol.wire.transport import Transport
 
 from .census import Census, take_census
-
-if TYPE_CHECKING:
-    from .peer import StagePeer
+from .peer import StagePeer
 
 SETTLE = 1.5
 """Seconds for which a node that has chosen a stage waits for the records of others that chose at the same time."""
