@@ -61,3 +61,8 @@ def block_ranges(cuts: Sequence[int], blocks: int) -> list[range]:
             'write cuts = "auto" for balanced stages'
         )
     return ranges
+
+
+def projection(cut: int, direction: str) -> str:
+    """Return the name of the ``down`` or ``up`` matrix of the bottleneck in front of stage ``cut``."""
+    return f"bottleneck.{cut}.{direction}"

@@ -3,25 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from .config import ModelConfig
+from atoll.protocol.diloco.initial_weights import TensorSpec
+
+from .config import HFModelConfig, ModelConfig
+from .cuts import projection
 from .files import folder_of
 from .network import NextLogits, cross_entropy, views_of
 from .spec import Floats
-from .staged import StagedSpec, projection
 from .tensor_specs import matrices
 from .transformer import Block, RMSNorm, rotations
+
+
+class CutModel(Protocol):
+    """What the modules need from a :class:`.staged.StagedSpec`."""
+
+    config: ModelConfig | HFModelConfig
+    count: int
+
+    @property
+    def blocks(self) -> Sequence[range]: ...
+    @property
+    def tensors(self) -> Sequence[TensorSpec]: ...
+    @property
+    def embeddings(self) -> frozenset[str]: ...
 
 
 class Stage(nn.Module):
     """One stage, whose parameters are views into ``flat``."""
 
-    def __init__(self, spec: StagedSpec, flat: Tensor) -> None:
+    def __init__(self, spec: CutModel, flat: Tensor) -> None:
         super().__init__()
         assert spec.config.stage is not None
         self.index = spec.config.stage
@@ -36,7 +52,7 @@ class BuiltinStage(Stage):
 
     turn: Tensor
 
-    def __init__(self, spec: StagedSpec, flat: Tensor, config: ModelConfig) -> None:
+    def __init__(self, spec: CutModel, flat: Tensor, config: ModelConfig) -> None:
         super().__init__(spec, flat)
         named = self.named
         self.blocks = nn.ModuleList(
@@ -73,7 +89,7 @@ class _Absent(nn.Module):
 class HFStage(Stage):
     """A stage of a Hugging Face model. The other stages' weights are never allocated."""
 
-    def __init__(self, spec: StagedSpec, flat: Tensor) -> None:
+    def __init__(self, spec: CutModel, flat: Tensor) -> None:
         super().__init__(spec, flat)
         self.matrices = {n: (len(p),) for n, p in self.named.items() if p.dim() == 2 and n not in self.embeddings}
         self.model = _with_parameters(spec, self.named)
@@ -93,7 +109,7 @@ class HFStage(Stage):
         return self.model.lm_head(self.model.model(**inputs, use_cache=False).last_hidden_state)
 
 
-def build_stage(spec: StagedSpec, flat: Tensor) -> Stage:
+def build_stage(spec: CutModel, flat: Tensor) -> Stage:
     """Return the stage that ``spec`` describes, in training mode and on the device of ``flat``."""
     return BuiltinStage(spec, flat, spec.config) if isinstance(spec.config, ModelConfig) else HFStage(spec, flat)
 
@@ -124,12 +140,12 @@ class JoinedStages(nn.Module):
         return lambda text: self(torch.tensor([text[-self._context :]], device=device))[0, -1]
 
 
-def untied_model(spec: StagedSpec, tensors: Mapping[str, Floats]) -> Any:
+def untied_model(spec: CutModel, tensors: Mapping[str, Floats]) -> Any:
     """Return the transformers model with these weights, for saving."""
     return _with_parameters(spec, {name: nn.Parameter(torch.from_numpy(values)) for name, values in tensors.items()})
 
 
-def _with_parameters(spec: StagedSpec, named: Mapping[str, nn.Parameter]) -> Any:
+def _with_parameters(spec: CutModel, named: Mapping[str, nn.Parameter]) -> Any:
     """Return the untied transformers model with the given parameters. The others stay on the ``meta`` device."""
     from .hf_network import empty_model
 

@@ -18,7 +18,7 @@ from atoll.protocol.diloco.initial_weights import TensorSpec, elements, fill
 
 from .builtin import BuiltinSpec
 from .config import HFModelConfig, ModelConfig
-from .cuts import balanced_cuts, block_ranges, parse_cuts
+from .cuts import balanced_cuts, block_ranges, parse_cuts, projection
 from .files import folder_of, read_settings
 from .hf import HFSpec
 from .spec import Floats, ModelSpec
@@ -85,11 +85,6 @@ def check_family(config: HFModelConfig) -> None:
             f"the architecture {family!r} cannot be cut into stages; those that can are {', '.join(FAMILIES)} and the "
             "built-in model"
         )
-
-
-def projection(cut: int, direction: str) -> str:
-    """Return the name of the ``down`` or ``up`` matrix of the bottleneck in front of stage ``cut``."""
-    return f"bottleneck.{cut}.{direction}"
 
 
 class StagedSpec(ModelSpec):
