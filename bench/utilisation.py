@@ -118,6 +118,8 @@ class Swarm:
     def start(self, count: int) -> None:
         """The bootstrap peer in the last namespace, nodes in the others."""
         env, file = child_environment(1), self.folder / "address"
+        # The children start in ``bench._inside``, and do not have the current folder on their import path.
+        env["PYTHONPATH"] = os.pathsep.join(filter(None, [env.get("PYTHONPATH"), str(Path(__file__).parents[1])]))
         host = len(self.network.names) - 1
         bootstrap = self._child("bootstrap", host, env, "bootstrap", "--manifest", str(self.folder / "run.toml"),
                                 "--address-file", str(file))  # fmt: skip

@@ -30,7 +30,7 @@ NCCL_SHARED_MEMORY = 1 << 30
 """The size of ``/dev/shm`` below which NCCL may run out of it, as it does with Docker's default of 64 MB."""
 
 OnFailure = Callable[[Failed], None]
-RANK = "-P", "-m", "atoll.node.islands.rank"
+RANK = "-P", "-m", "atoll.node.islands.rank_main"
 
 
 async def local_devices(device: str, options: WorldOptions, *, is_single: bool = False) -> list[str]:

@@ -1,14 +1,13 @@
-"""A rank other than rank 0 of a sharded trainer, started as ``python -m atoll.node.islands.rank FD``.
+"""A rank other than rank 0 of a sharded trainer, which :mod:`.rank_main` starts.
 
 It reads a :class:`.channel.Setup` from the descriptor and then follows rank 0 through ``torch.distributed``. It exits
-when the descriptor closes or its parent dies. With ``gpus`` in place of ``FD``, it prints the usable GPUs and exits.
+when the descriptor closes or its parent dies.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import sys
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -110,12 +109,3 @@ def print_gpus() -> None:
         f"{devices.problem}; {devices.fix}" if devices.problem else f"{others} more are full or unusable" * bool(others)
     )
     print(json.dumps([found, alike, why]))
-
-
-if __name__ == "__main__":
-    if sys.argv[1] == "gpus":
-        print_gpus()
-    else:
-        from .child import main
-
-        main()

@@ -32,6 +32,8 @@ class StageSetup(msgspec.Struct, frozen=True):
     cache: str
     is_fed: bool
     had_gpu: bool
+    in_flight: int
+    """The most micro-batches that the lane holds at once."""
 
 
 class Call(msgspec.Struct, array_like=True, frozen=True):

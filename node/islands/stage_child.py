@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO, TypeVar, cast
 
 import msgspec
 
@@ -51,7 +51,9 @@ class _Worker:
         from atoll.node.models.catalog import spec_of
         from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
         from atoll.node.models.staged import StagedSpec
-        from atoll.node.training.device import choose_device, device_name, dtype_name
+        from atoll.node.sizing.device import Precision, Settings, fit_stage
+        from atoll.node.sizing.shape import ModelShape
+        from atoll.node.training.device import choose_device, device_name, dtype_name, precision
         from atoll.node.training.learner import default_threads
         from atoll.node.training.optim import progress_of_run
         from atoll.node.training.stage_learner import StageLearner
@@ -75,9 +77,15 @@ class _Worker:
         progress = partial(
             progress_of_run, inner_steps=setup.inner_steps, rounds=setup.rounds, fragments=setup.fragments
         )
+        inner, recompute = InnerConfig.from_table(setup.inner), False
+        if device.type == "cuda":
+            size, dtype = setup.shape.micro_batch, cast(Precision, dtype_name(precision(device)))
+            wanted = Settings(size, optimizer=inner.optimizer, precision=dtype, chunked_loss=False)
+            held, free = min(inner.batch, setup.in_flight * size), torch.cuda.mem_get_info(device)[0]
+            recompute = fit_stage(ModelShape.from_spec(spec), free, wanted, held).settings.checkpointing
         self.learner = StageLearner(
-            spec, InnerConfig.from_table(setup.inner), setup.shape, ActivationCodec(setup.activations), memory.array,
-            device=device, progress=progress, samples=samples,
+            spec, inner, setup.shape, ActivationCodec(setup.activations), memory.array,
+            device=device, progress=progress, samples=samples, recompute=recompute,
         )  # fmt: skip
         return str(device), device_name(device), threads, dtype_name(self.learner.dtype)
 

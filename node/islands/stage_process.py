@@ -81,7 +81,7 @@ class StageProcess(Compute):
         self._setup = StageSetup(
             self._memory.fd, rules.overlap > 0, dict(manifest.model), data.to_table(), dict(manifest.inner), self.shape,
             manifest.whole.stages.activations, rules.inner_steps, manifest.budget.rounds, rules.fragments, device,
-            threads, str(folder / FOLDER), feed is not None, had_gpu(folder),
+            threads, str(folder / FOLDER), feed is not None, had_gpu(folder), manifest.whole.stages.in_flight,
         )  # fmt: skip
         self._cleanup = contextlib.AsyncExitStack()
         self._cleanup.callback(self._memory.close)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from atoll.node.sizing import host
-from atoll.node.sizing.device import RUNTIME, Fit, device_memory, fit
+from atoll.node.sizing.device import RUNTIME, Fit, fit, fit_stage
 from atoll.node.sizing.device import Settings as DeviceSettings
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.rules.manifest import rounds_in_flight
@@ -25,6 +25,10 @@ ACTIVATION_BYTES = 1.03
 """The bytes of an int8 activation with its share of the block's scale."""
 STARTUP = 30.0
 """The seconds that a node is assumed to need to start and find the run."""
+FLOAT32_SLOWDOWN = 8
+"""How much slower a card without bfloat16 is in float32, in which a stage computes, than in float16."""
+IN_FLIGHT = 3
+"""The micro-batches in a lane at once, for each of its stages."""
 CHECKPOINT_EVERY = 10
 
 
@@ -71,8 +75,6 @@ class Settings:
     overlap: int = 0
     max_group: int = 16
     stages: int = 1
-    in_flight: int = 0
-    """The micro-batches in a lane at once, or 0 for the default."""
 
 
 @dataclass(frozen=True)
@@ -155,11 +157,6 @@ def as_nodes(machine: Machine, stages: int) -> Machine:
     return replace(machine, count=machine.count * gpus, gpus=1, up=machine.up / gpus, down=machine.down / gpus, ram=ram)
 
 
-def in_flight(settings: Settings) -> int:
-    """Return the number of micro-batches that a lane holds at once."""
-    return settings.in_flight or 3 * settings.stages
-
-
 @lru_cache(maxsize=4096)
 def _fit(shape: ModelShape, capacity: int, wanted: DeviceSettings) -> Fit:
     return fit(shape, capacity, wanted)
@@ -175,9 +172,10 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
     capacity = int(gpu.gigabytes * 2**30)
     if settings.stages == 1:
         device = _fit(shape, capacity, wanted)
-    else:  # A stage has no fallbacks, and keeps the activations of every micro-batch in flight.
-        wanted = replace(wanted, micro_batch=min(settings.batch, in_flight(settings)))
-        device = Fit(wanted, device_memory(shape, wanted), capacity)
+    else:
+        wanted = replace(wanted, micro_batch=1, chunked_loss=False)
+        wanted = wanted if gpu.precision == "bfloat16" else replace(wanted, precision="float32")
+        device = fit_stage(shape, capacity, wanted, min(settings.batch, IN_FLIGHT * settings.stages))
     on_host = host.HostSettings(
         codec=settings.codec, group=min(settings.max_group, job.nodes), fragments=settings.fragments,
         in_flight=rounds_in_flight(settings.overlap, settings.fragments, settings.inner_steps),
@@ -189,7 +187,8 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
     )
     ram = host.host_memory(shape, on_host, device.settings, is_pretrained=job.is_pretrained).total
     disk = host.disk_space(shape, on_host, is_pretrained=job.is_pretrained).total
-    compute = job.step_time or _operations(job, settings, device) / (machine.gpus * gpu.tflops * 1e12 * job.mfu)
+    speed = machine.gpus * gpu.tflops * 1e12 * job.mfu / (1 if wanted.precision == gpu.precision else FLOAT32_SLOWDOWN)
+    compute = job.step_time or _operations(job, settings, device) / speed
     step = compute if settings.stages == 1 else _pipelined(job, settings, machine, compute)
     return Needs(machine, device, ram, on_host.is_offloaded, disk, step, compute)
 
@@ -211,7 +210,7 @@ def _pipelined(job: Job, settings: Settings, machine: Machine, compute: float) -
     each = max(compute / settings.batch, min(settings.stages - 1, 2) * transfer)  # A middle stage sends both ways.
     hops = settings.stages - 1
     passage = (hops + 1) * each + 2 * hops * (job.rtt / 2 + transfer)  # One micro-batch goes there and back.
-    return passage + (settings.batch - 1) * max(each, passage / in_flight(settings))
+    return passage + (settings.batch - 1) * max(each, passage / (IN_FLIGHT * settings.stages))
 
 
 def predict(job: Job, settings: Settings) -> Prediction:

@@ -11,6 +11,7 @@ from atoll.node.organiser import scaling
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.rates import format_rate
 from atoll.protocol.rules.manifest_checks import MAX_FRAGMENTS
+from atoll.protocol.rules.stages import MAX_STAGES
 from atoll.protocol.wire.messages import MAX_MEMBERS
 
 from .prediction import Job, Prediction, Settings, as_nodes, needs_of, predict
@@ -60,10 +61,10 @@ def choose(job: Job, fixed: Mapping[str, Any], *, may_cut: bool = True) -> Predi
 
 def _check(job: Job, fixed: Mapping[str, Any]) -> None:
     gpus = sum(machine.count * machine.gpus for machine in job.machines)
-    if fixed.get("stages", 1) > (most := min(gpus, job.shape.layers)):
+    if fixed.get("stages", 1) > (most := min(gpus, job.shape.layers, MAX_STAGES)):
         raise UsageError(
-            f"--stages: each stage needs a GPU and a layer, and there are {gpus} and {job.shape.layers}; the nearest "
-            f"is {most}"
+            f"--stages: each stage needs a GPU and a layer, of which there are {gpus} and {job.shape.layers}, and at "
+            f"most {MAX_STAGES} are allowed; the nearest is {most}"
         )
     for name in ("fragments", "overlap"):
         if fixed.get(name, 0) > fixed.get("inner_steps", math.inf):
@@ -75,8 +76,8 @@ def _check(job: Job, fixed: Mapping[str, Any]) -> None:
 def _stages_needed(job: Job) -> int:
     """Return the fewest stages with which every machine can hold its part, or 1 if there is no such number."""
     gpus = sum(machine.count * machine.gpus for machine in job.machines)
-    for stages in range(1, min(gpus, job.shape.layers) + 1):
-        settings = Settings(batch=1, inner_steps=1, stages=stages)
+    for stages in range(1, min(gpus, job.shape.layers, MAX_STAGES) + 1):
+        settings = Settings(batch=MICRO_BATCHES_PER_STAGE * (stages - 1) or 1, inner_steps=1, stages=stages)
         if all(needs_of(job, settings, as_nodes(machine, stages)).fits for machine in job.machines):
             return stages
     return 1

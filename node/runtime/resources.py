@@ -22,7 +22,7 @@ from atoll.node.models.files import listing, stored
 from atoll.node.models.hub import cache_home
 from atoll.node.monitor.console import human_bytes
 from atoll.node.sizing import host
-from atoll.node.sizing.device import Fit, Precision, Settings, fit
+from atoll.node.sizing.device import Fit, Precision, Settings, fit, fit_stage
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.options import had_gpu
 from atoll.protocol.base.errors import AtollError, ResourceError
@@ -166,14 +166,9 @@ def assess(
     if cards:
         card = cards[:processes][-1]  # Each rank takes the same share, so the card with the least free memory decides.
         card = msgspec.structs.replace(card, free=min(card.free, options.device_memory or card.free))
-        fitted, finding = _check_device(shape, training, card)
-        if (
-            stages.count > 1
-            and fitted.fits
-            and (fitted.settings.checkpointing or fitted.settings.micro_batch < training.micro_batch)
-        ):
-            message = f"{finding.message}, but a stage always keeps {training.micro_batch} sequences and may not fit"
-            finding = Finding(finding.check, "warning", message, "use a larger device")
+        in_flight = min(inner.batch, stages.in_flight * stages.micro_batch) if stages.count > 1 else 0
+        one_pass = replace(training, micro_batch=stages.micro_batch, chunked_loss=False) if in_flight else training
+        fitted, finding = _check_device(shape, one_pass, card, in_flight)
         findings.append(finding)
         training = fitted.settings
     settings = host.HostSettings.from_manifest(
@@ -197,10 +192,17 @@ def assess(
     return Needs(settings, memory, disk, fitted, tuple(findings))
 
 
-def _check_device(shape: ModelShape, wanted: Settings, card: Card) -> tuple[Fit, Finding]:
-    """Check one card as the trainer will: if only the estimated parts do not fit, its first step decides."""
+def _check_device(shape: ModelShape, wanted: Settings, card: Card, in_flight: int) -> tuple[Fit, Finding]:
+    """Check one card as the trainer will: if only the estimated parts do not fit, its first step decides.
+
+    ``in_flight`` is the number of sequences that a pipeline stage holds, or 0 for a whole model.
+    """
     allow_8bit = wanted.optimizer == "muon" or importlib.util.find_spec("bitsandbytes") is not None
-    fitted = fit(shape, card.free, replace(wanted, precision=cast(Precision, card.precision)), allow_8bit=allow_8bit)
+    wanted = replace(wanted, precision=cast(Precision, card.precision))
+    if in_flight:
+        fitted = fit_stage(shape, card.free, wanted, in_flight)
+    else:
+        fitted = fit(shape, card.free, wanted, allow_8bit=allow_8bit)
     name = f"{card.device} ({card.name})"
     if fitted.fits:
         return fitted, Finding("device memory", "ok", f"{name} with {fitted}")

@@ -206,6 +206,20 @@ def fit(shape: ModelShape, capacity: int, wanted: Settings, *, allow_8bit: bool 
     return found
 
 
+def fit_stage(shape: ModelShape, capacity: int, wanted: Settings, in_flight: int) -> Fit:
+    """Return how a pipeline stage fits, which holds ``in_flight`` sequences in micro-batches of the wanted size.
+
+    A stage keeps the activations of all of them if it can. Otherwise it keeps only their inputs, and repeats each
+    forward pass before its backward pass, which the result marks as checkpointing.
+    """
+    plain = Fit(wanted, device_memory(shape, replace(wanted, micro_batch=in_flight)), capacity)
+    if plain.fits:
+        return plain
+    one = device_memory(shape, wanted)
+    inputs = 4 * in_flight * shape.context * shape.width
+    return Fit(replace(wanted, checkpointing=True), replace(one, activations=one.activations + inputs), capacity)
+
+
 def _candidates(wanted: Settings, allow_8bit: bool) -> Iterator[Settings]:
     on_host = replace(wanted, encoding_vectors=0)
     checkpointed = replace(on_host, checkpointing=True)

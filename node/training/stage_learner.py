@@ -46,11 +46,14 @@ class StageLearner:
         device: The device to compute on.
         progress: Returns the run's progress from 0 to 1, given the outer steps and the inner steps since the last.
         samples: The run's samples, which only the first stage reads.
+        recompute: Whether to keep only the input of a micro-batch, and repeat its forward pass when its gradient
+        arrives.
     """
 
     def __init__(
         self, spec: StagedSpec, inner: InnerConfig, shape: StepShape, wire: Wire, host: NDArray[np.float32], *,
         device: torch.device, progress: Callable[[int, int], float], samples: Samples | None = None,
+        recompute: bool = False,
     ) -> None:  # fmt: skip
         self.device, self.dtype = device, precision(device)
         self.host = torch.from_numpy(host)
@@ -60,8 +63,9 @@ class StageLearner:
         self._optimizer = InnerOptimizer(self.model, inner.model_copy(update={"grad_clip": 0.0}))
         self._largest = inner.grad_clip or math.inf
         self._shape, self._wire, self._progress, self._samples = shape, wire, progress, samples
+        self.recompute = recompute
         self._inputs: Sequence[Tensor] = ()
-        self._passes: dict[int, tuple[Tensor, Tensor]] = {}
+        self._passes: dict[int, tuple[Tensor, Tensor | None]] = {}
         """The input and the output of each micro-batch that awaits its backward pass."""
         self._losses: list[Tensor] = []
 
@@ -75,9 +79,9 @@ class StageLearner:
 
     def forward(self, index: int, activations: bytes) -> bytes:
         given = self._input(index, activations)
-        with self._autocast():
+        with self._autocast(), torch.set_grad_enabled(not self.recompute):
             output = self.model(given)
-        self._passes[index] = given, output
+        self._passes[index] = given, None if self.recompute else output
         return self._wire.encode(output.detach())
 
     def score(self, index: int, activations: bytes, targets: bytes, counted: int) -> bytes:
@@ -97,6 +101,9 @@ class StageLearner:
 
     def backward(self, index: int, gradient: bytes) -> bytes:
         given, output = self._passes.pop(index)
+        if output is None:
+            with self._autocast():
+                output = self.model(given)
         output.backward(self._wire.decode(gradient, output.shape, self.device).to(output.dtype))  # type: ignore[no-untyped-call]
         return self._gradient_of(given)
 

@@ -90,7 +90,7 @@ class Group:
     def look(self) -> None:
         if self.reducer is not None and self.stream is not None:
             now = {
-                "sums": len(self.reducer._sums) + len(self.reducer._spare),
+                "sums": len(self.reducer._aggregator._sums) + len(self.reducer._aggregator._spare),
                 "ahead of the averages": self.received() - self.reducer._low * self.frame,
                 "encoded ahead": self.encoded - self.sent,
             }

@@ -380,7 +380,7 @@ def test_what_a_node_finds_on_its_disk_at_its_start_is_no_sign_of_health(
     digest = {"ago": 5, "event": "digest", "round": 0, "digest": "feed" * 16}
     assert health(tmp_path, capsys, digest | {"restored": True})[0] == 1
     assert health(tmp_path, capsys, {"ago": 90, "event": "commit", "round": 1}, digest | {"restored": True})[0] == 1
-    assert health(tmp_path, capsys, digest)[0] == 0, "a state that came from others"
+    assert health(tmp_path, capsys, digest)[0] == 1, "a state from others shows no work of this node"
 
 
 @pytest.mark.usefixtures("_standing_clock")

@@ -112,7 +112,7 @@ def test_lora_adapts_a_trained_built_in_model(sign, tmp_path):
 
 
 def test_a_token_budget_does_not_depend_on_the_number_of_nodes(sign):
-    manifest = sign("--tokens", "1M", "--peers", "4", "--protocol", "1")
+    manifest = sign("--tokens", "1M", "--peers", "4", "--batch", "4", "-H", "50", "--protocol", "1")
     assert (manifest.round.by, manifest.budget.rounds, manifest.round.every) == ("tokens", 10, 100_000)
     assert manifest.protocol == 1
 

@@ -12,10 +12,19 @@ from typing import Any
 import numpy as np
 import pytest
 
+from atoll.node.monitor.divergence import DivergenceDetector
 from atoll.node.runtime import daemon
 from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.wire.messages import Head
+
+
+@pytest.fixture(autouse=True)
+def _detector(monkeypatch):
+    async def detector(session):
+        return DivergenceDetector(256, session.event)
+
+    monkeypatch.setattr(daemon, "_divergence_detector", detector)
 
 
 def test_an_observer_finds_out_whether_it_can_be_reached(monkeypatch: pytest.MonkeyPatch) -> None:

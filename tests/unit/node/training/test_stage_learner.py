@@ -30,12 +30,14 @@ class Masked(ArraySamples):
 
 
 @pytest.mark.parametrize("samples", [ArraySamples, Masked])
-@pytest.mark.parametrize("optimizer", ["muon", "adamw"])
-def test_a_lane_computes_the_bits_of_the_whole_model(optimizer, samples):
+@pytest.mark.parametrize(("optimizer", "recompute"), [("muon", False), ("adamw", False), ("muon", True)])
+def test_a_lane_computes_the_bits_of_the_whole_model(optimizer, recompute, samples):
     inner = InnerConfig(optimizer=optimizer, batch=5, grad_clip=0.05, weight_decay=0.1)
     samples = samples(TEXT, TEXT[:0], 16, 0)
     whole = Learner(WHOLE, inner, 4, 1, samples, spec_of(WHOLE).initial(), device="cpu", micro_batch=2)
     lane = LocalLane(CUT, inner, samples, "float32", steps=4, micro_batch=2)
+    for stage in lane.stages:
+        stage.recompute = recompute
     for step in range(4):
         units = np.arange(5 * step, 5 * step + 5)
         assert lane.step(units.tolist(), step) == pytest.approx(whole.step(units, 0, step))
