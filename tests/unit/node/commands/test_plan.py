@@ -1,16 +1,20 @@
 """``atoll plan``, and the defaults that ``atoll manifest new`` derives from the size of a run."""
 
 import json
+import re
 import subprocess
 import sys
+import tomllib
+from pathlib import Path
 
 import pytest
 
 from atoll.__main__ import run
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.presets import INNER, PRESETS
-from atoll.node.organiser.manifest_draft import read_draft
+from atoll.node.organiser.manifest_draft import new_manifest, read_draft
 
+DOCS = Path(__file__).parents[4] / "docs"
 HOME = "--preset 150m --nodes 12 --gpu rtx3090 --up 20Mbit --down 100Mbit --tokens 3B"
 PLAIN = "--batch 32 --inner-steps 100 --fragments 1 --overlap 0 --codec float32"
 
@@ -177,3 +181,29 @@ def test_the_wsd_schedule_is_flat_until_its_last_fifth_and_needs_a_newer_protoco
     assert [rate(config, at) for at in (0.1, 0.8, 0.9, 1.0)] == pytest.approx([1, 1, 0.5, 0])
     assert rate(config, config.warmup / 2) == pytest.approx(0.5)
     assert manifest.protocol == 3
+
+
+def test_the_page_of_large_runs_shows_what_the_plan_calculates(plan):
+    rows = re.findall(r"\| `(--.*)` \| (\d+) % \| (\d+) % \| (.*) \|", (DOCS / "large-runs.md").read_text())
+    assert len(rows) == 9
+    for line, *shown in rows:
+        found = plan(line)
+        assert shown == [
+            f"{100 * found['utilisation']:.0f}",
+            f"{100 * found['goodput']:.0f}",
+            found["bottleneck"] or "none",
+        ]
+
+
+def test_the_study_of_the_defaults_uses_the_defaults():
+    study = tomllib.loads((DOCS / "learning" / "defaults.toml").read_text())
+    rows = [row for row in study["row"] if row["name"].startswith("defaults")]
+    assert len(rows) == 2
+    for row in rows:
+        made = new_manifest(
+            model=study["manifest"]["model"], tokens=row.get("tokens", study["tokens"]), peers=4, scaled=True,
+            round={"robust": True}, outer={"group_scaling": True}, digest=False,
+        ).model_dump()  # fmt: skip
+        assert {table: {key: made[table][key] for key in fields} for table, fields in row["manifest"].items()} == row[
+            "manifest"
+        ]
