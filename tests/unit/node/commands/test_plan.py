@@ -188,11 +188,8 @@ def test_the_page_of_large_runs_shows_what_the_plan_calculates(plan):
     assert len(rows) == 9
     for line, *shown in rows:
         found = plan(line)
-        assert shown == [
-            f"{100 * found['utilisation']:.0f}",
-            f"{100 * found['goodput']:.0f}",
-            found["bottleneck"] or "none",
-        ]
+        shares = [f"{100 * found[name]:.0f}" for name in ("utilisation", "goodput")]
+        assert shown == [*shares, found["bottleneck"] or "none"]
 
 
 def test_the_study_of_the_defaults_uses_the_defaults():
@@ -204,6 +201,5 @@ def test_the_study_of_the_defaults_uses_the_defaults():
             model=study["manifest"]["model"], tokens=row.get("tokens", study["tokens"]), peers=4, scaled=True,
             round={"robust": True}, outer={"group_scaling": True}, digest=False,
         ).model_dump()  # fmt: skip
-        assert {table: {key: made[table][key] for key in fields} for table, fields in row["manifest"].items()} == row[
-            "manifest"
-        ]
+        for table, fields in row["manifest"].items():
+            assert {key: made[table][key] for key in fields} == fields
