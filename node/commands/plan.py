@@ -127,7 +127,7 @@ def plan(
     """
     from atoll.node.organiser.scaling import TOKENS_PER_PARAMETER
     from atoll.node.planning import report, units
-    from atoll.node.planning.models import shape_of
+    from atoll.node.planning.models import can_be_cut, shape_of
     from atoll.node.planning.prediction import MFU, Job
     from atoll.node.planning.search import choose
 
@@ -145,6 +145,10 @@ def plan(
         raise UsageError("--step-time: give the --batch with which it was measured")
     fields = {"count": nodes, "gpu": gpu, "gpus": gpus, "up": up, "down": down, "ram": ram}
     kinds = _machines(machines, _given(fields | {"gpu_memory": gpu_memory, "tflops": tflops}))
+    if step_time is not None and len({(kind.gpu, kind.gpus) for kind in kinds}) > 1:
+        raise UsageError("--step-time: one time cannot hold for unequal GPUs; set tflops for each machine instead")
+    if plot is not None and plot.suffix.lower() != ".png":
+        raise UsageError(f"--plot: the plot is a PNG file; the nearest name is {plot.parent / plot.stem}.png")
     preset = preset and preset.lower()
     shape = shape_of(
         preset=preset, model=model, parameters=parameters, context=context, lora=lora,
@@ -166,9 +170,10 @@ def plan(
     fixed = _given(fixed | {"codec": codec and codec.value, "max_group": max_group})
     if admit is Admit.ticket and max_group is None and job.nodes > MAX_TICKET_GROUP * 0.8:
         fixed["max_group"] = MAX_TICKET_GROUP
-    if lora is not None and (stages or 1) > 1:
-        raise UsageError("--stages: a LoRA run cannot be cut into stages; leave out one of the two")
-    found = choose(job, fixed, may_cut=lora is None)
+    may_cut = can_be_cut(model, lora)
+    if not may_cut and (stages or 1) > 1:
+        raise UsageError("--stages: only built-in and Llama-family models without LoRA can be cut; the nearest is 1")
+    found = choose(job, fixed, may_cut=may_cut)
     if not as_json:
         typer.echo("\n".join(report.to_text(found)))
     if plot is not None:

@@ -34,7 +34,10 @@ def join_stages(path: Path, manifest: Manifest, folders: Sequence[Path], replay:
         for stage in manifest.stage_manifests:
             for folder in folders:
                 sources[stage.index] |= _sources(stack, stage, folder / stage_folder(stage.index), replay)
-        advice = "give the run's address, an archive's state folder, or a folder that holds the state folders of a lane"
+        advice = (
+            "give the run's address, the state folder of a stopped archive (that of a running one is locked), or a "
+            "folder that holds the state folders of a lane"
+        )
         if missing := [str(stage) for stage, steps in enumerate(sources) if not steps]:
             raise CheckpointError(f"{path} holds no trained weights of stage {' or '.join(missing)}; {advice}")
         if not (common := set(sources[0]).intersection(*sources)):

@@ -8,6 +8,7 @@ from pathlib import Path
 from atoll.node.models.files import read_settings
 from atoll.node.models.hub import hub_errors
 from atoll.node.models.presets import PRESETS
+from atoll.node.models.staged import FAMILIES
 from atoll.node.sizing.shape import FrozenType, ModelShape
 from atoll.protocol.base.errors import UsageError
 
@@ -52,6 +53,13 @@ def shape_of(
             raise UsageError(f"--parameters: expected 10k to 1T, found {parameters:,}; the nearest is {nearest:,}")
         shape = ModelShape.from_parameters(parameters, **({"context": context} if context else {}))
     return shape if lora is None else shape.with_lora(lora, base_dtype)
+
+
+def can_be_cut(model: str | None, lora: int | None) -> bool:
+    """Return whether a run of this Hugging Face model, or of the built-in one for None, can have stages."""
+    if lora is not None or model is None:
+        return lora is None
+    return read_settings(_config_file(model), f"the config.json of {model}").get("model_type") in FAMILIES
 
 
 def _config_file(model: str) -> Path:

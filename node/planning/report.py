@@ -79,7 +79,8 @@ def to_text(found: Prediction) -> list[str]:
     for kind in found.needs:
         lines += _machine(kind)
     if not found.fits and limit is not None:
-        return [*lines, "", f"The model does not fit: {limit[1]}."]
+        cut = f" in {settings.stages} stages" if settings.stages > 1 else ""
+        return [*lines, "", f"The model does not fit{cut}: {limit[1]}."]
     failures = "no failures are assumed; see --mtbf"
     if math.isfinite(job.mtbf):
         failures = f"each node fails every {duration(job.mtbf)} and is away for {duration(job.downtime)}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 
 import atoll
@@ -125,7 +126,9 @@ class StageNode:
                 enter = stack.enter_async_context
                 check = partial(check_resources, options)
                 session = await enter(open_stage(whole, self._network, stage, self._bootstrap, options.timeout, check))
-                feed = await enter(open_feed(session, self._bootstrap, options.data_cache)) if stage == 0 else None
+                # Data is shared for the whole run, so it is fetched without the stage's prefix.
+                fetching = replace(session, transport=whole.transport)
+                feed = await enter(open_feed(fetching, self._bootstrap, options.data_cache)) if stage == 0 else None
                 process = StageProcess(
                     manifest, session.data, session.folder, device=options.device, threads=options.threads, feed=feed,
                     offload=session.host is not None and session.host.shares_on_disk,

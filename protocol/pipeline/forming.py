@@ -86,7 +86,8 @@ class Forming:
             return ""
         return (
             f"this node cannot connect to any node of stage {stage} ({self._errors[PeerId(nodes[0].peer)]}), and none "
-            "of them has connected to it; open the port of one of the two sides in its firewall or router"
+            "of them has connected to it; unless they have stopped, open the port of one of the two sides in its "
+            "firewall or router"
         )
 
     def _wanted(self) -> Side | None:

@@ -170,13 +170,13 @@ def test_a_ticket_run_survives_the_loss_of_a_stage_and_its_tools_see_the_whole_m
     with place(tmp_path) as here:
         common = ["--listen", LOOPBACK]
         serving = ["bootstrap", "--manifest", str(tmp_path / "run.toml"), "--state", str(tmp_path / "archive")]
-        archive = Process(here, "archive", [*serving, *common, "--archive", "--anchor-every", "1"])
+        archive = Process(here, "archive", [*serving, *common, "--archive", "--anchor-every", "1", "--share-data"])
         address = archive.wait("the address", lambda: archive.out.read_text().strip())
         command(here, "anchor", "delegate", address, "--key", key, "-o", archive.state / "delegation")
         invitation = command(here, "ticket", "issue", address, "--key", key, "--uses", 5)["invitation"]
 
         def start(name):
-            own = ["--state", str(tmp_path / name), "--data", str(data), "--device", "cpu", "--log", "quiet"]
+            own = ["--state", str(tmp_path / name), "--device", "cpu", "--log", "quiet"]
             return Process(here, name, ["node", invitation, *own, *common])
 
         def contributed(node):

@@ -73,6 +73,7 @@ def test_failures_lower_the_goodput_but_not_the_utilisation(plan):
 
 def test_a_model_that_no_node_holds_is_cut_or_refused(plan, tmp_path):
     assert plan("--parameters 8B --nodes 32 --gpu rtx4090 --up 10Gbit")["settings"]["stages"] > 1
+    assert plan("--preset 1b --nodes 8 --gpu rtx3070 --up 1Gbit")["fits"]
     assert plan("--parameters 8B --lora 16 --base-dtype nf4 --tokens 1B --up 20Mbit")["fits"]
     found = plan("--preset 1b --nodes 1 --gpu-memory 2GB --up 1Gbit -o run.toml", code=7)
     assert (found["fits"], found["bottleneck"], found["manifest"]) == (False, "device memory", None)
@@ -104,6 +105,7 @@ def test_a_model_is_planned_from_its_configuration_alone(plan, tmp_path):
     (tmp_path / "config.json").write_text(json.dumps(config))
     found = plan("--model . --tokens 1B --gpu h100 --gpus 8 --up 1Gbit")
     assert found["parameters"] == pytest.approx(8.03e9, rel=0.01)
+    assert run(["plan", "--model", ".", "--tokens", "1B", "--up", "1Gbit", "--stages", "2"]) == 2  # It is no Llama.
 
 
 @pytest.mark.parametrize(
@@ -120,6 +122,7 @@ def test_a_model_is_planned_from_its_configuration_alone(plan, tmp_path):
         ("--preset 10m --up 1Gbit --tokens 5", ["--tokens", "the nearest is 2,048"]),
         ("--preset 10m --up 1Gbit --stages 9", ["--stages", "the nearest is 4"]),
         ("--preset 10m --up 1Gbit -H 5 --overlap 6", ["--overlap", "the nearest is 5"]),
+        ("--parameters 100B --nodes 99 --up 1Gbit --stages 40", ["--stages", "the nearest is 32"]),
         ("--preset 7b --up 1Gbit", ["--preset", "400m", "--parameters"]),
         ("--up 1Gbit", ["--preset", "--model", "--parameters"]),
         ("--parameters 1B --up 1Gbit -o run.toml", ["-o", "--preset"]),
