@@ -34,7 +34,7 @@ def test_a_run_that_ends_with_a_loss_above_guessing_is_no_success(tmp_path):
 
 def test_gradients_that_are_not_finite_fail_the_health_check_and_show_in_the_status(tmp_path, monkeypatch):
     with place(tmp_path) as here:
-        swarm = Swarm(here, diverging(tmp_path, 1000, 10 * STEPS, weight_decay=1.0))
+        swarm = Swarm(here, diverging(tmp_path, 1000, STEPS, warmup=0.0, weight_decay=1.0))
         node = swarm.start("جزيرة")
         node.wait_for("diverged", kind="not_finite")
         assert check_health(node.state, 300, as_json=True) == 1
