@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from atoll.node.organiser.spellings import as_count
 from atoll.node.sizing.device import Precision
 from atoll.protocol.base.errors import ManifestError, UsageError, why_unreadable
 from atoll.protocol.rules.manifest_file import read_toml
@@ -109,11 +110,11 @@ def make_machine(values: Mapping[str, Any], names: Mapping[str, str]) -> Machine
     """
 
     def whole(key: str, most: int) -> int:
-        value = values.get(key, 1)
+        value = as_count(values.get(key, 1))
         if type(value) is not int or not 1 <= value <= most:
             nearest = most if type(value) is int and value > most else 1
             raise UsageError(
-                f"{names[key]}: expected a whole number from 1 to {most:,}, found {str(value)[:40]}; the nearest is "
+                f"{names[key]}: expected a whole number from 1 to {most:,}, found {repr(value)[:40]}; the nearest is "
                 f"{nearest}"
             )
         return value
@@ -157,7 +158,7 @@ def read_machines(path: Path, defaults: Mapping[str, Any]) -> list[Machine]:
     except OSError as error:
         raise UsageError(f"--machines: {why_unreadable(path, error)}") from None
     except ManifestError as error:
-        raise UsageError(f"--machines: {path}: {error}; {example}") from None
+        raise UsageError(f"--machines: {str(error).replace('the manifest', str(path))}; {example}") from None
     tables = raw.get("machine")
     if raw.keys() != {"machine"} or not isinstance(tables, list) or not 0 < len(tables) <= MAX_KINDS:
         raise UsageError(f"--machines: {path} must hold 1 to {MAX_KINDS} kinds of machine and nothing else; {example}")

@@ -522,10 +522,10 @@ def test_a_leader_that_has_all_averaged_again_and_again(monkeypatch: pytest.Monk
             super()._hold(index, data, digest)
             most[0] = max(most[0], len(self.held) - 2 * len(self.chunks))
 
-    def another(self: Reducer, index: int, contributors: bytes, weight: int, total: Any, norms: Any) -> Any:
-        if self._transport.peer_id == hostile:
-            total *= np.float32(1 + given[0] / 100)
-        return average(self, index, contributors, weight, total, norms)
+    def another(self: Reducer, index: int, inside: list[int]) -> Any:
+        if self._transport.peer_id == hostile and inside:
+            self._aggregator._sums[index] *= np.float32(1 + given[0] / 100)
+        return average(self, index, inside)
 
     monkeypatch.setattr("atoll.protocol.engine.round_runner.Round", Again)
     monkeypatch.setattr(Reducer, "_average", another)
