@@ -10,8 +10,10 @@ import signal
 import numpy as np
 import pytest
 
+from atoll.node.data import pinning
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import DataConfig
 from atoll.node.organiser.manifest_draft import Tables, new_manifest
 from atoll.node.organiser.saved_weights import read_weights
 from atoll.node.training.learner import Learner
@@ -167,6 +169,7 @@ def test_a_ticket_run_survives_the_loss_of_a_stage_and_its_tools_see_the_whole_m
         round={"inner_steps": 100, "silence": 3.0, "quorum": 1, "robust": True}, access={"admit": "ticket"},
     ).sign(load_or_create_identity(key))  # fmt: skip
     (tmp_path / "run.toml").write_text(manifest.to_toml())
+    pinning.publish(DataConfig.from_table(manifest.data), tmp_path / "run.files")
     with place(tmp_path) as here:
         common = ["--listen", LOOPBACK]
         serving = ["bootstrap", "--manifest", str(tmp_path / "run.toml"), "--state", str(tmp_path / "archive")]
