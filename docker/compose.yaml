@@ -13,7 +13,7 @@
 #   ATOLL_ANNOUNCE        addresses at which nodes reach the bootstrap peer, separated by spaces
 #   ATOLL_PUBLISH         host address on which the bootstrap peer's port is published (default: 127.0.0.1)
 #   ATOLL_HTTP_PUBLISH    host address and port of the web page (default: 127.0.0.1:8080)
-#   ATOLL_HEALTHY_WITHIN  a node is unhealthy after this many seconds without a commit
+#   ATOLL_HEALTHY_WITHIN  a node is unhealthy after this many seconds without a commit of its work
 #   ATOLL_DEVICE, ATOLL_THREADS   see `atoll node --help`
 #   PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS, TORCH_INDEX_URL, CUDA   build arguments of the image
 name: atoll

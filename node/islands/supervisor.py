@@ -45,6 +45,7 @@ from .channel import (
     line,
     to_parent,
 )
+from .exits import STDERR_TAIL as STDERR_TAIL
 from .exits import exit_text, kill, tail
 from .leases import Leases, Orders, Tally
 from .shared_memory import Counters, SharedMemory

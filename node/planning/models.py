@@ -9,11 +9,10 @@ from atoll.node.models.files import read_settings
 from atoll.node.models.hub import hub_errors
 from atoll.node.models.presets import PRESETS
 from atoll.node.models.staged import FAMILIES
+from atoll.node.organiser.model_pins import DEFAULT_CONTEXT
 from atoll.node.sizing.shape import FrozenType, ModelShape
 from atoll.protocol.base.errors import UsageError
 
-DEFAULT_CONTEXT = 1024
-"""The context that ``atoll manifest new`` gives a Hugging Face model, unless the model allows less."""
 PARAMETERS = (10_000, 2**40)
 
 

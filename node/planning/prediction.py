@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
+from atoll.node.organiser.stage_drafts import IN_FLIGHT_PER_STAGE
 from atoll.node.sizing import host
 from atoll.node.sizing.device import RUNTIME, Fit, fit, fit_stage
 from atoll.node.sizing.device import Settings as DeviceSettings
@@ -27,9 +28,6 @@ STARTUP = 30.0
 """The seconds that a node is assumed to need to start and find the run."""
 FLOAT32_SLOWDOWN = 8
 """How much slower a card without bfloat16 is in float32, in which a stage computes, than in float16."""
-IN_FLIGHT = 3
-"""The micro-batches in a lane at once, for each of its stages."""
-CHECKPOINT_EVERY = 10
 
 
 @dataclass(frozen=True)
@@ -175,11 +173,11 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
     else:
         wanted = replace(wanted, micro_batch=1, chunked_loss=False)
         wanted = wanted if gpu.precision == "bfloat16" else replace(wanted, precision="float32")
-        device = fit_stage(shape, capacity, wanted, min(settings.batch, IN_FLIGHT * settings.stages))
+        device = fit_stage(shape, capacity, wanted, min(settings.batch, IN_FLIGHT_PER_STAGE * settings.stages))
     on_host = host.HostSettings(
         codec=settings.codec, group=min(settings.max_group, job.nodes), fragments=settings.fragments,
         in_flight=rounds_in_flight(settings.overlap, settings.fragments, settings.inner_steps),
-        overlap=settings.overlap > 0, checkpoint_every=CHECKPOINT_EVERY, on_gpu=not is_cpu,
+        overlap=settings.overlap > 0, on_gpu=not is_cpu,
         processes=min(machine.gpus, 8),
     )  # fmt: skip
     on_host = host.choose_offload(
@@ -210,7 +208,7 @@ def _pipelined(job: Job, settings: Settings, machine: Machine, compute: float) -
     each = max(compute / settings.batch, min(settings.stages - 1, 2) * transfer)  # A middle stage sends both ways.
     hops = settings.stages - 1
     passage = (hops + 1) * each + 2 * hops * (job.rtt / 2 + transfer)  # One micro-batch goes there and back.
-    return passage + (settings.batch - 1) * max(each, passage / (IN_FLIGHT * settings.stages))
+    return passage + (settings.batch - 1) * max(each, passage / (IN_FLIGHT_PER_STAGE * settings.stages))
 
 
 def predict(job: Job, settings: Settings) -> Prediction:

@@ -7,6 +7,7 @@ import contextlib
 import math
 from typing import TYPE_CHECKING
 
+from atoll.node.monitor.run_client import OVERDUE
 from atoll.protocol.base.errors import PeerMisbehaved, StateError, TransportError
 from atoll.protocol.wire.peer_records import BUCKETS, Record, bucket_of, dht_key, open_record
 from atoll.protocol.wire.transport import PeerId
@@ -22,8 +23,6 @@ REPEAT_AFTER = 300.0
 """Seconds after which a peer that is still unreachable is probed and reported again."""
 PROBED = 4
 """The most peers that are probed at a time."""
-FRESH = 25.0
-"""Seconds within which a running peer renews its record."""
 STARTING = 60.0
 """Seconds after its start during which a node yields to an older process with the same identity."""
 READ_EVERY = (2.0, 37.0)
@@ -54,7 +53,7 @@ async def report_unreachable(session: Session, peer: Peer) -> None:
             other: record.name
             for other in peer.directory.candidates()
             if (record := known[other].record) is not None
-            and transport.wall() - record.issued <= FRESH
+            and transport.wall() - record.issued <= OVERDUE
             and peer.messenger.silent_for(other, known[other].since) > 2 * rules.silence
         }
         for other in [other for other, at in told.items() if other not in silent or now - at > REPEAT_AFTER]:
