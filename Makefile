@@ -97,7 +97,7 @@ churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set o
 	$(CHURN) --peers 8 --rounds 40 --faults crash,power,freeze --seed 1
 	$(CHURN) --peers 32 --rounds 4 --step-time 2 --every 15 --back 20 --seed 3
 
-# Regression seeds: each one exposed a bug (docs/testing.md).
+# Regression seeds: each one exposed a bug (docs/dev/testing.md).
 FOUND = 5024,6045,6046,20085,22149,23372,25082,25263,42271,42639,42842,43335,60089
 .PHONY: found
 found: $(STAMP) ## simulate swarms with the regression seeds, and with slow transfers

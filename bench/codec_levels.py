@@ -20,8 +20,8 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy as np
 import torch
-from bench._common import Row, add_rows, stamp, table
-from bench._options import at_least, rows_file
+from bench.support.common import Row, add_rows, stamp, table
+from bench.support.options import at_least, rows_file
 from numpy.typing import NDArray
 
 from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig

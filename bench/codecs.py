@@ -42,8 +42,8 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.lowrank import Factors, LowRankLayout, directions, segments
 from atoll.protocol.diloco.outer_step import outer_step
 
-from ._common import Row, add_rows, machine, stamp, table
-from ._options import above_zero, at_least, rows_file
+from .support.common import Row, add_rows, machine, stamp, table
+from .support.options import above_zero, at_least, rows_file
 
 CHUNK = 65536
 PIECE = 1 << 20

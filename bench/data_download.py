@@ -21,8 +21,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.fed_node import FedNode, train_together
-from tests.mock_hub import NAME, MockHub
+from tests.support.fed_node import FedNode, train_together
+from tests.support.mock_hub import NAME, MockHub
 
 from atoll.node.data.index import Index
 from atoll.protocol.rules.manifest import Manifest

@@ -35,7 +35,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from tests.packed import examples_of
+from tests.support.packed import examples_of
 
 from atoll.__main__ import run as atoll
 from atoll.node.data.loader import open_samples
@@ -43,8 +43,8 @@ from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.trainer.watchdog import share_of
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.events import EVENT_FILE, read_events
-from atoll.node.organiser.manifest_draft import Tables
-from atoll.node.organiser.saved_weights import read_weights
+from atoll.node.organiser.drafts.manifest_draft import Tables
+from atoll.node.organiser.exports.saved_weights import read_weights
 from atoll.node.swarm.launch import start_bootstrap, start_node
 from atoll.node.swarm.processes import Family, Interrupts, child_environment
 from atoll.node.training.evaluate import Evaluator
@@ -52,7 +52,7 @@ from atoll.node.training.optim import rate
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Span
 
-from ._common import Row, end_on_sigterm, machine
+from .support.common import Row, end_on_sigterm, machine
 
 LORA = ["--model", "HuggingFaceTB/SmolLM2-135M", "--lora", "8", "--batch", "2"]
 CHAT = ["--model", "HuggingFaceTB/SmolLM2-135M-Instruct", "--lora", "8", "--peers", "2", "--tokens", "16000"]

@@ -23,8 +23,8 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy as np
 import torch
-from bench._common import Row, add_rows, stamp
-from bench._options import above_zero, output, pattern, rows_file
+from bench.support.common import Row, add_rows, stamp
+from bench.support.options import above_zero, output, pattern, rows_file
 
 from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
 from atoll.node.models.tensor_specs import count_parameters, tensor_specs

@@ -33,12 +33,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from . import _peer
-from ._common import Crew, Row, compile_kernels, end_on_sigterm, read_rows, same, stamp, table, write_rows
-from ._meter import Meter, idle
-from ._network import Network, Unavailable, round_trip
-from ._options import above_zero, at_least, chunk, rows_file
-from ._push import BARE, STREAMS
+from .support import peer as _peer
+from .support.common import Crew, Row, compile_kernels, end_on_sigterm, read_rows, same, stamp, table, write_rows
+from .support.meter import Meter, idle
+from .support.network import Network, Unavailable, round_trip
+from .support.options import above_zero, at_least, chunk, rows_file
+from .support.push import BARE, STREAMS
 
 MILLIONS = {20.0: 10, 100.0: 40, 500.0: 100}
 COLUMNS = [

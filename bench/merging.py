@@ -29,8 +29,8 @@ from atoll.node.compare.rows import Row
 from atoll.node.compare.scenario import Scenario
 from atoll.node.compare.scheduler import Round
 from atoll.node.compare.simulate import Simulation
-from atoll.node.organiser.manifest_draft import new_manifest
-from atoll.node.organiser.scaling import default_quorum
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.scaling import default_quorum
 from atoll.protocol.averaging.aggregators import aggregator
 from atoll.protocol.averaging.replica import Applied, Replica
 from atoll.protocol.codecs import get_codec, kernels

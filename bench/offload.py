@@ -23,7 +23,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.sizing.host import FIXED, LIMIT
 from atoll.protocol.wire.identity import Ed25519Signer
 

@@ -50,9 +50,9 @@ from atoll.protocol.codecs import CODECS
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Span
 
-from ._common import Crew, Failed, Row, add_rows, cpu, end_on_sigterm, stamp, table
-from ._network import Network, Unavailable, enter
-from ._options import at_least, rows_file
+from .support.common import Crew, Failed, Row, add_rows, cpu, end_on_sigterm, stamp, table
+from .support.network import Network, Unavailable, enter
+from .support.options import at_least, rows_file
 
 BATCH, CONTEXT = 1, 64
 COLUMNS = [
@@ -200,7 +200,7 @@ def give_way(pid: int) -> None:
 def run_of(options: Mapping[str, Any]) -> Manifest:
     """What the two peers agree on. Raises :class:`atoll.protocol.base.errors.ManifestError` for settings that
     contradict."""
-    from atoll.node.organiser.manifest_draft import new_manifest
+    from atoll.node.organiser.drafts.manifest_draft import new_manifest
 
     return new_manifest(
         "overlap", preset="10m", model={"context": CONTEXT}, batch=BATCH, optimizer="adamw",

@@ -30,17 +30,17 @@ from tests.simulated import swarm as simulated
 from tests.simulated.island import SimulatedIsland
 
 from atoll.node.models.catalog import spec_of
-from atoll.node.organiser.manifest_draft import Tables, new_manifest
+from atoll.node.organiser.drafts.manifest_draft import Tables, new_manifest
 from atoll.node.swarm.processes import Family, Interrupts
 from atoll.node.training.evaluate import Evaluator
 from atoll.node.training.learner import Learner
 from atoll.protocol.rules.commits import contributed
 from atoll.protocol.wire.identity import load_or_create_identity
 
-from ._common import Failed, end_on_sigterm
-from ._network import Network, Unavailable
-from ._options import above_zero, at_least
 from .merging import BATCH, INNER_STEPS, MODEL
+from .support.common import Failed, end_on_sigterm
+from .support.network import Network, Unavailable
+from .support.options import above_zero, at_least
 from .utilisation import ROUNDS, START_PATIENCE, Account, Swarm
 
 FAST = 3

@@ -22,11 +22,11 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.models.config import DataConfig, InnerConfig
-from atoll.node.organiser.manifest_draft import new_manifest
-from atoll.node.organiser.saved_weights import read_weights
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.node.organiser.exports.saved_weights import read_weights
 from atoll.node.training.evaluate import Evaluator
 
-from ._options import at_least
+from .support.options import at_least
 
 harness: Any = import_module("tests.real.harness")  # It is shared with the tests, which are not type-checked.
 CHANGES = "inner.lr=0.01", "codec.name=int4", "inner.batch=8", "inner.optimizer=adamw"

@@ -21,14 +21,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from atoll.node.organiser import scaling
+from atoll.node.organiser.drafts import scaling
 from atoll.node.planning.machines import GPUS, Machine
 from atoll.node.planning.prediction import Job, Settings, predict
 from atoll.node.sizing.shape import ModelShape
 
 from . import utilisation
-from ._common import Failed, Row, end_on_sigterm, table
-from ._network import Unavailable
+from .support.common import Failed, Row, end_on_sigterm, table
+from .support.network import Unavailable
 
 LINKS = (("plain", 8.0, 100.0), ("plain", 40.0, 20.0), ("overlapped", 2.0, 100.0))
 """The setting of ``bench.utilisation``, the Mbit/s and the round trip in milliseconds."""

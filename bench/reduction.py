@@ -39,8 +39,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from . import _peer
-from ._common import (
+from .support import peer as _peer
+from .support.common import (
     Crew,
     Failed,
     Memory,
@@ -60,9 +60,9 @@ from ._common import (
     verdict,
     write_rows,
 )
-from ._gloo import GLOO, measure_gloo
-from ._options import above_zero, at_least, chunk, output, rows_file
-from ._push import BARE, STREAMS
+from .support.gloo import GLOO, measure_gloo
+from .support.options import above_zero, at_least, chunk, output, rows_file
+from .support.push import BARE, STREAMS
 
 LOOPBACK = "127.0.0.1"
 CLOSEST = {"float32": ["none"], "float16": ["float16"], "int8": ["uniform8", "blockwise"]}
@@ -192,7 +192,7 @@ class Atoll:
 
 
 def hivemind_peer(connection: Connection, index: int, peers: int, params: int, compression: str, folder: str) -> None:
-    """A process with one DecentralizedAverager; answers orders like :class:`bench._peer.BenchPeer`. folder: for its
+    """A process with one DecentralizedAverager; answers orders like :class:`BenchPeer`. folder: for its
     sockets, which hivemind leaves behind."""
     import multiprocessing as mp
     import warnings

@@ -3,7 +3,7 @@
 ``step``    atoll's step against a plain transformers loop with autocast and the same optimizer, as ratios.
 ``memory``  The calculated memory of whole models and stages against the peak of their tensors.
 
-The device holds sizes without values, so nothing is timed. docs/testing.md describes it.
+The device holds sizes without values, so nothing is timed. docs/dev/testing.md describes it.
 """
 
 from __future__ import annotations

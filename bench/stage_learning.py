@@ -15,10 +15,10 @@ from typing import Any
 
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
-from atoll.node.organiser.manifest_draft import Tables, new_manifest
+from atoll.node.organiser.drafts.manifest_draft import Tables, new_manifest
 from atoll.protocol.base.host_limits import cores
 
-from ._common import machine
+from .support.common import machine
 
 
 def train(options: argparse.Namespace, variant: str) -> tuple[float, float]:
@@ -27,7 +27,7 @@ def train(options: argparse.Namespace, variant: str) -> tuple[float, float]:
 
     from atoll.node.training.evaluate import Evaluator
 
-    lanes: Any = import_module("tests.local_lane")  # It is shared with the tests, which are not type-checked.
+    lanes: Any = import_module("tests.support.local_lane")  # It is shared with the tests, which are not type-checked.
     torch.set_num_threads(1)
     model = {"context": options.context} | ({"bottleneck": int(variant)} if variant.isdigit() else {})
     manifest = new_manifest(preset=options.preset, model=model, stages={"count": options.stages}, digest=False)

@@ -29,7 +29,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.planning.machines import GPUS, Machine
 from atoll.node.planning.models import sized_shape
 from atoll.node.planning.network import DAEMON_RATE, LINK_OVERHEAD
@@ -39,8 +39,8 @@ from atoll.protocol.pipeline.frames import payload_size
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer
 
-from ._common import descendants, machine
-from ._network import Network, Unavailable
+from .support.common import descendants, machine
+from .support.network import Network, Unavailable
 
 lanes: Any = import_module("tests.simulated.lanes")  # It is shared with the tests, which are not type-checked.
 

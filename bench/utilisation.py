@@ -45,9 +45,9 @@ from atoll.node.swarm.processes import Child, Family, Interrupts, child_environm
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.rules.manifest import Manifest
 
-from ._common import Failed, Row, end_on_sigterm, read_rows, same, stamp, table, write_rows
-from ._network import Network, Unavailable, round_trip
-from ._options import above_zero, at_least, rows_file
+from .support.common import Failed, Row, end_on_sigterm, read_rows, same, stamp, table, write_rows
+from .support.network import Network, Unavailable, round_trip
+from .support.options import above_zero, at_least, rows_file
 
 SETTINGS = ("plain", "overlapped")
 COLUMNS = [
@@ -143,10 +143,10 @@ class Swarm:
 
     def _child(self, name: str, host: int, *command: str) -> Child:
         env = child_environment(1)
-        # The children start in ``bench._inside``, and do not have the current folder on their import path.
+        # The children start in ``bench.support.inside``, and do not have the current folder on their import path.
         env["PYTHONPATH"] = os.pathsep.join(filter(None, [env.get("PYTHONPATH"), str(Path(__file__).parents[1])]))
         folder, listen = self.folder / name, f"/ip4/{self.network.addresses[host]}/tcp/0"
-        arguments = ["bench._inside", self.network.names[host], "atoll", *command]
+        arguments = ["bench.support.inside", self.network.names[host], "atoll", *command]
         return self.family.start(name, folder, [*arguments, "--state", str(folder), "--listen", listen], env)
 
     def _look(self, children: list[Child], deadline: float) -> None:
@@ -218,7 +218,7 @@ def fresh(place: Path, name: str) -> Path:
 
 def run_of(setting: str, options: argparse.Namespace) -> Manifest:
     """What the nodes agree on. Raises :class:`atoll.protocol.base.errors.ManifestError` for options that contradict."""
-    from atoll.node.organiser.manifest_draft import new_manifest
+    from atoll.node.organiser.drafts.manifest_draft import new_manifest
 
     row = asked(setting, options)
     codec, parts = row["codec"], row["fragments"]
@@ -285,7 +285,7 @@ def _row(swarm: Swarm, began: float, ended: float) -> Row:
 def _scores(manifest: Any, swarm: Swarm, began: float, ended: float) -> tuple[int, Row]:
     """Outer steps of the last checkpoint in time; its loss, and the curve: seconds, tokens, loss on a sample."""
     from atoll.node.models.catalog import spec_of
-    from atoll.node.organiser.manifest_draft import Tables
+    from atoll.node.organiser.drafts.manifest_draft import Tables
     from atoll.node.training.evaluate import Evaluator
 
     tables = Tables.of(manifest.model_dump())

@@ -20,10 +20,10 @@ from msgspec.structs import replace
 from atoll.protocol.watch.history import HISTORY_FILE
 from atoll.protocol.watch.poller import EVERY
 
-from ._common import machine
+from .support.common import machine
 
 # These helpers are shared with the tests, which are not type-checked.
-browsing: Any = import_module("tests.browser")
+browsing: Any = import_module("tests.support.browser")
 runs: Any = import_module("tests.unit.protocol.watch.runs")
 
 

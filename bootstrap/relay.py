@@ -1,6 +1,6 @@
 """The relay of a bootstrap peer, which connects members of the run that cannot dial each other.
 
-The relay copies encrypted bytes between two streams. docs/wire/relay.md specifies the protocol, and
+The relay copies encrypted bytes between two streams. docs/spec/relay.md specifies the protocol, and
 :mod:`atoll.protocol.libp2p.nat.relay` implements the peers' side.
 """
 

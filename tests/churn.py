@@ -28,13 +28,13 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from bench._options import above_zero, at_least, output
+from bench.support.options import above_zero, at_least, output
 from blake3 import blake3
 
 from atoll import protocol
 from atoll.early import INTERRUPTED
 from atoll.node.islands.trainer.child import die_with_parent
-from atoll.node.organiser.scaling import default_quorum
+from atoll.node.organiser.drafts.scaling import default_quorum
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ManifestError, ResourceError
 from atoll.protocol.base.rates import Caps

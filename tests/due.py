@@ -1,7 +1,7 @@
 """What a wait for a commit of real processes may take beside the bound on it: inner steps, as event logs tell them.
 
-``(v + 1)(D + 3T)`` counts from when a round is due (docs/protocol.md), so the inner steps that were still to be done at
-a fault come on top of it, and no others.
+``(v + 1)(D + 3T)`` counts from when a round is due (docs/spec/protocol.md), so the inner steps that were still to be
+done at a fault come on top of it, and no others.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A peer that enters rounds as an ordinary, signed member and then breaks the protocol on its reduce streams.
 
-What it sends is put together here, frame by frame, from docs/protocol.md ("The reduce stream"). The same cases run on
-the simulated transport and on libp2p.
+What it sends is put together here, frame by frame, from docs/spec/protocol.md ("The reduce stream"). The same cases run
+on the simulated transport and on libp2p.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from bench._options import above_zero, at_least, output
+from bench.support.options import above_zero, at_least, output
 
 from .commands import run_command
 from .simulated.island import SimulatedIsland

@@ -1,4 +1,4 @@
-"""Payloads of every codec that no encoder writes, and norms that no tensor can have (docs/wire/codecs.md), each made
+"""Payloads of every codec that no encoder writes, and norms that no tensor can have (docs/spec/codecs.md), each made
 from an honest one."""
 
 from __future__ import annotations

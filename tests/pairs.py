@@ -15,9 +15,9 @@ from atoll.__main__ import run
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.codecs import CODECS
 
-from . import tiny_models
-from .api_models import Net
 from .simulated.tickets import OWNER
+from .support import tiny_models
+from .support.api_models import Net
 
 BATCH, CONTEXT = 2, 16
 FAMILIES = {

@@ -1,4 +1,4 @@
-"""Generate docs/commands.md and docs/manifest.md from the code: ``python -m tests.reference``.
+"""Generate docs/reference/commands.md and docs/reference/manifest.md from the code: ``python -m tests.reference``.
 
 The command reference follows the typer application, and the manifest reference follows the pydantic models. A new
 command, option, table or field appears without a change to this file.
@@ -17,11 +17,11 @@ import typer.main
 from pydantic import BaseModel
 
 from atoll.__main__ import app
-from atoll.node.commands.help import explain, usage_of
+from atoll.node.commands.options.help import explain, usage_of
 from atoll.node.models import config
 from atoll.protocol.rules.manifest import Manifest
 
-DOCS = Path(__file__).parents[1] / "docs"
+DOCS = Path(__file__).parents[1] / "docs" / "reference"
 COMMAND = "python -m tests.reference"
 GENERATED = f"This page is generated from the code by `{COMMAND}`. Edit the code, not the page."
 FIELD_COLUMNS = ["Field", "Values", "Default", "Meaning"]
@@ -69,7 +69,8 @@ def commands_page() -> str:
     found = list(commands(typer.main.get_command(app), "atoll"))
     index = " · ".join(f"[{name.removeprefix('atoll ')}](#{name.replace(' ', '-')})" for name, _ in found[1:])
     links = (
-        "[Joining a run](joining.md#units) lists the units, and [Troubleshooting](troubleshooting.md) the exit codes."
+        "[Joining a run](../joining.md#units) lists the units, and [Troubleshooting](../troubleshooting.md) "
+        "the exit codes."
     )
     blocks = ["# Command reference", GENERATED, links, index]
     for name, command in found:
@@ -150,8 +151,9 @@ def manifest_page() -> str:
         "# Manifest reference",
         GENERATED,
         "A manifest is the TOML file that defines a run. The default of a field applies when the file omits it; "
-        "`atoll manifest new` may choose another value for a new run. [Organising a run](organising.md) explains how "
-        "to choose values, and [wire/records.md](wire/records.md#the-manifest) has the constraints between fields.",
+        "`atoll manifest new` may choose another value for a new run. [Organising a run](../organising.md) explains "
+        "how to choose values, and [the specification](../spec/records.md#the-manifest) has the constraints "
+        "between fields.",
         "## Top level",
         table(FIELD_COLUMNS, top),
     ]
@@ -165,4 +167,4 @@ PAGES = {"commands.md": commands_page, "manifest.md": manifest_page}
 if __name__ == "__main__":
     for page, render in PAGES.items():
         (DOCS / page).write_text(render(), encoding="utf-8")
-        print(f"wrote docs/{page}")
+        print(f"wrote docs/reference/{page}")

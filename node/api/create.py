@@ -17,12 +17,12 @@ from torch.nn.functional import pad
 from atoll.node.models import files
 from atoll.node.models.config import read_model_table, to_toml
 from atoll.node.models.hub import cache_home, check_space
+from atoll.node.models.huggingface.pretrained import pin_settings
 from atoll.node.models.module import GAP, INVENTORY_FILE, Inventory
-from atoll.node.models.pretrained import pin_settings
-from atoll.node.organiser.manifest_draft import complete, verify
-from atoll.node.organiser.run_settings import WITH_ROBUST
-from atoll.node.organiser.scaling import default_quorum
-from atoll.node.organiser.settings import NEW_RUN
+from atoll.node.organiser.drafts.manifest_draft import complete, verify
+from atoll.node.organiser.drafts.run_settings import WITH_ROBUST
+from atoll.node.organiser.drafts.scaling import default_quorum
+from atoll.node.organiser.drafts.settings import NEW_RUN
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import NonFinite, StateError, UsageError
 from atoll.protocol.codecs import DENSITIES
@@ -84,8 +84,8 @@ def create_run(
         codec: How updates are compressed.
         fragments: The number of parts of the model that are averaged in turn.
         overlap: The steps that a peer may take while a round is running.
-        settings: Further manifest fields by table, such as ``{"outer": {"lr": 0.5}}``; see docs/manifest.md. They take
-            precedence over the arguments above.
+        settings: Further manifest fields by table, such as ``{"outer": {"lr": 0.5}}``; see docs/reference/manifest.md.
+            They take precedence over the arguments above.
         share_frozen: Whether the run also distributes frozen parameters and other tensors that are not averaged. Turn
             it off if every peer loads them by itself, as with a pretrained base model. The run then keeps
             a fingerprint of the frozen parameters, and refuses a peer that has others.

@@ -13,7 +13,7 @@ from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 
-from .arguments import AddressArgument, KeyOption, QueryTimeoutOption, print_json
+from .options.arguments import AddressArgument, KeyOption, QueryTimeoutOption, print_json
 
 
 def _commit(text: str | None) -> str | None:

@@ -16,10 +16,10 @@ from .data import data_app
 from .doctor import doctor
 from .export import export
 from .generate import generate
-from .lenient import LenientGroup
 from .manifest import manifest_app
 from .node import node
 from .observe import observe
+from .options.lenient import LenientGroup
 from .plan import plan
 from .run import run_app
 from .status import status

@@ -9,7 +9,7 @@ import typer
 
 from atoll.options import JsonOption, option
 
-from .arguments import warn_unused
+from .options.arguments import warn_unused
 
 VERDICT, SIMULATION, RUNS = "Verdict", "Simulated time", "Making the runs"
 

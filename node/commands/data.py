@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from atoll.node.monitor.console import several
-from atoll.node.organiser.spellings import as_choice
+from atoll.node.organiser.drafts.spellings import as_choice
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import harmless, printable
 from atoll.protocol.base.units import human_bytes
 
-from .arguments import data_option, print_json
-from .model_options import ContextOption, ModelOption, TokenizerOption
+from .options.arguments import data_option, print_json
+from .options.model_options import ContextOption, ModelOption, TokenizerOption
 
 if TYPE_CHECKING:
     from atoll.node.data.survey import Survey
@@ -104,10 +104,10 @@ def show(
     """
     arguments = dict(locals())
     from atoll.node.data.pinning import sharded_table, survey_of
-    from atoll.node.data.tokenizer import load_tokenizer
+    from atoll.node.data.tokens.tokenizer import load_tokenizer
     from atoll.node.models.data_config import DataConfig
-    from atoll.node.organiser.data_checks import survey_for, survey_warnings
-    from atoll.node.organiser.run_settings import RunSettings
+    from atoll.node.organiser.drafts.data_checks import survey_for, survey_warnings
+    from atoll.node.organiser.drafts.run_settings import RunSettings
 
     from .data_view import print_view, view
 
@@ -180,7 +180,7 @@ def summary(survey: Survey) -> str:
 
 
 def _totals(survey: Survey) -> list[str]:
-    from atoll.node.organiser.data_checks import broken_rows, survey_warnings
+    from atoll.node.organiser.drafts.data_checks import broken_rows, survey_warnings
 
     lines = []
     for split, title in (("train", "training data"), ("validation", "validation data")):
@@ -192,7 +192,7 @@ def _totals(survey: Survey) -> list[str]:
 
 
 def _as_json(survey: Survey) -> dict[str, Any]:
-    from atoll.node.data.documents import format_of
+    from atoll.node.data.formats.documents import format_of
 
     files = [
         {

@@ -8,12 +8,12 @@ from typing import Any
 import typer
 
 from atoll.node.data.counting import first_documents
-from atoll.node.data.packing import NO_LOSS, Packed
 from atoll.node.data.schedule import Schedule
 from atoll.node.data.sequences import Tally
 from atoll.node.data.shards import val_tokens_of
 from atoll.node.data.survey import Survey
-from atoll.node.data.tokenizer import ByteTokenizer, Tokenizer
+from atoll.node.data.tokens.packing import NO_LOSS, Packed
+from atoll.node.data.tokens.tokenizer import ByteTokenizer, Tokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.printable import harmless
 

@@ -12,7 +12,8 @@ from atoll.options import JsonOption, ListenOption, StateOption, option
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import run_to_end
 
-from .arguments import (
+from .node import node, node_options
+from .options.arguments import (
     ClientOption,
     DataOption,
     DeviceOption,
@@ -22,14 +23,13 @@ from .arguments import (
     TimeoutOption,
     print_json,
 )
-from .device_options import DeviceMemoryOption
-from .inherited import defaults_of, inherit
-from .node import node, node_options
-from .stage_options import StageOption
-from .world_options import GpusOption
+from .options.device_options import DeviceMemoryOption
+from .options.inherited import defaults_of, inherit
+from .options.stage_options import StageOption
+from .options.world_options import GpusOption
 
 if TYPE_CHECKING:
-    from atoll.node.runtime.resources import Finding
+    from atoll.node.runtime.checks.resources import Finding
 
 
 def doctor(
@@ -79,8 +79,8 @@ def doctor(
     from atoll.protocol.base.state_folder import state_home
 
     options = replace(options, state=options.state or state or state_home())
-    from atoll.node.runtime.benchmark import check_preset
-    from atoll.node.runtime.doctor import Report, describe_system, examine
+    from atoll.node.runtime.checks.benchmark import check_preset
+    from atoll.node.runtime.checks.doctor import Report, describe_system, examine
 
     check_preset(preset)
     is_timed = benchmark or preset is not None

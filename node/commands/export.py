@@ -21,7 +21,7 @@ from atoll.protocol.base.errors import ConfigError, UsageError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import run_to_end
 
-from .arguments import ReaderStateOption, TimeoutOption, warn_unused
+from .options.arguments import ReaderStateOption, TimeoutOption, warn_unused
 
 if TYPE_CHECKING:
     from atoll.node.models.export import Checkpoint
@@ -71,10 +71,10 @@ def export(
       atoll export ADDRESS --push-to-hub USER/my-model
     """
     from atoll.node.models.module_config import is_module
-    from atoll.node.organiser.hub_upload import check_upload, upload
-    from atoll.node.organiser.model_export import DTYPES, check_target, export_model, has_adapters
-    from atoll.node.organiser.saved_weights import read_weights
-    from atoll.node.organiser.spellings import as_choice
+    from atoll.node.organiser.drafts.spellings import as_choice
+    from atoll.node.organiser.exports.hub_upload import check_upload, upload
+    from atoll.node.organiser.exports.model_export import DTYPES, check_target, export_model, has_adapters
+    from atoll.node.organiser.exports.saved_weights import read_weights
     from atoll.protocol.wire.address import trim_address
 
     if dtype is not None and (dtype := as_choice(dtype, tuple(DTYPES))) not in DTYPES:
@@ -142,7 +142,7 @@ def _check_base(model: Any, inventory: Inventory) -> None:
 
 
 def _describe(record: dict[str, Any], output: Path | None, url: str | None) -> None:
-    from atoll.node.organiser.model_card import loader_of, unit_of
+    from atoll.node.organiser.exports.model_card import loader_of, unit_of
 
     places = " and ".join(str(place) for place in (output, url) if place is not None)
     typer.echo(f"wrote {places}: outer step {record['outer_step']}, {record['tokens']:,} {unit_of(record)}")

@@ -12,7 +12,7 @@ from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import harmless, repair_text
 
-from .arguments import DeviceOption, print_json
+from .options.arguments import DeviceOption, print_json
 
 
 def generate(
@@ -44,7 +44,7 @@ def generate(
       atoll generate runs/tuned --chat --prompt 'When is high water?'
     """
     from atoll.node.models.module_config import require_known_model
-    from atoll.node.organiser.saved_weights import read_weights
+    from atoll.node.organiser.exports.saved_weights import read_weights
     from atoll.node.training.generate import answer, sample
 
     if seed and not temperature:

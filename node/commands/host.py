@@ -12,8 +12,8 @@ import typer
 from atoll.node.hosting import HTTP_PORT, PORT
 from atoll.options import JsonOption, monitoring_option, network_option, option
 
-from .inherited import Command, Inherited, inherit
 from .observe import observe
+from .options.inherited import Command, Inherited, inherit
 from .plan import plan
 
 

@@ -47,10 +47,10 @@ from atoll.protocol.watch.recruiting import LIMITS, Recruiting, install_command
 from atoll.protocol.wire.address import Multiaddr, RunAddress, announce_addresses, listen_addresses, read_address
 from atoll.protocol.wire.identity import load_identity, open_identity
 
-from .arguments import print_json
-from .declarations import declaration
-from .inherited import Inherited, as_words, defaults_of
 from .manifest import sign
+from .options.arguments import print_json
+from .options.declarations import declaration
+from .options.inherited import Inherited, as_words, defaults_of
 from .plan import plan
 
 LINK = {"up": "20Mbit", "down": "100Mbit"}
@@ -264,7 +264,7 @@ class Host:
             self._settings.options["peer"] = asyncio.run(copying)
 
     def _plan(self) -> int:
-        from atoll.node.organiser.run_settings import RunSettings
+        from atoll.node.organiser.drafts.run_settings import RunSettings
         from atoll.node.planning import given_settings
 
         folder, values = self._folder, defaults_of(plan)

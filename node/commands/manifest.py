@@ -15,13 +15,13 @@ from atoll.protocol.base.errors import DataError, ManifestError, SignatureError,
 from atoll.protocol.base.printable import printable
 
 from . import manifest_new
-from .arguments import print_json
 from .data import reporting, summary
 from .manifest_new import new
 from .manifest_output import describe, describe_data_use, shell_word
+from .options.arguments import print_json
 
 if TYPE_CHECKING:
-    from atoll.node.organiser.manifest_draft import Tables
+    from atoll.node.organiser.drafts.manifest_draft import Tables
     from atoll.protocol.rules.manifest import Manifest
 
 manifest_app = typer.Typer(
@@ -67,8 +67,8 @@ def show(
     In a large draft, values that are slow to compute are shown as "auto", and so is the run id. With --json they are
     computed, unless that needs a download or files that are not on this machine.
     """
-    from atoll.node.organiser.manifest_draft import naming
-    from atoll.node.organiser.manifest_preview import missing_inputs, preview
+    from atoll.node.organiser.drafts.manifest_draft import naming
+    from atoll.node.organiser.drafts.manifest_preview import missing_inputs, preview
     from atoll.protocol.rules.manifest import AUTO
 
     with naming(file):
@@ -116,10 +116,10 @@ def sign(
     from atoll.node.data import pinning
     from atoll.node.data.apart import check_apart
     from atoll.node.models.files import looking_in, publish
-    from atoll.node.organiser.manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
-    from atoll.node.organiser.manifest_edit import filled_fields, with_values, write_manifest
-    from atoll.node.organiser.stage_drafts import untying_notice
-    from atoll.node.organiser.unused_settings import unused_settings, warn
+    from atoll.node.organiser.drafts.manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
+    from atoll.node.organiser.drafts.manifest_edit import filled_fields, with_values, write_manifest
+    from atoll.node.organiser.drafts.stage_drafts import untying_notice
+    from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
     from atoll.protocol.rules.manifest import Manifest, read_manifest_file, read_toml
     from atoll.protocol.sync.files import files_beside
     from atoll.protocol.wire.identity import load_or_create_identity
@@ -194,8 +194,8 @@ def check(file: FileArgument) -> int:
     epochs, and data that an older manifest trains wrongly produce a warning.
     """
     from atoll.node.models.files import looking_in
-    from atoll.node.organiser.manifest_draft import data_here, verify
-    from atoll.node.organiser.unused_settings import unused_settings, warn
+    from atoll.node.organiser.drafts.manifest_draft import data_here, verify
+    from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
     from atoll.protocol.sync.files import files_beside
 
     raw = _read(file)
@@ -242,7 +242,7 @@ def _data_paths(raw: Mapping[str, Any]) -> list[str]:
 
 
 def _read(file: Path) -> dict[str, Any]:
-    from atoll.node.organiser.manifest_draft import naming
+    from atoll.node.organiser.drafts.manifest_draft import naming
     from atoll.protocol.rules.manifest import read_manifest_file, read_toml
 
     with naming(file):
@@ -258,7 +258,7 @@ def _has_digest(raw: Mapping[str, Any]) -> bool:
 
 
 def _load(file: Path, *, digest: bool = True) -> Manifest:
-    from atoll.node.organiser.manifest_draft import read_draft
+    from atoll.node.organiser.drafts.manifest_draft import read_draft
     from atoll.protocol.rules.manifest import SIGNING
 
     try:
@@ -276,7 +276,7 @@ def _load(file: Path, *, digest: bool = True) -> Manifest:
 
 def _check_completed(file: Path) -> None:
     """Raise the error that signing would report after adding the missing tensor shapes, if there is one."""
-    from atoll.node.organiser.manifest_draft import complete, naming, verify
+    from atoll.node.organiser.drafts.manifest_draft import complete, naming, verify
     from atoll.protocol.rules.manifest import Manifest
 
     with naming(file), contextlib.suppress(DataError):  # the data need not be on this machine

@@ -15,7 +15,7 @@ from atoll.protocol.base.printable import repair_text
 
 from .data import ChatTemplateOption, ColumnsOption, LossOnOption, TextFieldOption, ValDataOption, reporting, summary
 from .manifest_output import describe_data_use, describe_model, shell_word
-from .model_options import (
+from .options.model_options import (
     BaseDtypeOption,
     ContextOption,
     EpochsOption,
@@ -28,11 +28,20 @@ from .model_options import (
     TokensOption,
     check_length,
 )
-from .setting_options import ROUNDS, TRAINING, AdmitOption, ForceOption, LrOption, SetOption, choice_enums, setting
-from .stage_options import ActivationsOption, BottleneckOption, StagesOption
+from .options.setting_options import (
+    ROUNDS,
+    TRAINING,
+    AdmitOption,
+    ForceOption,
+    LrOption,
+    SetOption,
+    choice_enums,
+    setting,
+)
+from .options.stage_options import ActivationsOption, BottleneckOption, StagesOption
 
 if TYPE_CHECKING:
-    from atoll.node.organiser.run_settings import RunSettings
+    from atoll.node.organiser.drafts.run_settings import RunSettings
     from atoll.protocol.rules.manifest import Manifest
 
 SCALED = "follows the model, --tokens and --peers"
@@ -134,7 +143,7 @@ def new(
     """
     name = name and repair_text(name)
     arguments = dict(locals())
-    from atoll.node.organiser.run_settings import RunSettings
+    from atoll.node.organiser.drafts.run_settings import RunSettings
 
     check_output(output, force)
     write_draft(output, RunSettings.read(arguments, settings), tokens, peers, epochs)
@@ -155,12 +164,12 @@ def write_draft(
     from atoll.node.data.pinning import sharded_table, survey_of
     from atoll.node.models.cuts import parse_cuts
     from atoll.node.models.data_config import DataConfig
-    from atoll.node.organiser.manifest_defaults import protocol_needed
-    from atoll.node.organiser.manifest_draft import Tables, draft
-    from atoll.node.organiser.manifest_edit import write_manifest
-    from atoll.node.organiser.run_settings import NAMED_DATA
-    from atoll.node.organiser.stage_drafts import untying_notice
-    from atoll.node.organiser.unused_settings import unused_settings, warn
+    from atoll.node.organiser.drafts.manifest_defaults import protocol_needed
+    from atoll.node.organiser.drafts.manifest_draft import Tables, draft
+    from atoll.node.organiser.drafts.manifest_edit import write_manifest
+    from atoll.node.organiser.drafts.run_settings import NAMED_DATA
+    from atoll.node.organiser.drafts.stage_drafts import untying_notice
+    from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
 
     values = given.values
     if tokens is not None and "budget.rounds" in values:
@@ -202,7 +211,7 @@ def _unused_peers(
     manifest: Manifest, given: RunSettings, lanes: int, *, has_effect: bool, has_budget: bool
 ) -> list[str]:
     """Return a warning if ``--peers`` changes nothing. ``has_effect`` says that it has set the quorum."""
-    from atoll.node.organiser.scaling import is_scaled
+    from atoll.node.organiser.drafts.scaling import is_scaled
 
     if not has_effect and not has_budget and not is_scaled(manifest.model, manifest.state.parameters):
         return ["--peers has no effect on this model without --tokens"]

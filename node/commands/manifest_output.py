@@ -13,15 +13,15 @@ from atoll.node.monitor.console import several
 from atoll.protocol.base.printable import printable
 
 if TYPE_CHECKING:
-    from atoll.node.organiser.manifest_draft import Tables
+    from atoll.node.organiser.drafts.manifest_draft import Tables
     from atoll.protocol.rules.manifest import Manifest
 
 
 def describe_model(manifest: Manifest, tables: Tables) -> None:
     """Print the model, its training settings and the gaps in its protection."""
     from atoll.node.models.catalog import spec_of
-    from atoll.node.organiser.protection import describe_protection
-    from atoll.node.organiser.stage_drafts import describe_stages
+    from atoll.node.organiser.drafts.protection import describe_protection
+    from atoll.node.organiser.drafts.stage_drafts import describe_stages
 
     model, inner = spec_of(tables.model), tables.inner
     frozen = model.total_parameters - model.parameters
@@ -53,8 +53,8 @@ def describe(manifest: Manifest, tables: Tables) -> None:
 def describe_data_use(manifest: Manifest, file: Path | None = None, peers: int | None = None) -> None:
     """Print the epochs of a run with ``peers`` nodes, and warn about too many and about wrongly trained tokens."""
     from atoll.node.models.files import looking_in
-    from atoll.node.organiser.data_checks import data_warnings, run_epochs
-    from atoll.node.organiser.unused_settings import warn
+    from atoll.node.organiser.drafts.data_checks import data_warnings, run_epochs
+    from atoll.node.organiser.drafts.unused_settings import warn
     from atoll.protocol.sync.files import files_beside
 
     folder = None if file is None else files_beside(file)

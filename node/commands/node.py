@@ -27,7 +27,8 @@ from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 from atoll.protocol.watch.options import WatchOptions
 
-from .arguments import (
+from .data import ValDataOption
+from .options.arguments import (
     AddressArgument,
     ClientOption,
     DataCacheOption,
@@ -41,11 +42,10 @@ from .arguments import (
     TimeoutOption,
     device_option,
 )
-from .data import ValDataOption
-from .device_options import CompileOption, DeviceMemoryOption
-from .stage_options import StageOption
-from .watch_options import TensorboardOption, WandbOption
-from .world_options import (
+from .options.device_options import CompileOption, DeviceMemoryOption
+from .options.stage_options import StageOption
+from .options.watch_options import TensorboardOption, WandbOption
+from .options.world_options import (
     GpusOption,
     NnodesOption,
     NodeRankOption,

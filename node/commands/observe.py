@@ -15,7 +15,8 @@ from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 from atoll.protocol.watch.options import WatchOptions
 
-from .arguments import (
+from .data import ValDataOption
+from .options.arguments import (
     AddressArgument,
     DataCacheOption,
     DataOption,
@@ -26,9 +27,8 @@ from .arguments import (
     TimeoutOption,
     warn_unused,
 )
-from .counts import parse_count
-from .data import ValDataOption
-from .watch_options import TensorboardOption, WandbOption
+from .options.counts import parse_count
+from .options.watch_options import TensorboardOption, WandbOption
 
 OnCheckpointOption = Annotated[
     str | None,

@@ -14,10 +14,10 @@ import typer
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import ResourceError, UsageError
 
-from .counts import parse_count
 from .data import ChatTemplateOption, ColumnsOption, LossOnOption, reporting
 from .manifest_new import check_output, write_draft
-from .model_options import (
+from .options.counts import parse_count
+from .options.model_options import (
     MODEL,
     BaseDtypeOption,
     ContextOption,
@@ -28,7 +28,7 @@ from .model_options import (
     PresetOption,
     check_length,
 )
-from .setting_options import AdmitOption, ForceOption, SetOption, choice_enums, setting
+from .options.setting_options import AdmitOption, ForceOption, SetOption, choice_enums, setting
 
 if TYPE_CHECKING:
     from atoll.node.planning.machines import Machine
@@ -118,10 +118,10 @@ def plan(
       atoll plan --model HuggingFaceTB/SmolLM2-135M --nodes 4 --gpu t4 --up 20Mbit --set round.quorum=3
     """
     arguments = dict(locals())
-    from atoll.node.organiser.data_checks import describe_epochs, tokens_for
-    from atoll.node.organiser.run_settings import RunSettings
-    from atoll.node.organiser.scaling import TOKENS_PER_PARAMETER
-    from atoll.node.organiser.unused_settings import warn
+    from atoll.node.organiser.drafts.data_checks import describe_epochs, tokens_for
+    from atoll.node.organiser.drafts.run_settings import RunSettings
+    from atoll.node.organiser.drafts.scaling import TOKENS_PER_PARAMETER
+    from atoll.node.organiser.drafts.unused_settings import warn
     from atoll.node.planning import given_settings, report, units
     from atoll.node.planning.models import can_be_cut
     from atoll.node.planning.prediction import MFU, Job

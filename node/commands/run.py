@@ -16,15 +16,15 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import harmless, printable
 from atoll.protocol.base.shutdown import aside, run_to_end
 
-from .arguments import AddressArgument, KeyOption, QueryTimeoutOption, data_option, print_json
-from .counts import parse_count
 from .data import TextFieldOption, reporting, summary
+from .options.arguments import AddressArgument, KeyOption, QueryTimeoutOption, data_option, print_json
+from .options.counts import parse_count
 from .ticket import DEFAULT_KEY
 
 if TYPE_CHECKING:
-    from atoll.node.organiser.changes import Change
-    from atoll.node.organiser.proposal import Message, Proposal, Upload
     from atoll.node.organiser.steering import Steering
+    from atoll.node.organiser.steering.changes import Change
+    from atoll.node.organiser.steering.proposal import Message, Proposal, Upload
 
 WAIT = 60.0
 
@@ -128,7 +128,7 @@ def _confirm() -> bool:
 
 
 def _change(arguments: dict[str, Any]) -> Change:
-    from atoll.node.organiser.changes import Change
+    from atoll.node.organiser.steering.changes import Change
 
     given = (arguments.get(name) for name in ("settings", "data", "val_data", "text_field", "peer"))
     return Change.read(*given)
@@ -316,7 +316,7 @@ def ban(
       atoll run ban @address --key owner.key x7Kq2M --rewind 1200
     """
     arguments = locals()
-    from atoll.node.organiser.bans import propose_ban
+    from atoll.node.organiser.steering.bans import propose_ban
 
     return _steer(arguments, lambda steering: propose_ban(steering, peers, reason=reason, to=rewind))
 
@@ -339,7 +339,7 @@ def unban(
       atoll run unban @address --key owner.key brave-otter
     """
     arguments = locals()
-    from atoll.node.organiser.bans import propose_unban
+    from atoll.node.organiser.steering.bans import propose_unban
 
     return _steer(arguments, lambda steering: propose_unban(steering, peers))
 

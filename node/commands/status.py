@@ -12,7 +12,7 @@ from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 
-from .arguments import OptionalAddressArgument, QueryTimeoutOption, warn_unused
+from .options.arguments import OptionalAddressArgument, QueryTimeoutOption, warn_unused
 
 
 def status(

@@ -12,7 +12,6 @@ from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.watch.options import WatchOptions
 
-from .arguments import DeviceOption
 from .data import (
     ChatTemplateOption,
     ColumnsOption,
@@ -22,7 +21,8 @@ from .data import (
     reporting,
     source_names,
 )
-from .model_options import (
+from .options.arguments import DeviceOption
+from .options.model_options import (
     BaseDtypeOption,
     ContextOption,
     EpochsOption,
@@ -35,9 +35,9 @@ from .model_options import (
     TokensOption,
     check_length,
 )
-from .setting_options import TRAINING, LrOption, SetOption, setting
-from .stage_options import ActivationsOption, BottleneckOption, StagesOption
-from .watch_options import SwarmHttpOption, TensorboardOption, WandbOption
+from .options.setting_options import TRAINING, LrOption, SetOption, setting
+from .options.stage_options import ActivationsOption, BottleneckOption, StagesOption
+from .options.watch_options import SwarmHttpOption, TensorboardOption, WandbOption
 
 
 def swarm(
@@ -111,7 +111,7 @@ def swarm(
     if data and "ENVIRONMENT" in str(ctx.get_parameter_source("data")):
         data = [os.environ["ATOLL_DATA"]]  # The variable holds one path, which may contain spaces.
     arguments = locals() | {"seed": None}  # Here, --seed is not the model's.
-    from atoll.node.organiser.run_settings import RunSettings
+    from atoll.node.organiser.drafts.run_settings import RunSettings
     from atoll.node.swarm.command import run_swarm
     from atoll.node.swarm.options import SwarmOptions
     from atoll.node.swarm.stages import LANES

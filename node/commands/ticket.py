@@ -16,7 +16,7 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import printable, repair_text
 from atoll.protocol.base.shutdown import run_to_end
 
-from .arguments import AddressArgument, KeyOption, TimeoutOption, print_json
+from .options.arguments import AddressArgument, KeyOption, TimeoutOption, print_json
 
 if TYPE_CHECKING:
     from atoll.node.organiser.tickets import Row, TicketOffice

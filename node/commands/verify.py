@@ -12,7 +12,7 @@ from atoll.node.runtime.joining import read_address
 from atoll.options import JsonOption, option
 from atoll.protocol.base.shutdown import run_to_end
 
-from .arguments import ReaderStateOption, TimeoutOption, print_json, warn_unused
+from .options.arguments import ReaderStateOption, TimeoutOption, print_json, warn_unused
 
 
 def verify(

@@ -16,7 +16,7 @@ from rich.console import Console
 from atoll.node.data.apart import check_apart
 from atoll.node.monitor.console import several
 from atoll.node.monitor.terminal import LastingConsole
-from atoll.node.organiser.unused_settings import unused_settings, warn
+from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
 from atoll.node.swarm.launch import text_of
 from atoll.node.swarm.processes import Family, Interrupts
 from atoll.protocol.base.errors import ConfigError, StateLocked, UsageError

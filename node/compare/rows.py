@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from atoll.node.models.presets import PRESETS
-from atoll.node.organiser.manifest_draft import DERIVED, PINNED, complete
-from atoll.node.organiser.spellings import normalised
+from atoll.node.organiser.drafts.manifest_draft import DERIVED, PINNED, complete
+from atoll.node.organiser.drafts.spellings import normalised
 from atoll.protocol.rules.manifest import Manifest, RoundSection
 
 from .link import Link

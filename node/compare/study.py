@@ -34,7 +34,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from atoll.node.organiser.spellings import as_count, as_percent
+from atoll.node.organiser.drafts.spellings import as_count, as_percent
 from atoll.protocol.base.errors import ConfigError, why_unreadable
 from atoll.protocol.rules.manifest import Manifest
 
@@ -82,7 +82,9 @@ def read_study(
     try:
         raw = tomllib.loads(_text(path.read_bytes()))
     except OSError as error:
-        raise ConfigError(f"{why_unreadable(path, error)}; expected a study, a TOML file (docs/compare.md)") from None
+        raise ConfigError(
+            f"{why_unreadable(path, error)}; expected a study, a TOML file (docs/dev/compare.md)"
+        ) from None
     except (UnicodeError, tomllib.TOMLDecodeError) as error:
         raise ConfigError(f"{path} is not a TOML file: {error}") from None
     _known(raw, ("base", "tokens", "seeds", "max_seeds", "margin", "manifest", "scenario", "row"), str(path))
@@ -93,7 +95,7 @@ def read_study(
     if "base" in raw:
         base = read_manifest(path.parent / _typed(raw["base"], str, f"{path}: base"))
     if base is None:
-        from atoll.node.organiser.manifest_draft import new_manifest
+        from atoll.node.organiser.drafts.manifest_draft import new_manifest
 
         base = new_manifest("compare")
     try:

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from atoll.node.organiser.manifest_draft import naming, read_template
-from atoll.node.organiser.spellings import normalised
+from atoll.node.organiser.drafts.manifest_draft import naming, read_template
+from atoll.node.organiser.drafts.spellings import normalised
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.manifest import Manifest, read_manifest_file, read_toml
 

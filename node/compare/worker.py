@@ -48,7 +48,7 @@ def main(path: str) -> int:
 
             result = run_real(manifest, scenario, Path(path).parent, progress)
         else:
-            from atoll.node.runtime.preflight import prepare
+            from atoll.node.runtime.checks.preflight import prepare
 
             from .simulate import simulate
 

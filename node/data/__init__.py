@@ -3,7 +3,7 @@
 Start at :func:`.loader.open_samples`, which returns the samples of any run. There are two kinds of source:
 
 - ``stdlib`` and ``text`` are raw bytes that are held in memory. The functions of this module pin and load them.
-- ``files``, ``hub`` and ``private`` are sharded. :mod:`.selection` chooses the files, :mod:`.documents` reads them,
+- ``files``, ``hub`` and ``private`` are sharded. :mod:`.selection` chooses the files, :mod:`.formats` reads them,
   :mod:`.survey` and :mod:`.hub` build the :mod:`.index` that a manifest pins, :mod:`.schedule` maps sample units to
   shards, and :mod:`.shards` tokenises those into a :mod:`.cache`. :mod:`.sequences` packs whole examples
   into sequences, and :mod:`.counting` records their number in the index.
@@ -33,7 +33,7 @@ from .cache import ShardCache
 from .holdout import File, split
 from .pinning import pin_sharded, read_pinned
 from .selection import is_clutter
-from .tokenizer import ByteTokenizer
+from .tokens.tokenizer import ByteTokenizer
 
 __all__ = ["Corpus", "File", "load", "pin", "size"]
 

@@ -15,13 +15,13 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.sync.file_list import OnProgress
 
 from .cache import ShardCache, disk_errors
-from .packing import Encoded
-from .report import Report
+from .formats.report import Report
 from .schedule import Part
 from .sequences import Tally
 from .shards import ShardTokenizer
 from .survey import Survey
-from .tokenizer import ByteTokenizer, Tokenizer
+from .tokens.packing import Encoded
+from .tokens.tokenizer import ByteTokenizer, Tokenizer
 
 COUNTED_HUB_BYTES = 1 << 28
 """Up to this size, examples on the Hub are downloaded and counted. Of a larger data set, a sample is counted."""

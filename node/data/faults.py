@@ -9,11 +9,11 @@ from collections.abc import Iterable, Iterator
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 
-from .columns import NAMES, is_examples
-from .documents import SAMPLE_ROWS, Chunk, Reader, find_column, find_columns, format_of
-from .examples import PREFERENCE, UNPAIRED
-from .streams import Source
-from .tokenizer import Tokenizer
+from .formats.columns import NAMES, is_examples
+from .formats.documents import SAMPLE_ROWS, Chunk, Reader, find_column, find_columns, format_of
+from .formats.examples import PREFERENCE, UNPAIRED
+from .formats.streams import Source
+from .tokens.tokenizer import Tokenizer
 
 MAX_FILES = 4
 """The most files that are looked into."""

@@ -15,14 +15,14 @@ from atoll.protocol.base.errors import DataError, NetworkError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import Piece, hash_range, split_paths
 
-from .columns import NAMES
-from .documents import check_features, format_of
+from .formats.columns import NAMES
+from .formats.documents import check_features, format_of
+from .formats.rows import column_key
+from .formats.streams import compression_of
 from .index import Index, IndexedFile, Shard, group, shard_size
-from .rows import column_key
 from .selection import Candidate, select
-from .streams import compression_of
 from .survey import Survey
-from .tokenizer import ByteTokenizer, Tokenizer
+from .tokens.tokenizer import ByteTokenizer, Tokenizer
 
 SCHEME = "hf://"
 TEXT_SHARE = {"text": 1.0, "json": 0.8, "csv": 0.8, "arrow": 0.8, "parquet": 1.5}

@@ -1,7 +1,7 @@
 """The index of a sharded data set: its files, their hashes, and how they are grouped into shards.
 
 A manifest pins the index by its SHA-256. The index depends only on the files, the ``[data]`` table, the tokenizer
-and the context, so a node that has the files can compute it again. See docs/wire/files.md.
+and the context, so a node that has the files can compute it again. See docs/spec/files.md.
 """
 
 from __future__ import annotations

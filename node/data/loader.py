@@ -18,11 +18,11 @@ from atoll.protocol.base.errors import DataError
 from . import load
 from .cache import ShardCache, disk_errors
 from .index import Index
-from .packing import Encoder
 from .pinning import open_index, recipe_of
 from .samples import ArraySamples, Samples
 from .shards import ShardSamples, ShardTokenizer, schedule_of
-from .tokenizer import Tokenizer, load_tokenizer
+from .tokens.packing import Encoder
+from .tokens.tokenizer import Tokenizer, load_tokenizer
 
 
 def open_samples(data: DataConfig, model: ModelSpec, cache: Path | None = None, *, is_fed: bool = False) -> Samples:

@@ -22,15 +22,15 @@ from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, locate, split_p
 from . import hub, text
 from .cache import write_atomically
 from .counting import count_examples
-from .documents import format_of
 from .faults import REMEDY, find_faults
+from .formats.documents import format_of
+from .formats.streams import Source, compression_of
 from .index import Index
 from .schedule import MIXED
 from .selection import local_candidates, select
 from .shards import schedule_of
-from .streams import Source, compression_of
 from .survey import Survey, survey_local
-from .tokenizer import Tokenizer
+from .tokens.tokenizer import Tokenizer
 
 SMALL_TEXT = 32 << 20
 """Bytes up to which plain text is held in memory, so that nodes of every release can train on it."""

@@ -14,9 +14,9 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import portable_name, walk
 
-from .documents import NoTextColumn, find_columns, format_of
-from .saved import leftovers
-from .streams import Source, detect_encoding, head_of, plain_name
+from .formats.documents import NoTextColumn, find_columns, format_of
+from .formats.saved import leftovers
+from .formats.streams import Source, detect_encoding, head_of, plain_name
 
 Split = Literal["train", "validation", "test"]
 SPLITS: dict[str, Split] = {

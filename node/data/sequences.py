@@ -16,8 +16,8 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from .packing import NO_LOSS, Packed
 from .samples import PADDING, Batch
+from .tokens.packing import NO_LOSS, Packed
 from .units import permute
 
 MAGIC = 0xFFFFFFFF

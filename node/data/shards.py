@@ -20,16 +20,16 @@ from atoll.protocol.base.errors import DataError
 
 from . import hub
 from .cache import ShardCache, disk_errors, write_atomically
-from .documents import Chunk, Reader, find_columns
+from .formats.documents import Chunk, Reader, find_columns
+from .formats.report import Report
+from .formats.streams import Source
 from .index import Index, Member
-from .packing import NO_LOSS, Encoded, Encoder, Packed
-from .report import Report
 from .samples import Batch
 from .schedule import Part, Schedule
 from .sequences import Layout, Sequences, Tally, batch_of, token_file
-from .streams import Source
 from .survey import source_of
-from .tokenizer import ByteTokenizer, Tokenizer
+from .tokens.packing import NO_LOSS, Encoded, Encoder, Packed
+from .tokens.tokenizer import ByteTokenizer, Tokenizer
 from .units import permute
 
 VAL_TOKENS, VAL_BYTES = 8192, 65536

@@ -15,15 +15,15 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import OnProgress, Piece, hash_range, split_paths
 
-from .documents import Chunk, Reader, format_of
+from .formats.documents import Chunk, Reader, format_of
+from .formats.report import Report
+from .formats.rows import MAX_ROW, is_json_lines
+from .formats.streams import Source, compression_of, detect_encoding, head_of
 from .index import Index, IndexedFile, Member, Shard, group, shard_size
-from .packing import Encoder, check_ids
-from .report import Report
-from .rows import MAX_ROW, is_json_lines
 from .selection import Candidate, Selection, check_all_used, local_candidates, select
 from .sequences import Tally
-from .streams import Source, compression_of, detect_encoding, head_of
-from .tokenizer import ByteTokenizer, Tokenizer
+from .tokens.packing import Encoder, check_ids
+from .tokens.tokenizer import ByteTokenizer, Tokenizer
 
 EXACT_BYTES = 1 << 22
 """Up to this size a data set is tokenised completely to count its tokens. Of a larger one, a sample is tokenised."""

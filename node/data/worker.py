@@ -23,13 +23,13 @@ from atoll.protocol.base.errors import AtollError
 
 from . import hub
 from .cache import ShardCache, disk_errors
+from .formats.report import Report
+from .formats.streams import Source
 from .index import Index
 from .pinning import old_faults, open_index, recipe_of, watching
-from .report import Report
 from .schedule import Part
 from .shards import ShardReader, ShardTokenizer
-from .streams import Source
-from .tokenizer import load_tokenizer
+from .tokens.tokenizer import load_tokenizer
 
 REPORT_EVERY = 5.0
 """Seconds between two replies that only report progress."""

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from atoll.node.models.config import read_model_table, to_toml
 from atoll.node.monitor.run_client import RunClient
-from atoll.node.runtime.peer_files import fetch_data_list, fetch_listing
+from atoll.node.runtime.checks.peer_files import fetch_data_list, fetch_listing
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.libp2p.nat.reachability import ReachabilityWatch, judge

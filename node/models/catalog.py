@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from .builtin import BuiltinSpec
 from .config import AnyModelConfig, ModelConfig
-from .hf import HFSpec
-from .lora import LoraSpec
+from .huggingface.hf import HFSpec
+from .huggingface.lora import LoraSpec
 from .module import ModuleSpec
 from .module_config import ModuleConfig
 from .spec import ModelSpec

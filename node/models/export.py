@@ -1,7 +1,8 @@
 """Writes and reads checkpoints: the global weights as a safetensors file, with a small JSON metadata file.
 
-These checkpoints are for generating text, evaluating and exporting. :mod:`atoll.node.organiser.model_export` converts
-them for transformers. A peer restarts from the protocol's own store (:mod:`atoll.protocol.storage.store`) instead.
+These checkpoints are for generating text, evaluating and exporting. :mod:`atoll.node.organiser.exports.model_export`
+converts them for transformers. A peer restarts from the protocol's own store (:mod:`atoll.protocol.storage.store`)
+instead.
 """
 
 from __future__ import annotations

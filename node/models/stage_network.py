@@ -11,12 +11,12 @@ from torch import Tensor, nn
 
 from atoll.protocol.diloco.initial_weights import TensorSpec
 
-from .balancing import add_routing, loss_of_routing
 from .config import HFModelConfig, ModelConfig
 from .cuts import projection
-from .hf import HFSpec
-from .hf_loading import load_pretrained, outside_stage
-from .hf_network import avoid_quadratic_attention, moved, position_inputs, use_views
+from .huggingface.balancing import add_routing, loss_of_routing
+from .huggingface.hf import HFSpec
+from .huggingface.hf_loading import load_pretrained, outside_stage
+from .huggingface.hf_network import avoid_quadratic_attention, moved, position_inputs, use_views
 from .network import NextLogits, cross_entropy, views_of
 from .spec import Floats, ModelSpec
 from .tensor_specs import matrices
@@ -120,7 +120,7 @@ class HFStage(Stage):
         return self._run(x, positions)[0]
 
     def routed(self, x: Tensor, sums: Tensor, positions: Tensor | None = None) -> tuple[Tensor, Tensor]:
-        """Like :meth:`forward`, but also add this stage's layers to the sums of :func:`.balancing.add_routing`."""
+        """Like :meth:`forward`, but also add this stage's layers to the sums of :func:`add_routing`."""
         output, router_logits = self._run(x, positions, output_router_logits=self._has_routers)
         is_text = torch.ones(x.shape[:2], device=x.device) if positions is None else positions >= 0
         return output, add_routing(sums, router_logits, self.model.config.num_experts_per_tok, is_text)

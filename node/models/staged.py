@@ -21,9 +21,9 @@ from .builtin import BuiltinSpec
 from .config import HFModelConfig, ModelConfig
 from .cuts import balanced_cuts, block_ranges, parse_cuts, projection
 from .files import MissingFile, folder_of, read_settings
-from .hf import HFSpec, derived_file, read_pretrained
+from .huggingface.hf import HFSpec, derived_file, read_pretrained
+from .huggingface.lora import LoraSpec
 from .layer_files import EMBEDDING, HEAD, layer_of
-from .lora import LoraSpec
 from .spec import Floats, ModelSpec
 
 if TYPE_CHECKING:
@@ -232,7 +232,7 @@ class StagedSpec(ModelSpec):
         from .stage_network import JoinedStages, build_stage
 
         if isinstance(self.base, LoraSpec) and self.config.stage is None:
-            from .hf_network import HFNetwork
+            from .huggingface.hf_network import HFNetwork
 
             model = self.base.load(flat.device, frozen_dtype)
             return HFNetwork(model, self.tensors, self.embeddings, flat, self.base.config.router_aux_loss_coef)
@@ -253,7 +253,7 @@ class StagedSpec(ModelSpec):
             return self.base.export(params, folder, dtype=dtype)
         if self.has_adapters:
             return self.base.export(self.base.flatten(self.unflatten(params)), folder, merge=merge, dtype=dtype)
-        from .hf_saving import save_model
+        from .huggingface.hf_saving import save_model
         from .stage_network import untied_model
 
         change = 0.0 if dtype == "float32" else self._squared_change(params)

@@ -43,8 +43,8 @@ from atoll.protocol.wire.messages import GENESIS, better
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId, Transport
 
+from .exports.state_folders import is_state_folder, known_names, read_base, read_phases
 from .proof_checks import Checked, check_served, check_stored
-from .state_folders import is_state_folder, known_names, read_base, read_phases
 
 FAILED = 9
 """The exit code if something does not verify."""

@@ -6,11 +6,11 @@ from dataclasses import fields, replace
 from typing import Any
 
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
-from atoll.node.organiser.data_checks import broken_rows, epoch_tokens, survey_for, survey_warnings
-from atoll.node.organiser.flags import FLAG_OF, FLAGS
-from atoll.node.organiser.run_settings import RunSettings
-from atoll.node.organiser.settings import read_value
-from atoll.node.organiser.unused_settings import warn
+from atoll.node.organiser.drafts.data_checks import broken_rows, epoch_tokens, survey_for, survey_warnings
+from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
+from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.organiser.drafts.settings import read_value
+from atoll.node.organiser.drafts.unused_settings import warn
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.codecs import DENSITIES

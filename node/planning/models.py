@@ -11,7 +11,7 @@ from atoll.node.models.files import read_settings
 from atoll.node.models.hub import hub_errors
 from atoll.node.models.presets import PRESETS
 from atoll.node.models.staged import FAMILIES
-from atoll.node.organiser.model_pins import DEFAULT_CONTEXT
+from atoll.node.organiser.drafts.model_pins import DEFAULT_CONTEXT
 from atoll.node.sizing.shape import FrozenType, ModelShape
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest_sections import MAX_LAYERS

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
-from atoll.node.organiser.stage_drafts import IN_FLIGHT_PER_STAGE
+from atoll.node.organiser.drafts.stage_drafts import IN_FLIGHT_PER_STAGE
 from atoll.node.sizing import host
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
 from atoll.node.sizing.device import DEVICE_CODECS, Fit

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from atoll.node.organiser import scaling
+from atoll.node.organiser.drafts import scaling
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.rates import format_rate
 from atoll.protocol.codecs import DENSITIES

@@ -24,6 +24,8 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress
 
 from .checkpoint_command import CheckpointCommand, CommandOptions
+from .checks.preflight import prepare
+from .checks.resources import check_resources
 from .exporter import EXPORTS, LEAVING, MAX_CONTRIBUTORS, Waiting
 from .follower import ModelFollower, base_model
 from .following import FINAL_TIMEOUTS, follow, open_data
@@ -31,8 +33,6 @@ from .member import run_member
 from .names import public_name
 from .options import NodeOptions, ObserverOptions
 from .peer_runner import CUT_OFF, IDLE, IN_ORDER, PROGRESS_EVERY, UseOfTime, divergence_detector, run_peer, saving_every
-from .preflight import prepare
-from .resources import check_resources
 from .session import Session, log_exit, open_chains, open_session, started, telling_failure
 
 __all__ = [
@@ -129,8 +129,8 @@ async def _train(
     session: Session, name: str, *, options: NodeOptions, world: World | None, check: Callable[..., Awaitable[Any]],
     echo: Callable[[dict[str, Any]], None],
 ) -> None:  # fmt: skip
-    from .stage_box import StageBox
-    from .stage_node import StageNode
+    from .stages.stage_box import StageBox
+    from .stages.stage_node import StageNode
     from .training_node import TrainingNode
 
     if session.manifest.has_boxes and world is not None and world.machines == 1:

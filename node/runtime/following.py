@@ -19,8 +19,8 @@ from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.phases import Phase, check_not_banned
 from atoll.protocol.wire.transport import PeerId, Transport
 
-from .data_feed import DataFeed, open_feed
 from .exporter import Exporter
+from .fetching.data_feed import DataFeed, open_feed
 from .session import Session, check_admitted, open_store
 
 if TYPE_CHECKING:
@@ -118,7 +118,7 @@ async def export_base(chain: Session, folder: Path, state: GlobalState) -> None:
 
 @contextlib.asynccontextmanager
 async def open_data(session: Session, bootstrap: Sequence[PeerId], limit: int | None) -> AsyncIterator[DataFeed | None]:
-    """Like :func:`.data_feed.open_feed`, but download data that the organiser has changed since the user named a copy.
+    """Like :func:`open_feed`, but download data that the organiser has changed since the user named a copy.
 
     ``session.data`` then no longer has that copy's paths.
     """

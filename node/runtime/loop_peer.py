@@ -53,11 +53,11 @@ from atoll.protocol.watch.options import WatchOptions
 from atoll.protocol.wire.messages import better
 
 from .batch_check import BatchCheck
+from .checks.preflight import has_to_compile, prepare
 from .contributors import names_of
 from .following import export_base, final_state, follow
 from .names import public_name
 from .peer_runner import run_peer, saving_every
-from .preflight import has_to_compile, prepare
 from .session import Session, log_exit, open_chains, open_session, started, telling_failure
 
 POLL = 0.2

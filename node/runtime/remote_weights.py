@@ -31,12 +31,12 @@ from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId
 
+from .checks.preflight import prepare
 from .contributors import whole_checkpoint
+from .fetching.model_download import fetch_model
 from .follower import base_model
 from .following import follow
-from .model_download import fetch_model
 from .peer_runner import build_peer, run_together
-from .preflight import prepare
 from .session import Session, open_chains, open_session
 
 LISTEN = ("/ip4/127.0.0.1/tcp/0",)

@@ -46,7 +46,7 @@ from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.box import remember_box
 from atoll.protocol.wire.identity import Ed25519Signer, open_identity
 
-from .model_download import fetch_model
+from .fetching.model_download import fetch_model
 from .names import public_name
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from atoll.node.models.config import DataConfig
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.wire.transport import PeerId
 
-from .data_feed import DataFeed
+from .fetching.data_feed import DataFeed
 from .following import open_data
 from .session import Session
 

@@ -25,11 +25,11 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress
 
+from .checks.preflight import has_to_compile, prepare
+from .checks.resources import Holdings, check_resources
 from .following import export_base, final_state, follow
 from .options import Encode, Finish, NodeOptions
 from .peer_runner import run_peer, saving_every
-from .preflight import has_to_compile, prepare
-from .resources import Holdings, check_resources
 from .session import Session, open_chain, started
 from .trainer_keeper import DataKeeper, TrainerKeeper
 
@@ -38,7 +38,7 @@ RETRY_DELAY, MAX_RETRY_DELAY = 5.0, 300.0
 
 
 class TrainingNode:
-    """Holds one chain at a time. This class trains a whole model, and :class:`.stage_node.StageNode` a stage.
+    """Holds one chain at a time. This class trains a whole model, and :class:`.stages.stage_node.StageNode` a stage.
 
     Args:
         session: The session of the whole run.
@@ -47,7 +47,7 @@ class TrainingNode:
         world: The node's ranks, if there are several.
         run_peer: Runs the peer of a chain.
         saving_every: Returns the default seconds between two saves of the progress, for a number of parameters.
-        check: Checks the machine for each phase of a whole model, like :func:`.resources.check_resources`.
+        check: Checks the machine for each phase of a whole model, like :func:`.checks.resources.check_resources`.
     """
 
     def __init__(

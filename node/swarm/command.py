@@ -235,7 +235,7 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
     """Measure, choose the number of rounds, sign, and write ``manifest.toml`` and the owner's key."""
     from atoll.node.models.config import read_model_table, to_toml
     from atoll.node.models.files import publish
-    from atoll.node.organiser.data_checks import run_epochs
+    from atoll.node.organiser.drafts.data_checks import run_epochs
     from atoll.protocol.sync.files import files_beside
     from atoll.protocol.wire.identity import load_or_create_identity
 

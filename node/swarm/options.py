@@ -7,8 +7,8 @@ from pathlib import Path
 
 from atoll.node.data.hub import SCHEME
 from atoll.node.data.pinning import absolute
-from atoll.node.organiser.model_choice import ModelChoice
-from atoll.node.organiser.run_settings import RunSettings
+from atoll.node.organiser.drafts.model_choice import ModelChoice
+from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.protocol.watch.options import WatchOptions
 
 

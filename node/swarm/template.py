@@ -9,11 +9,11 @@ from atoll.node.data.survey import Survey
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
-from atoll.node.organiser.data_checks import broken_rows, data_warnings, epoch_of, survey_warnings, tokens_for
-from atoll.node.organiser.manifest_draft import read_template, with_inner_steps, with_token_budget
-from atoll.node.organiser.settings import NEW_RUN
-from atoll.node.organiser.stage_drafts import untying_notice
-from atoll.node.organiser.unused_settings import unused_settings, warn
+from atoll.node.organiser.drafts.data_checks import broken_rows, data_warnings, epoch_of, survey_warnings, tokens_for
+from atoll.node.organiser.drafts.manifest_draft import read_template, with_inner_steps, with_token_budget
+from atoll.node.organiser.drafts.settings import NEW_RUN
+from atoll.node.organiser.drafts.stage_drafts import untying_notice
+from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
 from atoll.protocol.base.errors import ManifestError, UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.files import files_beside

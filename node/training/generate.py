@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.node.data.templates import chat_prompt, stop_tokens
-from atoll.node.data.tokenizer import ByteTokenizer, Tokenizer, load_tokenizer
+from atoll.node.data.tokens.templates import chat_prompt, stop_tokens
+from atoll.node.data.tokens.tokenizer import ByteTokenizer, Tokenizer, load_tokenizer
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig
 from atoll.node.models.export import Checkpoint, load

@@ -1,4 +1,4 @@
-"""The past states that an archive can rebuild, and ``restore/1``, which lists them (docs/wire/archive.md)."""
+"""The past states that an archive can rebuild, and ``restore/1``, which lists them (docs/spec/archive.md)."""
 
 from __future__ import annotations
 

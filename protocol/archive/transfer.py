@@ -1,4 +1,4 @@
-"""Serves an archive's history over ``archive/1``, and reads the history of an archive or a node (docs/wire/archive.md).
+"""Serves an archive's history over ``archive/1``, and reads the history of an archive or a node (docs/spec/archive.md).
 
 The server sends bytes as they are stored, so that a client can tell which commit is damaged.
 """

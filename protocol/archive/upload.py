@@ -1,4 +1,4 @@
-"""``upload/1``: a run's owner gives a bootstrap peer the files of a phase before signing it (docs/wire/archive.md).
+"""``upload/1``: a run's owner gives a bootstrap peer the files of a phase before signing it (docs/spec/archive.md).
 
 Files are named by their digest, so the sender chooses no path on the receiving machine.
 """

@@ -1,4 +1,4 @@
-"""Checking: a member repeats the merge of a few chunks before it votes (docs/protocol.md, Checks).
+"""Checking: a member repeats the merge of a few chunks before it votes (docs/spec/protocol.md, Checks).
 
 It checks a private sample as the averages arrive, every average that is suspiciously large, and those that other
 members doubt. Nobody takes another member's word, and nobody waits for another member's checks.

@@ -2,8 +2,8 @@
 
 A :class:`Contribution` encodes one chunk at a time, when that chunk is needed. An optional :class:`Witness` is told
 what this peer sent and how it computed its averages, so that a round can be checked afterwards. The protocol does not
-depend on it. Averages are float32 sums in order of arrival (docs/protocol.md, Averaged chunks), so the hook is also
-told that order.
+depend on it. Averages are float32 sums in order of arrival (docs/spec/protocol.md, Averaged chunks), so the hook is
+also told that order.
 """
 
 from __future__ import annotations

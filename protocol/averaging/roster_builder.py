@@ -1,4 +1,4 @@
-"""The state of a coordinator's matchmaking, and the roster that results (docs/protocol.md, Call and seal)."""
+"""The state of a coordinator's matchmaking, and the roster that results (docs/spec/protocol.md, Call and seal)."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 :class:`Round` runs the all-reduce and ties the phases together. :mod:`.reassignment` replaces failed reducers,
 :mod:`.voting` agrees on the commit, :mod:`.checking` checks the reducers first, and :mod:`.round_state` holds what they
-share. See docs/protocol.md, A round.
+share. See docs/spec/protocol.md, A round.
 """
 
 from __future__ import annotations

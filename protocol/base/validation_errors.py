@@ -32,7 +32,7 @@ ALIASES = {
     "μ": "momentum",
     "k": "checkpoint_every",
 }
-"""Maps the names used in papers and in docs/protocol.md to manifest keys."""
+"""Maps the names used in papers and in docs/spec/protocol.md to manifest keys."""
 _KINDS: list[tuple[type | tuple[type, ...], str]] = [
     (bool, "a boolean"),
     (str, "a string"),

@@ -1,4 +1,4 @@
-"""Codecs that encode float32 chunks for the network. docs/wire/codecs.md specifies the formats.
+"""Codecs that encode float32 chunks for the network. docs/spec/codecs.md specifies the formats.
 
 A payload has no header: the manifest names the codec, and the enclosing frame gives the length. The entry point is
 :func:`get_codec`. This package may import only ``base``.

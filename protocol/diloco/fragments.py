@@ -3,7 +3,7 @@
 Streaming DiLoCo (arXiv 2501.18512) assigns layers to fragments in strides and sends the fragments in turn, each once
 per period of inner steps at its own offset. Decoupled DiLoCo (arXiv 2604.21428) packs tensors into fragments of equal
 size. A fragment consists of whole tensors. The functions are pure, because all peers must get the same result
-(docs/protocol.md).
+(docs/spec/protocol.md).
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Random words come from splitmix64 (Steele, Lea, Flood 2014) used as a counter-based generator modulo 2⁶⁴, so each
 element can be computed independently. A normal variate is the centred sum of eight uniform 16-bit integers times one
 float32 factor, which needs no logarithm or cosine and rounds only once. The tails end at 4.9 standard deviations and
-the excess kurtosis is −0.15. docs/wire/codecs.md has the specification and test vectors.
+the excess kurtosis is −0.15. docs/spec/codecs.md has the specification and test vectors.
 """
 
 from __future__ import annotations

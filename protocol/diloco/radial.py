@@ -6,7 +6,7 @@ Let w be the weights, v the decoded contributions to one tensor, and φ(v) = v /
 
 A member sends its tensors' norms with each chunk. The reducer averages the directions φ(v) and copies the norms into
 the averaged chunk, whose hash is in the commit. Every peer then rescales the directions itself and must get the same
-bits, so it computes ‖Σ w φ(v)‖ from the decoded directions with :func:`squares`. docs/wire/codecs.md has the
+bits, so it computes ‖Σ w φ(v)‖ from the decoded directions with :func:`squares`. docs/spec/codecs.md has the
 specification.
 """
 

@@ -1,6 +1,6 @@
 """The coordinator's side of matchmaking: invite peers, collect answers and seal the roster.
 
-See docs/protocol.md, Call and seal.
+See docs/spec/protocol.md, Call and seal.
 """
 
 from __future__ import annotations

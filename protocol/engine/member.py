@@ -1,6 +1,6 @@
 """The member's side of matchmaking: answer invitations, join one and wait for its sealed roster.
 
-See docs/protocol.md, Call and seal.
+See docs/spec/protocol.md, Call and seal.
 """
 
 from __future__ import annotations

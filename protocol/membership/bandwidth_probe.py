@@ -1,4 +1,4 @@
-"""Measures this peer's bandwidth between rounds. docs/protocol.md specifies the format.
+"""Measures this peer's bandwidth between rounds. docs/spec/protocol.md specifies the format.
 
 A probe uses several partners at once and sums their rates, because a single partner's link may be slower than ours. The
 sender keeps few unacknowledged bytes in flight, so it does not congest a slow link for long and does not count bytes

@@ -2,7 +2,7 @@
 
 Wall time is used only for the expiry of DHT records. However, a peer whose clock is off by more than a minute rejects
 all records and has its own rejected, so it would never find anyone. A peer that has seen no valid record for a while
-therefore asks its connected peers for the time (``clock/1``, docs/wire/records.md), and adopts their median if that is
+therefore asks its connected peers for the time (``clock/1``, docs/spec/records.md), and adopts their median if that is
 far from its own clock. Every peer also asks after starting and then once an hour, because a clock that is ahead by less
 than a record's lifetime accepts other records while its own are rejected.
 

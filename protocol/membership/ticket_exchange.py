@@ -1,4 +1,4 @@
-"""The messages of ``admission/1``, and the exchange of entries that may follow them (docs/wire/tickets.md)."""
+"""The messages of ``admission/1``, and the exchange of entries that may follow them (docs/spec/tickets.md)."""
 
 from __future__ import annotations
 

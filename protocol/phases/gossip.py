@@ -1,6 +1,6 @@
 """Spreads a run's transitions and announcements. Two peers compare what they hold, and each sends what the other lacks.
 
-It uses the run's own transport, so peers of different phases hear each other. docs/wire/phases.md has the messages.
+It uses the run's own transport, so peers of different phases hear each other. docs/spec/phases.md has the messages.
 """
 
 from __future__ import annotations

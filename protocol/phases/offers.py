@@ -1,4 +1,4 @@
-"""Tells the owner from which recent states a next phase could start. docs/wire/phases.md specifies ``offers/1``.
+"""Tells the owner from which recent states a next phase could start. docs/spec/phases.md specifies ``offers/1``.
 
 A commit holds only the digest of the state before it, so the digest after the newest one has to come from the peers.
 """

@@ -1,4 +1,4 @@
-"""Which stages the nodes of a box hold, and what one of them knows about the others (docs/wire/stages.md, Boxes)."""
+"""Which stages the nodes of a box hold, and what one of them knows about the others (docs/spec/stages.md, Boxes)."""
 
 from __future__ import annotations
 

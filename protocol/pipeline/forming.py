@@ -1,4 +1,4 @@
-"""Finds a lane member's neighbours, and replaces them when a link ends (docs/wire/stages.md, Forming a lane)."""
+"""Finds a lane member's neighbours, and replaces them when a link ends (docs/spec/stages.md, Forming a lane)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The frames of ``lane/1`` and their checks (docs/wire/stages.md, Frames)."""
+"""The frames of ``lane/1`` and their checks (docs/spec/stages.md, Frames)."""
 
 from __future__ import annotations
 

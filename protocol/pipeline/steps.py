@@ -1,4 +1,4 @@
-"""One member's share of a lane's inner steps (docs/wire/stages.md, A step).
+"""One member's share of a lane's inner steps (docs/spec/stages.md, A step).
 
 Frames are checked and queued as they arrive. :meth:`Steps.next_work` then chooses the next call of the device: an
 update before a backward pass, and that before a forward pass.

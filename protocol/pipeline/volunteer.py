@@ -1,4 +1,4 @@
-"""Chooses a node's stage, and moves the node when another stage needs it more (docs/wire/stages.md, Placement)."""
+"""Chooses a node's stage, and moves the node when another stage needs it more (docs/spec/stages.md, Placement)."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 The units of an epoch that are not leased yet are divided into *allotments*. A peer leases from the front of its own.
 One that has none, or will finish much earlier than another, takes the back of the allotment that would last longest,
 so that both finish together. An epoch is therefore used up before the next one begins, whoever joins or leaves. The
-rules are specified in docs/wire/leases.md, and use only integers.
+rules are specified in docs/spec/leases.md, and use only integers.
 """
 
 from __future__ import annotations

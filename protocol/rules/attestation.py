@@ -1,4 +1,4 @@
-"""What reducers attest in a run with ``round.check``, and what follows from it (docs/protocol.md, Checks).
+"""What reducers attest in a run with ``round.check``, and what follows from it (docs/spec/protocol.md, Checks).
 
 A member signs each contribution. A reducer signs each average together with the hash of the signed contributions that
 it merged, and appends this :class:`Attestation` to the averaged chunk. Anybody who has those contributions can then

@@ -5,7 +5,7 @@ with the same name cannot mix. The owner signs the run id with Ed25519. The tabl
 ``[inner]`` are opaque to the protocol: they are flat tables of scalars that the node interprets.
 
 :mod:`.manifest_sections` defines the typed tables, :mod:`.manifest_checks` the rules across tables and
-:mod:`.manifest_file` the file format. docs/wire/records.md is the specification.
+:mod:`.manifest_file` the file format. docs/spec/records.md is the specification.
 """
 
 from __future__ import annotations

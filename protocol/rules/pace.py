@@ -1,4 +1,4 @@
-"""Lets a round run at the pace of its faster majority (docs/protocol.md, Slow members).
+"""Lets a round run at the pace of its faster majority (docs/spec/protocol.md, Slow members).
 
 The coordinator lists the members whose links would delay the round as *slow*, and allots each as many chunks as its
 uplink carries while the others average. A slow member's chunks are the last that each reducer averages, so they have

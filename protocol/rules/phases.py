@@ -1,6 +1,6 @@
 """The phases of a run: which transitions are valid, which one wins, and the manifest of each phase.
 
-The functions are pure, so all peers that hold the same records agree. docs/wire/phases.md is the specification.
+The functions are pure, so all peers that hold the same records agree. docs/spec/phases.md is the specification.
 """
 
 from __future__ import annotations

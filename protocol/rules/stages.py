@@ -1,4 +1,4 @@
-"""The ``[stages]`` table, and how each pipeline stage becomes a run of its own (docs/wire/stages.md)."""
+"""The ``[stages]`` table, and how each pipeline stage becomes a run of its own (docs/spec/stages.md)."""
 
 from __future__ import annotations
 

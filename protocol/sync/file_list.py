@@ -1,7 +1,7 @@
 """Reads the list of data files that a manifest pins, and finds those files on this machine.
 
 Nodes use this module to check their own copy of the data, and bootstrap peers use it to serve the data. The two forms
-of the list are specified in docs/wire/files.md.
+of the list are specified in docs/spec/files.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The requests, responses and size limits of the sync protocol, as specified in docs/wire/sync.md."""
+"""The requests, responses and size limits of the sync protocol, as specified in docs/spec/sync.md."""
 
 from __future__ import annotations
 

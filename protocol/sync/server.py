@@ -1,4 +1,4 @@
-"""Serves a run's heads, log, checkpoints and averaged chunks to other peers. docs/wire/sync.md specifies the format.
+"""Serves a run's heads, log, checkpoints and averaged chunks to other peers. docs/spec/sync.md specifies the format.
 
 A client (:mod:`.client`) opens a stream for :data:`PROTOCOL` and sends requests, possibly several at a time. The server
 answers each with one frame, in order. It limits the number of streams and the bytes per second, and serves at a quarter

@@ -1,4 +1,4 @@
-"""Keeps a state folder's credits up to date, and exchanges them over ``credits/1`` (docs/wire/credits.md)."""
+"""Keeps a state folder's credits up to date, and exchanges them over ``credits/1`` (docs/spec/credits.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The proofs of lies in a state folder, and the asking side of ``proofs/1`` (docs/wire/archive.md).
+"""The proofs of lies in a state folder, and the asking side of ``proofs/1`` (docs/spec/archive.md).
 
 :mod:`atoll.protocol.averaging.proofs` defines a proof, and :mod:`.proof_keeper` collects them.
 """

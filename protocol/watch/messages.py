@@ -1,4 +1,4 @@
-"""The requests, responses and limits of ``watch/1``, as specified in docs/wire/watch.md."""
+"""The requests, responses and limits of ``watch/1``, as specified in docs/spec/watch.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps proofs of lies in a state folder, and brings them to the bootstrap peers (docs/wire/archive.md)."""
+"""Keeps proofs of lies in a state folder, and brings them to the bootstrap peers (docs/spec/archive.md)."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ _TRANSPORTS = {
 
 @dataclass(frozen=True)
 class Multiaddr:
-    """A libp2p multiaddress, limited to the forms that atoll uses (docs/wire/records.md)."""
+    """A libp2p multiaddress, limited to the forms that atoll uses (docs/spec/records.md)."""
 
     host: str
     """``ip4``, ``ip6``, ``dns4``, ``dns6`` or ``dns``."""

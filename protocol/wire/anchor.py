@@ -1,4 +1,4 @@
-"""Anchors: commits that the run's owner has signed as part of the true chain (docs/protocol.md).
+"""Anchors: commits that the run's owner has signed as part of the true chain (docs/spec/protocol.md).
 
 Chain weight settles forks only among honest peers, because in an open run anyone with enough identities can build a
 chain of any weight. Peers therefore prefer a chain that contains the newest known anchor to any chain that does not. An

@@ -1,4 +1,4 @@
-"""The proof that a node belongs to a box: a machine that runs one node for each of its GPUs (docs/wire/stages.md).
+"""The proof that a node belongs to a box: a machine that runs one node for each of its GPUs (docs/spec/stages.md).
 
 A box's id is the peer id of its first node, whose key signs a :class:`Pass` for every node. A pass counts only where
 that node shows it itself. No peer can therefore join another's box, or draw another into its own.

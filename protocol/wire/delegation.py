@@ -1,4 +1,4 @@
-"""Delegations, with which a run's owner lets another key sign anchors for a limited time (docs/wire/archive.md).
+"""Delegations, with which a run's owner lets another key sign anchors for a limited time (docs/spec/archive.md).
 
 Peers that know only the owner's anchors would reject a delegated one, so it has its own encoding and stream protocol
 and never appears in a peer record.

@@ -1,7 +1,7 @@
 """Peer identities: keys, peer ids, signatures and identity files.
 
 A peer is a libp2p identity with an Ed25519 key. Its peer id is the protobuf-encoded public key in an identity
-multihash, written in base58. A signature can therefore be verified from the peer id alone (docs/wire/records.md).
+multihash, written in base58. A signature can therefore be verified from the peer id alone (docs/spec/records.md).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Signed, expiring peer records, and the rules for what the DHT may store (docs/wire/records.md).
+"""Signed, expiring peer records, and the rules for what the DHT may store (docs/spec/records.md).
 
 Each peer publishes one record, with its peer id as the subkey, under one of a few fixed DHT keys. Every peer that
 stores or reads a record checks that its owner signed it.

@@ -1,4 +1,4 @@
-"""Tickets, the proofs that are made with them, and invitations (docs/wire/tickets.md).
+"""Tickets, the proofs that are made with them, and invitations (docs/spec/tickets.md).
 
 Three signatures admit an identity to a run. The owner signs a :class:`Ticket`, which names a key. Whoever holds that
 key signs a :class:`Claim` for one peer id. A bootstrap peer that the ticket names signs a :class:`Seat`, which dates

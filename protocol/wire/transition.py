@@ -1,4 +1,4 @@
-"""The records with which an owner steers a live run: transitions and announcements (docs/wire/phases.md).
+"""The records with which an owner steers a live run: transitions and announcements (docs/spec/phases.md).
 
 This module defines their encoding and signatures. :mod:`atoll.protocol.rules.phases` decides which ones are valid.
 """

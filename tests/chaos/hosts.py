@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bench._network import Network, Unavailable, _run
+from bench.support.network import Network, Unavailable, _run
 
 __all__ = ["Hosts", "Unavailable"]
 

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from bench._options import output
+from bench.support.options import output
 
 from atoll.node.monitor.events import Event
 from atoll.node.runtime.contribution_log import FOLDER, SUFFIX

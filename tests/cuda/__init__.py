@@ -1,4 +1,4 @@
-"""A simulated CUDA device for a CPU build of torch. docs/testing.md says what it can and cannot show.
+"""A simulated CUDA device for a CPU build of torch. docs/dev/testing.md says what it can and cannot show.
 
 ``guard.cpp`` makes torch accept the device, :mod:`.tensors` computes and counts on it, and :mod:`.driver` answers the
 functions of ``torch.cuda``. The guard has to be loaded before torch, so the device needs a process of its own: either

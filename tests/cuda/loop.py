@@ -9,7 +9,7 @@ import sys
 import torch
 
 import atoll
-from tests.api_models import Net, floats, learn
+from tests.support.api_models import Net, floats, learn
 
 
 def main(address, state, device):

@@ -9,7 +9,7 @@ import torch
 from atoll.node.data.samples import ArraySamples
 from atoll.node.models.config import InnerConfig, ModelConfig
 from atoll.node.training import loss_scale
-from tests.local_lane import LocalLane
+from tests.support.local_lane import LocalLane
 
 from ..unit.node.training.test_pretrained_stages import cut, write
 from .card import card

@@ -11,16 +11,16 @@ import torch
 
 from atoll.node.islands.encoding import selftest
 from atoll.node.islands.encoding.activations import ActivationCodec
-from atoll.node.models import hf_loading
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
-from atoll.node.runtime import benchmark
+from atoll.node.models.huggingface import hf_loading
+from atoll.node.runtime.checks import benchmark
 from atoll.node.training.evaluate import Evaluator
 from atoll.node.training.learner import Learner
 from atoll.node.training.optim import orthogonalise
 from atoll.node.training.options import DeviceOptions
-from tests import tiny_models
-from tests.packed import PackedSamples
+from tests.support import tiny_models
+from tests.support.packed import PackedSamples
 
 from ..unit.node.training.test_fitting import MODEL, TOKENS, pinned, train
 from . import steps
@@ -126,7 +126,7 @@ def test_a_stage_takes_the_memory_that_was_calculated(kind, index, recompute, tm
 def test_a_stage_avoids_quadratic_attention_on_a_card_without_flash_attention(kind, tmp_path):
     from transformers.integrations import sdpa_attention
 
-    from atoll.node.models.hf_network import avoid_quadratic_attention
+    from atoll.node.models.huggingface.hf_network import avoid_quadratic_attention
 
     importlib.reload(sdpa_attention)  # Undo what the whole models of other tests have changed.
     avoid_quadratic_attention.cache_clear()

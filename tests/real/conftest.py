@@ -15,6 +15,6 @@ from .harness import STATE_HOME
 def compiled_kernels() -> None:
     """Compile them once: else the nodes of the first test all do at the same time, a minute of a slow core each."""
     subprocess.run(
-        [sys.executable, "-c", "from atoll.node.runtime.preflight import prepare; prepare()"],
+        [sys.executable, "-c", "from atoll.node.runtime.checks.preflight import prepare; prepare()"],
         env=os.environ | {"XDG_STATE_HOME": str(STATE_HOME)}, check=True, timeout=600,
     )  # fmt: skip

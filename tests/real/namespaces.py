@@ -7,7 +7,7 @@ import os
 import subprocess
 from collections.abc import Sequence
 
-from bench._network import Network, _quietly, _run
+from bench.support.network import Network, _quietly, _run
 
 _NEWNET = 0x40000000
 

@@ -28,7 +28,7 @@ from atoll.node.training.fallbacks import Fallbacks
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
 from atoll.node.training.sharded_learner import ShardedLearner
-from tests.packed import PackedSamples
+from tests.support.packed import PackedSamples
 
 STEPS = 4
 OVERFLOWING = 2.0**24

@@ -7,13 +7,13 @@ import os
 import signal
 
 import pytest
-from bench._network import Unavailable
+from bench.support.network import Unavailable
 
 from atoll.node.data import pinning
 from atoll.node.models.config import DataConfig
 from atoll.node.monitor.events import EVENT_FILE, read_events
-from atoll.node.organiser.manifest_draft import new_manifest
-from atoll.node.organiser.saved_weights import read_weights
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.node.organiser.exports.saved_weights import read_weights
 from atoll.protocol.watch.credits import read_credits
 from atoll.protocol.wire.identity import load_or_create_identity
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 
 from . import leaks
 from .harness import until

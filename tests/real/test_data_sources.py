@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from atoll.__main__ import run
-from tests.mock_hub import NAME, MockHub
+from tests.support.mock_hub import NAME, MockHub
 from tests.unit.node.data.inputs import DOCS, TEXT, jsonl, parquet, put
 
 from .harness import START, Process, place

@@ -16,14 +16,14 @@ from atoll.bootstrap.entry import BootstrapOptions, load_run, run_bootstrap
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.hosting.second import copy_run
 from atoll.node.islands.device_survey import Survey
-from atoll.node.runtime import doctor
+from atoll.node.runtime.checks import doctor
 from atoll.node.runtime.options import NodeOptions
 from atoll.protocol.wire.address import RunAddress
-from tests.tiny_models import write_model
+from tests.support.tiny_models import write_model
 
 from .harness import LOOPBACK
-from .test_host import corpus
-from .test_libp2p_transport import until
+from .hosting.test_host import corpus
+from .network.test_libp2p_transport import until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

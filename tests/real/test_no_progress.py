@@ -9,7 +9,7 @@ import pytest
 
 from atoll.node.monitor.console import describe
 from atoll.node.monitor.health import check_health
-from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 
 from .harness import LEAVE, MODEL, OWNER, SILENCE, START, STEPS, Process, Swarm, place, small_manifest, text_folder
 

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from bench._network import Unavailable
+from bench.support.network import Unavailable
 
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import RunAddress
@@ -29,7 +29,7 @@ RUNS = [
 ]
 LOOP = """
 import os, sys, torch, atoll
-from tests.api_models import learn
+from tests.support.api_models import learn
 from tests.pairs import BATCH, own_module
 
 address, state, *features = sys.argv[1:]

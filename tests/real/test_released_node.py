@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from ..json_fields import lost
-from ..released import COMMITS, CURRENT, FIXTURES, ROUNDS, extract, runs_in
+from ..releases.json_fields import lost
+from ..releases.released import COMMITS, CURRENT, FIXTURES, ROUNDS, extract, runs_in
 from .harness import disagreements
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]

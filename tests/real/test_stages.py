@@ -14,8 +14,8 @@ from atoll.node.data import pinning
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig
-from atoll.node.organiser.manifest_draft import Tables, new_manifest
-from atoll.node.organiser.saved_weights import read_weights
+from atoll.node.organiser.drafts.manifest_draft import Tables, new_manifest
+from atoll.node.organiser.exports.saved_weights import read_weights
 from atoll.node.training.learner import Learner
 from atoll.protocol.averaging.island import Island, Progress, Snapshot
 from atoll.protocol.averaging.replica import Replica

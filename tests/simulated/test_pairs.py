@@ -35,8 +35,8 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.identity import FastSigner
 
-from ..api_models import loss_of
 from ..pairs import BATCH, CONTEXT, GROUPS, WORDS, Organiser, cover, own_module, refused_pairs
+from ..support.api_models import loss_of
 from .island import SimulatedIsland
 from .steered import SteeredRun, Subfolders
 

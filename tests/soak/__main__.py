@@ -7,7 +7,7 @@ import argparse
 import json
 from collections.abc import Sequence
 
-from bench._options import output
+from bench.support.options import output
 
 from ..commands import run_command
 from . import failed_rounds, gather, payload, short_lived

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from bench._options import above_zero, at_least
+from bench.support.options import above_zero, at_least
 
 from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.diloco.global_state import GlobalState

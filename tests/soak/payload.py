@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench._options import above_zero, at_least
+from bench.support.options import above_zero, at_least
 
 from atoll.protocol.membership.messenger import Messenger
 from atoll.protocol.wire.control_messages import Control, Ping

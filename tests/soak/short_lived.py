@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench._options import at_least
+from bench.support.options import at_least
 
 from .people import Person, resident, small
 

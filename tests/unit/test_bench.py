@@ -17,10 +17,11 @@ from typing import Any
 
 import numpy as np
 import pytest
-from bench import _common, codecs, link, overlap
-from bench._meter import Meter, idle
-from bench._network import Network, Unavailable
-from bench._peer import BenchPeer
+from bench import codecs, link, overlap
+from bench.support import common
+from bench.support.meter import Meter, idle
+from bench.support.network import Network, Unavailable
+from bench.support.peer import BenchPeer
 
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.layout import ChunkLayout
@@ -29,22 +30,22 @@ from atoll.protocol.rules.averaged_chunk import pack
 
 def test_a_row_is_taken_up_when_it_was_measured_so_and_here() -> None:
     settings = {"peers": 4, "chunk": 4096}
-    row = settings | {"seconds": 1.0} | _common.stamp()
+    row = settings | {"seconds": 1.0} | common.stamp()
     assert {"commit", "machine", "date", "load"} < set(row)
-    assert _common.same(row, settings)
-    assert not _common.same(row, settings | {"chunk": 8192})
-    assert not _common.same(row, settings | {"repeats": 3}), "a row of before that was said"
-    assert not _common.same(row | {"commit": "0000000"}, settings)
-    assert not _common.same(row | {"machine": "another"}, settings)
+    assert common.same(row, settings)
+    assert not common.same(row, settings | {"chunk": 8192})
+    assert not common.same(row, settings | {"repeats": 3}), "a row of before that was said"
+    assert not common.same(row | {"commit": "0000000"}, settings)
+    assert not common.same(row | {"machine": "another"}, settings)
 
 
 def test_rows_of_earlier_runs_stay(tmp_path: Path) -> None:
     path = tmp_path / "rows.json"
-    _common.write_rows(path, [{"kept": 1}])
-    _common.add_rows(path, [{"new": 1}])
-    _common.add_rows(path, [{"new": 1}, {"new": 2}])
-    assert _common.read_rows(path) == [{"kept": 1}, {"new": 1}, {"new": 2}]
-    _common.add_rows(None, [{"new": 1}])
+    common.write_rows(path, [{"kept": 1}])
+    common.add_rows(path, [{"new": 1}])
+    common.add_rows(path, [{"new": 1}, {"new": 2}])
+    assert common.read_rows(path) == [{"kept": 1}, {"new": 1}, {"new": 2}]
+    common.add_rows(None, [{"new": 1}])
 
 
 def test_a_row_names_the_commit_of_the_code_that_was_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,8 +55,8 @@ def test_a_row_names_the_commit_of_the_code_that_was_measured(tmp_path: Path, mo
     subprocess.run([*git, "commit", "-q", "--no-verify", "--allow-empty", "-m", "another"], check=True)
     head = subprocess.run([*git, "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=True)
     found = SimpleNamespace(submodule_search_locations=[str(tmp_path)])
-    monkeypatch.setattr(_common, "find_spec", lambda name: found)
-    assert _common.commit.__wrapped__() == head.stdout.strip()
+    monkeypatch.setattr(common, "find_spec", lambda name: found)
+    assert common.commit.__wrapped__() == head.stdout.strip()
 
 
 @pytest.mark.parametrize(
@@ -97,7 +98,7 @@ def test_wrong_options_are_named_before_anything_is_measured(
 
 
 FREED = """
-from bench._common import _status, release_freed_memory
+from bench.support.common import _status, release_freed_memory
 from atoll.protocol.base.process_limits import keep_freed_memory
 import os
 keep_freed_memory()

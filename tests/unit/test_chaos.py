@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from bench._network import Unavailable, round_trip
+from bench.support.network import Unavailable, round_trip
 from blake3 import blake3
 
 from atoll.node.runtime.contribution_log import FOLDER

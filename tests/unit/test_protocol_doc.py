@@ -1,4 +1,4 @@
-"""The worked example of docs/protocol.md, computed again with the code.
+"""The worked example of docs/spec/protocol.md, computed again with the code.
 
 ``python -m tests.unit.test_protocol_doc`` prints the block of vectors as it stands in the document.
 """
@@ -39,7 +39,7 @@ from atoll.protocol.wire.messages import (
     vote_bytes,
 )
 
-SPECIFICATION = Path(__file__).parents[2] / "docs/protocol.md"
+SPECIFICATION = Path(__file__).parents[2] / "docs/spec/protocol.md"
 A = Ed25519Signer.from_seed(bytes(range(32)))
 B = Ed25519Signer.from_seed(bytes(range(32, 64)))
 PARAMETERS, CHUNK = 70, 64
@@ -181,7 +181,7 @@ def block(values: dict[str, bytes]) -> str:
 def parse(text: str) -> dict[str, bytes]:
     """The inverse of :func:`block`, of the document's block marked ``vectors``."""
     found = re.search(r"^```vectors\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    assert found, "docs/protocol.md has no block of vectors"
+    assert found, "docs/spec/protocol.md has no block of vectors"
     values: dict[str, str] = {}
     sizes: dict[str, int] = {}
     name = ""
@@ -202,7 +202,7 @@ def test_vectors_of_the_specification() -> None:
     computed = vectors()
     assert list(written) == list(computed)
     for name, data in computed.items():
-        assert written[name] == data, f"{name}: docs/protocol.md and the code differ"
+        assert written[name] == data, f"{name}: docs/spec/protocol.md and the code differ"
 
 
 @pytest.mark.skipif(not SPECIFICATION.exists(), reason="the documents are not beside the tests")

@@ -1,6 +1,6 @@
 """torch implementations of all codecs except ``lowrank``, so that only encoded bytes have to leave a GPU.
 
-They produce the same bytes as :mod:`atoll.protocol.codecs` (docs/wire/codecs.md), using only operations that follow
+They produce the same bytes as :mod:`atoll.protocol.codecs` (docs/spec/codecs.md), using only operations that follow
 IEEE 754 on both CPU and CUDA: one division, comparisons and integer arithmetic. Every divisor is a tensor on the
 device, because dividing a CUDA tensor by a Python number multiplies by the reciprocal. Nothing is compiled, because
 torch.compile may fuse and reorder operations.

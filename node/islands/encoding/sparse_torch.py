@@ -1,4 +1,4 @@
-"""A torch implementation of :mod:`atoll.protocol.codecs.sparse` that produces the same bytes (docs/wire/codecs.md).
+"""A torch implementation of :mod:`atoll.protocol.codecs.sparse` that produces the same bytes (docs/spec/codecs.md).
 
 The result is the same on every device. The kept values are chosen by unique 64-bit keys, so the selection algorithm
 does not matter. The sums behind the two magnitudes are accumulated one term at a time, for all stretches in parallel,

@@ -1,4 +1,4 @@
-"""The messages of the relay protocol, and the copying of a circuit's bytes. docs/wire/relay.md specifies both.
+"""The messages of the relay protocol, and the copying of a circuit's bytes. docs/spec/relay.md specifies both.
 
 A circuit carries a whole libp2p connection between two daemons, which has its own encryption and flow control. Its
 streams therefore use the daemon's bare pipes, without the segments and frames of other protocols.

@@ -1,6 +1,6 @@
 import pytest
 
-from tests import tiny_models
+from tests.support import tiny_models
 
 
 @pytest.fixture(autouse=True)

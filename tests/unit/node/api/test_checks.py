@@ -24,7 +24,7 @@ from atoll.node.islands.loop_channel import Drawn
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.batch_check import STEPS
 from atoll.protocol.base.errors import ConfigError, UsageError
-from tests.api_models import Net, WithCopy, loss_of
+from tests.support.api_models import Net, WithCopy, loss_of
 
 from .test_create import spec
 

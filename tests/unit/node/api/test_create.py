@@ -12,10 +12,10 @@ import atoll
 from atoll.node.api.tensors import ModuleTensors
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
-from atoll.node.organiser.manifest_draft import read_template
+from atoll.node.organiser.drafts.manifest_draft import read_template
 from atoll.protocol.base.errors import ConfigError, ManifestError, NonFinite, UsageError
 from atoll.protocol.rules.manifest import Manifest
-from tests.api_models import Net, floats
+from tests.support.api_models import Net, floats
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.models import export as checkpoints
 from atoll.node.models.faults import model_faults
-from atoll.node.organiser.model_continued import continued_settings
+from atoll.node.organiser.drafts.model_continued import continued_settings
 from atoll.protocol.rules.manifest import Manifest
-from tests import tiny_models
+from tests.support import tiny_models
 
 from .test_model_options import finish, initial, sign
 

@@ -91,8 +91,8 @@ def test_show_marks_the_trained_tokens_and_counts_what_a_run_trains(capsys, fold
 
     from atoll.node.data.loader import open_samples
     from atoll.node.models.catalog import spec_of
-    from atoll.node.organiser.manifest_draft import Tables
-    from tests.tiny_models import write_model
+    from atoll.node.organiser.drafts.manifest_draft import Tables
+    from tests.support.tiny_models import write_model
 
     options = ["--model", str(write_model(folder / "model")), "--chat-template", "t.jinja", "--context", "64"]
     assert "[assistant]\n⟦it is.<|endoftext|>⟧" in said(capsys, "data", "show", "chats", *options)
@@ -110,7 +110,7 @@ def test_show_marks_the_trained_tokens_and_counts_what_a_run_trains(capsys, fold
 def test_a_model_that_cannot_isolate_examples_gets_one_in_a_sequence(capsys, folder):
     import transformers
 
-    from tests.tiny_models import VOCAB, write_tokenizer
+    from tests.support.tiny_models import VOCAB, write_tokenizer
 
     config = transformers.MambaConfig(vocab_size=VOCAB, hidden_size=16, num_hidden_layers=1, state_size=4)
     transformers.MambaForCausalLM(config).save_pretrained(write_tokenizer(folder / "model"))

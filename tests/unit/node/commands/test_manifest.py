@@ -11,7 +11,7 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.compare.study import changed
 from atoll.node.models.config import to_toml
-from atoll.node.organiser.manifest_draft import Tables, complete, draft, new_manifest, read_draft, verify
+from atoll.node.organiser.drafts.manifest_draft import Tables, complete, draft, new_manifest, read_draft, verify
 from atoll.protocol.base.errors import DataError, ManifestError, SignatureError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import load_identity

@@ -7,7 +7,7 @@ from atoll.node.compare.jobs import job
 from atoll.node.compare.rows import Row
 from atoll.node.compare.scenario import Scenario
 from atoll.node.compare.simulate import simulate
-from atoll.node.organiser.manifest_draft import new_manifest, read_draft
+from atoll.node.organiser.drafts.manifest_draft import new_manifest, read_draft
 
 SMALL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 24, "context": 16}
 

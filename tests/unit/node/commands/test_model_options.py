@@ -10,7 +10,7 @@ import pytest
 import typer
 
 from atoll.__main__ import run
-from atoll.node.commands.counts import parse_count
+from atoll.node.commands.options.counts import parse_count
 from atoll.node.models import export as checkpoints
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table

@@ -12,7 +12,7 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.presets import INNER, PRESETS
-from atoll.node.organiser.manifest_draft import new_manifest, read_draft
+from atoll.node.organiser.drafts.manifest_draft import new_manifest, read_draft
 
 DOCS = Path(__file__).parents[4] / "docs"
 HOME = "--preset 150m --nodes 12 --gpu rtx3090 --up 20Mbit --down 100Mbit --tokens 3B"

@@ -10,7 +10,7 @@ import pytest
 from huggingface_hub import constants
 
 from atoll.__main__ import run
-from tests.mock_hub_uploads import TOKEN, UploadHub
+from tests.support.mock_hub_uploads import TOKEN, UploadHub
 
 FIXTURES = Path(__file__).parents[3] / "fixtures"
 pytestmark = pytest.mark.filterwarnings("ignore:Use .content=")  # huggingface_hub causes it in its HTTP client.

@@ -1,4 +1,4 @@
-"""The confirmation and the output of ``atoll run``. tests/simulated/test_run_command.py has what it does to a run."""
+"""The confirmation and the output of ``atoll run``. The simulated tests show what it does to a run."""
 
 import contextlib
 import io

@@ -9,8 +9,8 @@ import pytest
 
 from atoll.__main__ import run
 from atoll.node.models.config import manifest_fields
-from atoll.node.organiser.manifest_draft import new_manifest, read_draft
-from atoll.node.organiser.settings import COMPUTED, read_settings
+from atoll.node.organiser.drafts.manifest_draft import new_manifest, read_draft
+from atoll.node.organiser.drafts.settings import COMPUTED, read_settings
 from atoll.node.swarm.budget import Costs
 from atoll.node.swarm.template import fitted, template
 from atoll.protocol.base.errors import UsageError

@@ -6,7 +6,7 @@ import pytest
 
 from atoll.__main__ import run
 from atoll.node.compare.rows import changed
-from atoll.node.organiser.manifest_draft import draft, read_draft
+from atoll.node.organiser.drafts.manifest_draft import draft, read_draft
 
 
 def new(tmp_path, *words):

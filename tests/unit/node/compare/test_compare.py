@@ -31,7 +31,7 @@ from atoll.node.compare.scenario import Scenario
 from atoll.node.compare.simulate import round_ticks
 from atoll.node.compare.statistics import adding, interval, paired, t_quantile
 from atoll.node.compare.study import SWEEP_SEED, Job, Row, Study, aa_row, baseline_row, changed, job, read_study
-from atoll.node.organiser.manifest_draft import draft, new_manifest
+from atoll.node.organiser.drafts.manifest_draft import draft, new_manifest
 from atoll.protocol.base.errors import ConfigError, ManifestError, StateError, UsageError
 from atoll.protocol.diloco.initial_weights import TensorSpec
 from atoll.protocol.rules.manifest import Manifest

@@ -9,7 +9,7 @@ import pytest
 
 from atoll.node.compare.scenario import Scenario
 from atoll.node.compare.simulate import Simulation
-from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from tests.simulated.island import SimulatedIsland
 from tests.simulated.swarm import Swarm
 

@@ -16,7 +16,7 @@ from atoll.node.compare.runner import _take
 from atoll.node.compare.scenario import Scenario
 from atoll.node.compare.study import Job, Row
 from atoll.node.models import export as checkpoint
-from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.swarm.launch import relayed
 from atoll.node.swarm.ledger import Ledger
 from atoll.node.swarm.processes import Child, Family, Interrupts

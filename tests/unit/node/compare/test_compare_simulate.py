@@ -19,7 +19,7 @@ from atoll.node.compare.scenario import Scenario
 from atoll.node.compare.simulate import TRIES, DataParallel, Simulation, round_ticks, simulate
 from atoll.node.compare.study import Row, job
 from atoll.node.compare.timetable import _rounds_made, rounds_made, rounds_within, run_seconds
-from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.protocol.rules.manifest import Manifest
 
 MODEL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 32, "context": 32}
@@ -544,7 +544,7 @@ def test_a_rank_is_estimated_between_two_rounds(text: str) -> None:
 def test_a_worker_says_which_code_it_has_run(
     text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("atoll.node.runtime.preflight.prepare", lambda: None)
+    monkeypatch.setattr("atoll.node.runtime.checks.preflight.prepare", lambda: None)
     wanted = job(Row("a", manifest(text), Scenario(peers=1)), 0, STEPS * 64)
     (tmp_path / "job.json").write_text(json.dumps(wanted.describe()))
     assert worker.main(str(tmp_path / "job.json")) == 0

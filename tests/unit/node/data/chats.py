@@ -2,12 +2,12 @@
 
 import itertools
 
-from atoll.node.data.documents import Reader, find_columns
-from atoll.node.data.packing import NO_LOSS, Encoder
-from atoll.node.data.streams import Source
-from atoll.node.data.tokenizer import PretrainedTokenizer
+from atoll.node.data.formats.documents import Reader, find_columns
+from atoll.node.data.formats.streams import Source
+from atoll.node.data.tokens.packing import NO_LOSS, Encoder
+from atoll.node.data.tokens.tokenizer import PretrainedTokenizer
 from atoll.node.models.data_config import DataConfig
-from tests.tiny_models import sentences
+from tests.support.tiny_models import sentences
 
 from .inputs import jsonl, put
 

@@ -12,12 +12,13 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from atoll.node.data import load, pin, rows
-from atoll.node.data.documents import Reader, find_column
+from atoll.node.data import load, pin
+from atoll.node.data.formats import rows
+from atoll.node.data.formats.documents import Reader, find_column
+from atoll.node.data.formats.streams import Source
 from atoll.node.data.pinning import data_table, publish, sharded_table, survey_of
-from atoll.node.data.streams import Source
 from atoll.node.data.survey import select_local, source_of
-from atoll.node.data.tokenizer import ByteTokenizer
+from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 

@@ -9,10 +9,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from atoll.node.data.documents import Reader
+from atoll.node.data.formats.documents import Reader
+from atoll.node.data.formats.rows import BROKEN, arrow_rows, csv_rows, json_rows
+from atoll.node.data.formats.streams import Source
 from atoll.node.data.pinning import sharded_table, survey_of
-from atoll.node.data.rows import BROKEN, arrow_rows, csv_rows, json_rows
-from atoll.node.data.streams import Source
 from atoll.node.data.survey import source_of
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError

@@ -5,15 +5,15 @@ import struct
 
 import pytest
 
-from atoll.node.data import templates
-from atoll.node.data.documents import NoTextColumn, check_features, find_columns
-from atoll.node.data.examples import PREFERENCE, Example
 from atoll.node.data.faults import find_faults
-from atoll.node.data.packing import Encoder
-from atoll.node.data.report import MAX_ENTRIES, Report
-from atoll.node.data.streams import Source
-from atoll.node.data.templates import chat_prompt, pin_template, stop_tokens
-from atoll.node.data.tokenizer import ByteTokenizer
+from atoll.node.data.formats.documents import NoTextColumn, check_features, find_columns
+from atoll.node.data.formats.examples import PREFERENCE, Example
+from atoll.node.data.formats.report import MAX_ENTRIES, Report
+from atoll.node.data.formats.streams import Source
+from atoll.node.data.tokens import templates
+from atoll.node.data.tokens.packing import Encoder
+from atoll.node.data.tokens.templates import chat_prompt, pin_template, stop_tokens
+from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import ConfigError, DataError, ManifestError
 

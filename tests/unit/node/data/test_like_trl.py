@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from atoll.node.data.packing import NO_LOSS, Encoder
+from atoll.node.data.tokens.packing import NO_LOSS, Encoder
 
 from .chats import FAMILIES, bot, call, chunks_of, config, make_tokenizer, result, sharegpt, system, template, user
 

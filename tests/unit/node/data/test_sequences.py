@@ -13,10 +13,10 @@ from atoll.node.data.cache import ShardCache
 from atoll.node.data.pinning import open_index, pin_sharded, recipe_of, sharded_table, survey_of
 from atoll.node.data.schedule import Part, Schedule
 from atoll.node.data.shards import ShardSamples, ShardTokenizer
-from atoll.node.data.tokenizer import ByteTokenizer
+from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
-from tests.mock_hub import NAME
+from tests.support.mock_hub import NAME
 
 from .inputs import jsonl, put
 from .test_shards import hub  # noqa: F401

@@ -9,15 +9,15 @@ import numpy as np
 import pytest
 
 from atoll.node.data.cache import ShardCache
-from atoll.node.data.documents import Chunk
-from atoll.node.data.packing import NO_LOSS, pack
+from atoll.node.data.formats.documents import Chunk
 from atoll.node.data.pinning import open_index, pin_sharded, sharded_table
 from atoll.node.data.schedule import MIXED, Schedule
 from atoll.node.data.shards import ShardSamples, ShardTokenizer
-from atoll.node.data.tokenizer import ByteTokenizer, PretrainedTokenizer
+from atoll.node.data.tokens.packing import NO_LOSS, pack
+from atoll.node.data.tokens.tokenizer import ByteTokenizer, PretrainedTokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError, DiskFull, NetworkError
-from tests.mock_hub import COMMIT, NAME, MockHub
+from tests.support.mock_hub import COMMIT, NAME, MockHub
 
 from .inputs import DOCS, README, TEXT, jsonl, parquet, put
 
@@ -111,7 +111,7 @@ MARKED = "{% if m.role == 'assistant' %}{% generation %}B{% endgeneration %}{% e
 
 @pytest.mark.slow
 def test_only_the_turns_of_the_assistant_count(tmp_path):
-    from tests.tiny_models import write_tokenizer
+    from tests.support.tiny_models import write_tokenizer
 
     tokenizer = PretrainedTokenizer(write_tokenizer(tmp_path))
     turns = [("system", "reef"), ("user", "tide"), ("assistant", "tide"), ("user", "boat"), ("assistant", "the reef")]

@@ -26,7 +26,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import load_identity
 
 from ....real.harness import small_manifest, text_folder
-from ....real.test_host import SMALL, corpus, free_port
+from ....real.hosting.test_host import SMALL, corpus, free_port
 
 COMMANDS = typer.main.get_command(app).commands
 

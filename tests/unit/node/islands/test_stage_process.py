@@ -14,7 +14,7 @@ from atoll.node.islands.trainer import base_supervisor, watchdog
 from atoll.node.islands.trainer import restarts as limits
 from atoll.node.islands.trainer.restarts import Restarts
 from atoll.node.models.config import DataConfig
-from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.protocol.base import child_process
 from atoll.protocol.base.errors import DataError, NonFinite, ResourceError
 from atoll.protocol.wire.identity import load_or_create_identity

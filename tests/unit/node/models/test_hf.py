@@ -10,17 +10,17 @@ import pytest
 import torch
 
 from atoll.node.data.samples import Batch
-from atoll.node.data.tokenizer import load_tokenizer
+from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.models.export import Checkpoint, Metadata, Provenance
-from atoll.node.organiser.model_export import export_model
-from atoll.node.organiser.model_pins import pin_model
+from atoll.node.organiser.drafts.model_pins import pin_model
+from atoll.node.organiser.exports.model_export import export_model
 from atoll.node.training.generate import sample
 from atoll.node.training.learner import Learner
 from atoll.protocol.base.errors import ConfigError, DiskFull, UsageError
-from tests import tiny_models
+from tests.support import tiny_models
 
 TOKENS = torch.arange(2 * 17).reshape(2, 17) * 7 % 250
 TEXT = np.tile(np.arange(40, dtype=np.uint8), 30)

@@ -16,7 +16,7 @@ from huggingface_hub import constants
 from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
-from atoll.node.organiser.model_pins import pin_model
+from atoll.node.organiser.drafts.model_pins import pin_model
 from atoll.protocol.base.errors import ConfigError, DiskFull, NetworkError
 
 NAME, COMMIT = "reef/tiny", "a1" * 20

@@ -22,11 +22,11 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.models.export import Checkpoint, Metadata, Provenance, obtain_model, save
 from atoll.node.models.layer_files import Span, WeightFiles
-from atoll.node.organiser.manifest_draft import complete, draft, new_manifest, verify
-from atoll.node.organiser.model_choice import ModelChoice
-from atoll.node.organiser.model_export import export_model
-from atoll.node.organiser.stage_drafts import untying_notice
-from atoll.node.runtime.model_download import fetch_model
+from atoll.node.organiser.drafts.manifest_draft import complete, draft, new_manifest, verify
+from atoll.node.organiser.drafts.model_choice import ModelChoice
+from atoll.node.organiser.drafts.stage_drafts import untying_notice
+from atoll.node.organiser.exports.model_export import export_model
+from atoll.node.runtime.fetching.model_download import fetch_model
 from atoll.protocol.base.errors import ConfigError, ManifestError, NetworkError
 from atoll.protocol.rules.commits import START
 from atoll.protocol.rules.manifest import Manifest, read_toml

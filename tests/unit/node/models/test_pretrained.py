@@ -19,7 +19,7 @@ from atoll.node.models import export as checkpoints
 from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
-from tests import tiny_models
+from tests.support import tiny_models
 
 from .test_hub import COMMIT, NAME, hub, move_to  # noqa: F401
 

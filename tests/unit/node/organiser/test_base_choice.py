@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from types import SimpleNamespace
 
-from atoll.node.organiser import base_choice
+from atoll.node.organiser.steering import base_choice
 from atoll.protocol.base.errors import PeerUnreachable, StreamClosed
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST
 from atoll.protocol.wire.stream_quota import StreamQuota

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 import atoll
 from atoll.node.organiser import steering
-from atoll.node.organiser.base_choice import agreed, describe_ranges
-from atoll.node.organiser.changes import Change, revise
-from atoll.node.organiser.manifest_draft import new_manifest
-from atoll.node.organiser.proposal import Proposal
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.steering import check_owner
+from atoll.node.organiser.steering.base_choice import agreed, describe_ranges
+from atoll.node.organiser.steering.changes import Change, revise
+from atoll.node.organiser.steering.proposal import Proposal
 from atoll.protocol.base.errors import AtollError, UsageError
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.phases import Phase
@@ -143,7 +143,7 @@ def test_a_run_with_stages_keeps_its_micro_batch_within_the_batch(made):
 
 
 def test_a_run_with_its_own_training_loop_can_be_extended(tmp_path):
-    from tests.api_models import Net
+    from tests.support.api_models import Net
 
     first = atoll.create_run(
         Net(), tmp_path / "run.toml", key=tmp_path / "key", settings={"access": {"steerable": True}}

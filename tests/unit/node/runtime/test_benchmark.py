@@ -8,7 +8,7 @@ import pytest
 
 from atoll.__main__ import run
 from atoll.node.islands.device_survey import Card, Survey
-from atoll.node.runtime import benchmark, doctor
+from atoll.node.runtime.checks import benchmark, doctor
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base.child_process import ChildFailed
 from atoll.protocol.base.errors import ResourceError, UsageError

@@ -15,12 +15,13 @@ from atoll.node.islands.stage_process import TrainerLost
 from atoll.node.models import export as checkpoints
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
-from atoll.node.organiser.manifest_draft import new_manifest
-from atoll.node.organiser.saved_weights import read_weights
-from atoll.node.runtime import daemon, peer_runner, stage_node, training_node
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.node.organiser.exports.saved_weights import read_weights
+from atoll.node.runtime import daemon, peer_runner, training_node
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.runtime.remote_weights import download_model
 from atoll.node.runtime.session import MANIFEST_FILE, Session, open_chains
+from atoll.node.runtime.stages import stage_node
 from atoll.protocol.base.errors import CheckpointError, NetworkError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.engine.peer import Peer

@@ -16,7 +16,7 @@ import torch
 from atoll.__main__ import run
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
-from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime import checkpoint_command
 from atoll.node.runtime.checkpoint_command import CheckpointCommand, CommandOptions, read_metrics, split_command
 from atoll.protocol.base.child_process import ChildFailed

@@ -11,16 +11,16 @@ from atoll.__main__ import run
 from atoll.node.data.cache import ShardCache
 from atoll.node.data.index import Index
 from atoll.node.data.pinning import pin_sharded, read_pinned, sharded_table
-from atoll.node.data.tokenizer import ByteTokenizer
+from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.config import DataConfig
-from atoll.node.runtime import data_sharing, download_progress
-from atoll.node.runtime.data_sharing import SharedData
+from atoll.node.runtime.fetching import data_sharing, download_progress
+from atoll.node.runtime.fetching.data_sharing import SharedData
 from atoll.node.runtime.session import Session
 from atoll.protocol.base.errors import DataError, NetworkError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.sync.files import FileServer
-from tests.fed_node import FedNode, train_together
+from tests.support.fed_node import FedNode, train_together
 from tests.unit.node.data.inputs import TEXT, put
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
-from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime import session as sessions
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.runtime.session import MANIFEST_FILE, Session, Steering, open_store

@@ -2,7 +2,7 @@
 
 import numba
 
-from atoll.node.runtime import preflight
+from atoll.node.runtime.checks import preflight
 from atoll.protocol.codecs import kernels
 
 

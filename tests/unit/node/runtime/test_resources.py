@@ -10,8 +10,9 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.islands.device_survey import Card, Check, Survey
 from atoll.node.islands.ranks import local_ranks
-from atoll.node.organiser.manifest_draft import new_manifest
-from atoll.node.runtime import doctor, model_download, resources
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.node.runtime.checks import doctor, resources
+from atoll.node.runtime.fetching import model_download
 from atoll.node.runtime.options import NodeOptions, Offload
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError

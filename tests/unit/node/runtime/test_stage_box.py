@@ -14,9 +14,10 @@ from atoll.node.islands.device_survey import Card, Survey
 from atoll.node.islands.ranks import local_ranks
 from atoll.node.islands.ranks.world_options import WorldOptions
 from atoll.node.monitor.console import ConsoleEcho, LogStyle
-from atoll.node.runtime import daemon, stage_box
-from atoll.node.runtime.box_channel import Ended, Logged, Setup, load_options
+from atoll.node.runtime import daemon
 from atoll.node.runtime.options import Encode, NodeOptions
+from atoll.node.runtime.stages import stage_box
+from atoll.node.runtime.stages.box_channel import Ended, Logged, Setup, load_options
 from atoll.protocol.base.errors import Banned, DataError, ResourceError, UsageError
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.wire.address import RunAddress

@@ -17,10 +17,10 @@ from atoll.node.islands.trainer import fitted
 from atoll.node.islands.trainer.channel import Setup
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
-from atoll.node.organiser.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.planning import prediction
 from atoll.node.planning.machines import Gpu, Machine
-from atoll.node.runtime import doctor, resources
+from atoll.node.runtime.checks import doctor, resources
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training import fitting

@@ -14,13 +14,13 @@ import torch
 from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig, read_model_table
-from atoll.node.models.hf_loading import load_pretrained
-from atoll.node.organiser.manifest_draft import new_manifest
-from atoll.node.organiser.model_pins import pin_model
+from atoll.node.models.huggingface.hf_loading import load_pretrained
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.node.organiser.drafts.model_pins import pin_model
 from atoll.node.sizing.device import Fit, Settings, activation_bytes, device_memory, fit
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.learner import Learner
-from tests import tiny_models
+from tests.support import tiny_models
 
 ONE_B = ModelShape.from_preset("1b")
 LLAMA_8B = {

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.node.organiser.manifest_draft import new_manifest, with_token_budget
+from atoll.node.organiser.drafts.manifest_draft import new_manifest, with_token_budget
 from atoll.node.swarm.budget import Costs, plan_rounds
 from atoll.node.swarm.command import _check_report, _Run, _spared
 from atoll.node.swarm.ledger import Ledger

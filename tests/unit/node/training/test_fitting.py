@@ -10,18 +10,18 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from atoll.node.models import hf_network
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig, read_model_table
+from atoll.node.models.huggingface import hf_network
 from atoll.node.models.network import cross_entropy
-from atoll.node.organiser.model_pins import pin_model
+from atoll.node.organiser.drafts.model_pins import pin_model
 from atoll.node.training import loss_scale
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
 from atoll.node.training.optim8bit import Int8State
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base.errors import ResourceError
-from tests import tiny_models
+from tests.support import tiny_models
 
 MODEL = ModelConfig.from_table({"width": 32, "layers": 2, "heads": 4, "kv_heads": 2, "ffn": 48, "context": 16})
 TEXT = np.frombuffer(b"the quick brown fox jumps over the lazy dog. " * 100, np.uint8)

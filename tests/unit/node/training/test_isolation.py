@@ -14,14 +14,14 @@ import transformers
 
 from atoll.__main__ import run
 from atoll.node.data.samples import PADDING, Batch
-from atoll.node.models.balancing import has_balancing_loss
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, InnerConfig
-from atoll.node.models.hf_loading import trained_parameters
-from atoll.node.models.hf_network import HFNetwork
+from atoll.node.models.huggingface.balancing import has_balancing_loss
+from atoll.node.models.huggingface.hf_loading import trained_parameters
+from atoll.node.models.huggingface.hf_network import HFNetwork
 from atoll.node.models.isolation import ISOLATING, MULTIMODAL, can_isolate, is_isolating
 from atoll.node.models.staged import FAMILIES
-from atoll.node.organiser.manifest_draft import Tables
+from atoll.node.organiser.drafts.manifest_draft import Tables
 from atoll.node.sizing.device import Settings, activation_bytes
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.device_model import to_device
@@ -33,9 +33,9 @@ from atoll.protocol.diloco.initial_weights import TensorSpec
 from atoll.protocol.pipeline.compute import StepShape
 from atoll.protocol.pipeline.frames import Forward, Frame, PackedForward, check_values, frame_limit
 from atoll.protocol.rules.manifest import Manifest
-from tests import tiny_models
-from tests.local_lane import LocalLane
-from tests.packed import PackedSamples, examples_of
+from tests.support import tiny_models
+from tests.support.local_lane import LocalLane
+from tests.support.packed import PackedSamples, examples_of
 
 from .test_fitting import CPU, MODEL, compile_with, make, pinned, train
 

@@ -11,17 +11,17 @@ import transformers
 from atoll.node.data.samples import ArraySamples, Batch
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
-from atoll.node.models.hf_loading import trained_parameters
+from atoll.node.models.huggingface.hf_loading import trained_parameters
 from atoll.node.models.staged import FAMILIES
-from atoll.node.organiser.model_pins import new_model_settings
-from atoll.node.organiser.stage_drafts import cut_model
+from atoll.node.organiser.drafts.model_pins import new_model_settings
+from atoll.node.organiser.drafts.stage_drafts import cut_model
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.learner import Learner
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.pipeline.frames import check_values
-from tests import tiny_models
-from tests.local_lane import LocalLane
-from tests.packed import PackedSamples
+from tests.support import tiny_models
+from tests.support.local_lane import LocalLane
+from tests.support.packed import PackedSamples
 
 TEXT = np.random.default_rng(0).integers(1, 250, 4000).astype(np.uint8)
 INNER = InnerConfig(optimizer="adamw", batch=4)

@@ -20,8 +20,8 @@ from atoll.protocol.base.errors import NonFinite, ResourceError
 from atoll.protocol.pipeline.compute import StepShape
 from atoll.protocol.pipeline.frames import Backward, check_values
 
-from ....local_lane import LocalLane
-from ....packed import PackedSamples
+from ....support.local_lane import LocalLane
+from ....support.packed import PackedSamples
 from .test_fitting import compile_with, pinned
 
 SIZES = {"width": 32, "layers": 4, "heads": 2, "ffn": 64, "context": 16}

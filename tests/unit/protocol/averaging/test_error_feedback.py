@@ -1,7 +1,7 @@
 """Error feedback of every codec: residual and counters change with the commit and return with the abort, per chunk.
 
 Three peers on one chain. Each round every peer trains, some rounds are void, and of each chunk a random set of peers
-contributes; what a reducer does is done here by the specification (docs/protocol.md, "Averaged chunks").
+contributes; what a reducer does is done here by the specification (docs/spec/protocol.md, "Averaged chunks").
 """
 
 from __future__ import annotations

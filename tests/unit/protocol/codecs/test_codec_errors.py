@@ -43,7 +43,7 @@ def test_at_any_amplitude(name: str, amplitude: float) -> None:
 
 
 def test_the_bounds_are_those_of_the_specification() -> None:
-    """docs/wire/codecs.md."""
+    """docs/spec/codecs.md."""
     bounds = {name: codec.error(1.0) for name, codec in CODECS.items()}
     assert ALL["union"].error(1.0) == bounds["int8"]
     assert bounds == pytest.approx(

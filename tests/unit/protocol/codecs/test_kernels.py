@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 from numba.core.codegen import CPUCodegen
 
-from atoll.node.runtime.preflight import has_to_compile, prepare
+from atoll.node.runtime.checks.preflight import has_to_compile, prepare
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.codecs import kernels
 from atoll.protocol.diloco import selftest

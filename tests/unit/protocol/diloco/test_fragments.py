@@ -19,7 +19,7 @@ from atoll.protocol.diloco.layout import ChunkLayout, Chunks, FragmentedLayout
 from atoll.protocol.diloco.overlap import left
 from atoll.protocol.rules.manifest import Manifest
 
-SPECIFICATION = Path(__file__).parents[4] / "docs/protocol.md"
+SPECIFICATION = Path(__file__).parents[4] / "docs/spec/protocol.md"
 LAYERS = st.lists(st.lists(st.integers(1, 300), min_size=1, max_size=7), min_size=1, max_size=9)
 PACKINGS = st.sampled_from(["balanced", "strided"])
 
@@ -102,7 +102,7 @@ def test_strided_packing_takes_every_pth_layer(layers: list[list[int]], fragment
 
 
 def test_known_packings() -> None:
-    """As docs/protocol.md works it out."""
+    """As docs/spec/protocol.md works it out."""
     layers = [[300], [40, 200], [60, 260], [140]]
     assert pack(layers, 3, "balanced") == [0, 0, 1, 2, 2, 1]
     assert pack(layers, 3, "strided") == [0, 1, 1, 2, 2, 0]

@@ -48,7 +48,7 @@ def test_digest_by_the_book() -> None:
 
 
 def test_vectors_of_the_specification() -> None:
-    """Those of docs/wire/codecs.md: theta0, the state digest and two outer steps."""
+    """Those of docs/spec/codecs.md: theta0, the state digest and two outer steps."""
 
     def bits(array: np.ndarray) -> list[str]:
         return [f"{word:08x}" for word in array.view(np.uint32)]

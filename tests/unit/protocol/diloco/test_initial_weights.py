@@ -25,7 +25,7 @@ def single(value: float) -> float:
 
 
 def by_the_book(seed: int, index: int, element: int, std: float) -> float:
-    """docs/wire/codecs.md in plain Python integers; one rounding at each multiplication."""
+    """docs/spec/codecs.md in plain Python integers; one rounding at each multiplication."""
     golden = 0x9E3779B97F4A7C15
 
     def mix(z: int) -> int:

@@ -153,7 +153,7 @@ def test_a_momentum_of_fewer_directions_is_filled_up_at_random() -> None:
 def test_vectors_of_the_specification() -> None:
     rows = {
         line.split("|")[1].strip(): [cell.strip() for cell in line.split("|")[2:4]]
-        for line in (ROOT / "docs/wire/codecs.md").read_text().split("`lowrank`, r = 1, piece 0")[1].splitlines()
+        for line in (ROOT / "docs/spec/codecs.md").read_text().split("`lowrank`, r = 1, piece 0")[1].splitlines()
         if line.startswith("| ")
     }
     i, j = np.arange(8)[:, None], np.arange(8)

@@ -29,7 +29,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Body, ChunkEntry, Member, Seal, hash_of
 from tests.simulated.merged import expected
 
-SPECIFICATION = Path(__file__).parents[4] / "docs/wire/codecs.md"
+SPECIFICATION = Path(__file__).parents[4] / "docs/spec/codecs.md"
 SIZE, CHUNK = 700, 128
 LAYERS = ((100,), (60, 230), (10, 200), (40, 60))
 WEIGHTS = (400, 100, 300)
@@ -112,7 +112,7 @@ class Group:
 
 
 def in_order(values: np.ndarray) -> float:
-    """As docs/wire/codecs.md says it, one number at a time."""
+    """As docs/spec/codecs.md says it, one number at a time."""
     total = 0.0
     for start in range(0, len(values), 65536):
         s = [float(v) * float(v) for v in values[start : start + 65536]]

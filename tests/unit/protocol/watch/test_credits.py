@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from atoll.__main__ import run
-from atoll.node.organiser.saved_weights import read_weights
+from atoll.node.organiser.exports.saved_weights import read_weights
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.storage.store import Store

@@ -16,7 +16,7 @@ from atoll.protocol.watch.metrics import RunCollector
 from atoll.protocol.watch.updates import AnnouncementRow, FailureRow, LossRow, MetricRow, PhaseRow, Update
 from atoll.protocol.wire.messages import GENESIS, decode
 
-from ....browser import CHROMIUM, MonitorProcess, chromium, fetch, open_page
+from ....support.browser import CHROMIUM, MonitorProcess, chromium, fetch, open_page
 from .runs import RUN, commit, peer, peer_id
 
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from atoll.protocol.watch.links import Link
 from atoll.protocol.watch.updates import About, FailureRow, LossRow, MetricRow, RelayRow, Update
 
-from ....browser import CHROMIUM, MonitorProcess, chromium, fetch, open_page
+from ....support.browser import CHROMIUM, MonitorProcess, chromium, fetch, open_page
 from .runs import RUN, peer, steps, tensorboard_scalars
 
 MONITORING = Path(__file__).resolve().parents[4] / "docker" / "monitoring"

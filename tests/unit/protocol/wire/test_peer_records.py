@@ -247,7 +247,7 @@ def test_ids_of_keys() -> None:
     assert dht_key(bytes.fromhex("ab" * 32), 3) == "ab" * 32 + "/peers/3"
 
 
-SPECIFICATION = Path(__file__).parents[4] / "docs/wire/records.md"
+SPECIFICATION = Path(__file__).parents[4] / "docs/spec/records.md"
 
 
 @pytest.mark.skipif(not SPECIFICATION.exists(), reason="the documents are not beside the tests")

@@ -1,0 +1,67 @@
+"""Declares the options that set manifest fields, for ``atoll manifest new``, ``plan`` and ``swarm``.
+
+Their choices and defaults come from the manifest's models, which take too long to import for every ``atoll --help``.
+So an option is declared with its key alone, :func:`describe` completes it when its help is shown, and
+:class:`atoll.node.organiser.drafts.run_settings.RunSettings` checks its value.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection
+from enum import StrEnum
+from typing import Annotated, Any
+
+from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
+from atoll.options import option
+
+TRAINING = "Training"
+ROUNDS = "Rounds"
+
+
+def setting(names: str, help: str = "", group: str | None = None, default: str | None = None, **limits: Any) -> Any:
+    """Return the option of a flag in :data:`FLAGS`. Without ``help`` or ``default``, it shows those of its field."""
+    key = FLAGS[re.split("[ /]", names)[0].removeprefix("--").replace("-", "_")]
+    return option(names, help, key, group=group, default=default, **limits)
+
+
+def describe(parameter: Any) -> None:
+    """Complete the description, choices and default of an option that :func:`setting` has declared."""
+    if (key := parameter.metavar) not in FLAG_OF:
+        return
+    from atoll.node.models.config import descriptions
+    from atoll.node.organiser.drafts.settings import choices_of, default_of
+
+    table, _, name = key.partition(".")
+    text = parameter.help or descriptions()[table][name]
+    parameter.help = f"{text[0].upper()}{text[1:].rstrip('.')}. Sets {key}."
+    parameter.metavar = "|".join(choices_of(key)) or None
+    if not isinstance(parameter.show_default, str):
+        parameter.show_default = default_of(key) or False
+
+
+def choice_enums(module: str, without: Collection[str] = (), **keys: str) -> Callable[[str], Any]:
+    """Return a module's ``__getattr__`` (PEP 562) that makes enums of the choices of fields, which 0.2 exported."""
+    made: dict[str, Any] = {}
+
+    def enum(name: str) -> Any:
+        if name not in keys:
+            raise AttributeError(name)
+        from atoll.node.organiser.drafts.settings import choices_of
+
+        members = {choice.replace("/", "_"): choice for choice in choices_of(keys[name]) if choice not in without}
+        return made.setdefault(name, StrEnum(name, members, module=module))  # type: ignore[misc]
+
+    return enum
+
+
+SetOption = Annotated[
+    list[str] | None,
+    option("--set", "Set any manifest field, such as round.quorum=3. Repeatable.", "TABLE.KEY=VALUE"),
+]
+LrOption = Annotated[
+    float | None,
+    option("--lr", "The optimizer's peak learning rate.", group=TRAINING, default="depends on what is trained"),
+]
+ForceOption = Annotated[bool, option("--force", "Overwrite the file of --output.")]
+AdmitOption = Annotated[str | None, setting("--admit", "Who may join. `atoll ticket issue` makes invitations.")]

@@ -1,0 +1,244 @@
+"""Tokenises documents and examples, and marks the tokens without loss.
+
+:class:`Encoder` serves every run. Runs without ``examples = true`` get their tokens from :func:`pack`, which must not
+change.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from atoll.node.models.data_config import DataConfig
+from atoll.protocol.base.errors import DataError
+
+from ..formats.documents import Chunk
+from ..formats.examples import Example, shared_length
+from ..formats.report import LeftOut, Report
+from .templates import Chat, template_of
+from .tokenizer import PretrainedTokenizer, Tokenizer
+
+NO_LOSS = 1 << 31
+"""The bit that is set in a packed token whose prediction does not count towards the loss."""
+BATCH = 1 << 18
+"""Characters that are passed to the tokenizer at once."""
+
+Packed = NDArray[np.uint32]
+
+
+class Encoded(NamedTuple):
+    """The tokens of a chunk. There are none if its row is left out."""
+
+    tokens: Packed
+    is_example: bool
+    """Whether the tokens must be kept whole, as opposed to plain text, which is packed as a stream."""
+
+
+class Encoder:
+    """Turns chunks into the tokens of a run. It starts a process for the chat template, so keep it for many chunks.
+
+    Args:
+        tokenizer: The run's tokenizer.
+        config: The run's data.
+        report: Receives the rows that are left out, what the chat template does not use, and notes.
+
+    Attributes:
+        start: The tokens before each document of plain text.
+    """
+
+    def __init__(self, tokenizer: Tokenizer, config: DataConfig, report: Report | None = None) -> None:
+        self._tokenizer, self._config = tokenizer, config
+        self.report = Report() if report is None else report
+        self.start = tokenizer.start if config.examples else []
+        self._has_template = bool(config.examples) and template_of(tokenizer, config) is not None
+        self._chat: Chat | None = None
+
+    def encode(self, chunks: Iterable[Chunk]) -> Iterator[Encoded]:
+        """Yield the tokens of each chunk.
+
+        Raises:
+            DataError: The data does not fit the tokenizer, or the chat template is missing or unusable.
+        """
+        for batch in _batches(chunks):
+            plain = _pack_batch([chunk for chunk in batch if chunk.example is None], self._tokenizer)
+            for chunk in batch:
+                if chunk.example is not None:
+                    yield Encoded(self._example(chunk.example), True)
+                    continue
+                tokens = next(plain)
+                if not len(tokens) and chunk.messages:
+                    self.report.drop("the chat template rejects the conversation")
+                yield Encoded(self._document(chunk, tokens) if chunk.text and self._config.examples else tokens, False)
+
+    def _document(self, chunk: Chunk, tokens: Packed) -> Packed:
+        """Add BOS, and do not repeat a BOS or EOS that the text has itself."""
+        if chunk.is_last and len(tokens) > 1 and tokens[-2] == tokens[-1]:
+            tokens = tokens[:-1]
+        if chunk.is_first and tokens[: len(self.start)].tolist() != self.start:
+            tokens = np.concatenate([np.array(self.start, np.uint32), tokens])
+        return tokens
+
+    def _example(self, example: Example) -> Packed:
+        try:
+            ids, mask = self._ids_and_mask(example)
+            if not any(mask[1:]):
+                raise LeftOut("it has no answer to train on")
+        except LeftOut as reason:
+            self.report.drop(str(reason))
+            return np.empty(0, np.uint32)
+        tokens = check_ids(np.array(ids, "<u4").tobytes(), self._tokenizer, "<u4")
+        tokens[~np.array(mask, bool)] |= NO_LOSS
+        return tokens
+
+    def _ids_and_mask(self, example: Example) -> tuple[list[int], list[bool]]:
+        encode, is_all = self._tokenizer.encode, self._config.loss_on == "all"
+        if example.completion:
+            if self._has_template:
+                self.report.note(
+                    "prompts and completions are joined without the chat template; to use it, give them the roles "
+                    "instruction and output with --columns"
+                )
+            prompt, ids = (self._started(encode(example.prompt + rest)) for rest in ("", example.completion))
+            ids = self._ended(ids)
+            shared = 0 if is_all else shared_length(prompt, ids)  # A token that spans the boundary is trained.
+            return ids, [at >= shared for at in range(len(ids))]
+        if example.messages and (self._has_template or not _is_plain(example)):
+            self._chat = self._chat or Chat(self._tokenizer, self._config)
+            return self._chat.encode(example, self.report, is_all=is_all)
+        if example.messages:
+            self.report.note("there is no chat template, so a newline follows each instruction, and EOS each answer")
+            pieces = [(self.start, is_all)]
+            for at, turn in enumerate(example.messages):
+                if turn["role"] == "assistant":
+                    pieces.append((self._ended(encode(turn["content"])), is_all or at >= example.context))
+                else:
+                    pieces.append((encode(turn["content"] + "\n"), is_all))
+        elif example.segments:
+            pieces = [(encode(text), is_trained) for text, is_trained in example.segments]
+        else:
+            return example.ids, example.mask
+        return [token for ids, _ in pieces for token in ids], [bit for ids, bit in pieces for _ in ids]
+
+    def _started(self, ids: list[int]) -> list[int]:
+        return ids if ids[: len(self.start)] == self.start else self.start + ids
+
+    def _ended(self, ids: list[int]) -> list[int]:
+        end = [self._tokenizer.end_of_text]
+        return ids if ids[-1:] == end else ids + end
+
+
+def _is_plain(example: Example) -> bool:
+    """Return whether an example can be written without a chat template."""
+    return example.is_instruction and not example.variables and all(len(turn) == 2 for turn in example.messages)
+
+
+def pack(chunks: Iterable[Chunk], tokenizer: Tokenizer) -> Iterator[Packed]:
+    """Yield the packed tokens of each chunk. A conversation that the chat template rejects yields no tokens.
+
+    Raises:
+        DataError: The data does not fit the tokenizer.
+    """
+    for batch in _batches(chunks):
+        yield from _pack_batch(batch, tokenizer)
+
+
+def _batches(chunks: Iterable[Chunk]) -> Iterator[list[Chunk]]:
+    batch: list[Chunk] = []
+    size = 0
+    for chunk in chunks:
+        batch.append(chunk)
+        size += chunk.size
+        if size >= BATCH:
+            yield batch
+            batch, size = [], 0
+    yield batch
+
+
+def check_ids(ids: bytes, tokenizer: Tokenizer, id_type: str = "<u2") -> Packed:
+    """Return the token ids of a pre-tokenised file, or raise :class:`DataError` if the tokenizer lacks one."""
+    tokens = np.frombuffer(ids, id_type)
+    if (largest := int(tokens.max())) >= tokenizer.size:
+        raise DataError(
+            f"the tokenised data holds the token id {largest}, but the run's tokenizer has only {tokenizer.size} "
+            "tokens; name the tokenizer that wrote it with --tokenizer (nanoGPT uses openai-community/gpt2)"
+        )
+    return tokens.astype(np.uint32)
+
+
+def _pack_batch(chunks: list[Chunk], tokenizer: Tokenizer) -> Iterator[Packed]:
+    texts = [chunk.text for chunk in chunks if chunk.text]
+    encoded: Iterator[Any]
+    if isinstance(tokenizer, PretrainedTokenizer) and texts:
+        encoded = iter(tokenizer.backend(texts, add_special_tokens=False, verbose=False)["input_ids"])
+    else:
+        encoded = (np.frombuffer(text.encode(), np.uint8) for text in texts)
+    end = np.array([tokenizer.end_of_text], np.uint32)
+    for chunk in chunks:
+        if chunk.ids:
+            yield check_ids(chunk.ids, tokenizer, chunk.id_type)
+        elif chunk.messages:
+            yield _pack_conversation(chunk.messages, tokenizer)
+        else:
+            tokens = np.asarray(next(encoded), np.uint32)
+            yield np.concatenate([tokens, end]) if chunk.is_last else tokens
+
+
+def _pack_conversation(messages: list[dict[str, Any]], tokenizer: Tokenizer) -> Packed:
+    if not isinstance(tokenizer, PretrainedTokenizer) or not tokenizer.backend.chat_template:
+        raise DataError(
+            "the data holds conversations, but the run's tokenizer has no chat template; choose an instruction-tuned "
+            "model with --model or its tokenizer with --tokenizer, or another column with --text-field"
+        )
+    from jinja2 import TemplateError
+
+    backend = tokenizer.backend
+    try:
+        if re.search(r"\{%-?\s*generation\s*-?%\}", backend.get_chat_template()):
+            encoded = backend.apply_chat_template(messages, return_dict=True, return_assistant_tokens_mask=True)
+            counts = np.array(encoded["assistant_masks"], bool)
+        else:
+            text, spans = _assistant_spans(messages, backend)
+            encoded = backend(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
+            starts, ends = np.array(encoded["offset_mapping"], np.int64).reshape(-1, 2).T
+            counts = np.zeros(len(starts), bool)
+            for start, end in spans:
+                counts |= (ends > start) & (starts < end)
+    except (TemplateError, TypeError):
+        return np.empty(0, np.uint32)
+    tokens = np.array(encoded["input_ids"], np.uint32)
+    if tokenizer.end_of_text not in tokens[-1:]:
+        tokens, counts = np.append(tokens, np.uint32(tokenizer.end_of_text)), np.append(counts, False)
+    tokens[~counts] |= NO_LOSS
+    return tokens
+
+
+def _assistant_spans(messages: list[dict[str, Any]], backend: Any) -> tuple[str, list[tuple[int, int]]]:
+    """Render a conversation, and find the characters of each assistant turn, including the marker that ends it."""
+
+    def render(turns: list[dict[str, Any]], prompt: bool = False) -> str:
+        return backend.apply_chat_template(turns, tokenize=False, add_generation_prompt=prompt) if turns else ""
+
+    text, spans, cursor = render(messages), [], 0
+    for at, turn in enumerate(messages):
+        content = turn["content"].strip()
+        if turn["role"] != "assistant":
+            cursor = found + len(content) if (found := text.find(content, cursor)) >= 0 else cursor
+            continue
+        before, through = render(messages[:at], prompt=True), render(messages[: at + 1])
+        if len(before) > len(render(messages[:at])) and text.startswith(through) and through.startswith(before):
+            start, cursor = len(before), len(through.rstrip())
+        else:
+            # The template has no generation prompt, or renders a turn differently once others follow it.
+            content = content if content in text[cursor:] else content.rpartition("</think>")[2].strip()
+            if not content or (start := text.find(content, cursor)) < 0:
+                continue
+            cursor = start + len(content)
+            rest = text[cursor:].lstrip()
+            if marker := next((token for token in backend.all_special_tokens if rest.startswith(token)), None):
+                cursor = len(text) - len(rest) + len(marker)
+        spans.append((start, cursor))
+    return text, spans

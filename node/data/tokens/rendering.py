@@ -1,0 +1,245 @@
+"""Renders a conversation with a chat template, and works out which characters the template wrote for each answer.
+
+An answer starts where the turns before it end, with the generation prompt, and it ends where the conversation up to and
+including it ends. Its text is never searched for. This module runs untrusted templates, so only
+:mod:`.template_worker` uses it.
+"""
+
+from __future__ import annotations
+
+import datetime
+import json
+import re
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from jinja2 import TemplateError, nodes
+from jinja2.ext import Extension, loopcontrols
+from jinja2.parser import Parser
+from jinja2.sandbox import ImmutableSandboxedEnvironment
+
+from ..formats.conversations import MADE_ID, REASONING_KEYS, Turn
+from ..formats.examples import shared_length
+from .templates import Rendered, Span
+
+TODAY = datetime.datetime(2025, 1, 1)
+"""The date that templates see. The real date would give each node other tokens."""
+_BORDER = "_atoll_generation"
+_MARK = "qZ7atoll"
+"""Text that no filter changes, and that shows where a template writes a value."""
+
+_Render = Callable[[list[Turn], dict[str, Any]], Rendered]
+
+
+class Rejected(Exception):
+    """The template cannot be used for a conversation. The text is the reason."""
+
+
+class _Generation(Extension):
+    """The ``{% generation %}`` block of transformers. It writes a variable, usually undefined, around its content."""
+
+    tags = {"generation"}  # noqa: RUF012
+
+    def parse(self, parser: Parser) -> list[nodes.Node]:
+        next(parser.stream)
+        body = parser.parse_statements(("name:endgeneration",), drop_needle=True)
+        before, after = (nodes.Output([nodes.Name(_BORDER, "load")]) for _ in range(2))
+        return [before, *body, after]
+
+
+def _raise_exception(message: str) -> NoReturn:
+    raise TemplateError(message)
+
+
+def _to_json(
+    value: Any, ensure_ascii: bool = False, indent: Any = None, separators: Any = None, sort_keys: bool = False
+) -> str:
+    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
+
+
+class Renderer:
+    """A compiled chat template, with the filters and functions that transformers provides.
+
+    Raises:
+        TemplateError: The template has a syntax error.
+    """
+
+    def __init__(self, source: str) -> None:
+        environment = ImmutableSandboxedEnvironment(
+            trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, loopcontrols]
+        )
+        environment.filters["tojson"] = _to_json
+        environment.globals.update(raise_exception=_raise_exception, strftime_now=TODAY.strftime)
+        del environment.filters["random"], environment.globals["lipsum"]
+        self._template = environment.from_string(source)
+        self._words = frozenset(re.findall(r"\w+", source))
+        self._form: Callable[[Turn], Turn] = dict
+        self._has_blocks = bool(re.search(r"\{%[-+]?\s*generation\b", source))
+
+    def prompt(self, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
+        """Render a conversation up to the point where the model answers."""
+        return self._in_any_form(self._prompt, messages, variables)
+
+    def layout(self, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
+        """Render a conversation, and return the span of each answer and what the template has left out.
+
+        Raises:
+            Rejected: The template fails, or leaves out a turn or a tool call.
+        """
+        return self._in_any_form(self._layout, messages, variables)
+
+    def _in_any_form(self, render: _Render, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
+        """Try the forms of a turn that templates expect, and raise the error of the usual one if all fail."""
+        errors = []
+        for form in (dict, _with_text_arguments, _with_parts):
+            self._form = form
+            try:
+                return render(self._adapted(messages), variables)
+            except Rejected as error:
+                errors.append(error)
+        raise errors[0]
+
+    def _prompt(self, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
+        self._unused(messages, variables, self._render(messages, variables), _MARK)  # It rejects lost turns.
+        return Rendered(self._before_answer(messages, variables))
+
+    def _layout(self, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
+        text = self._render(messages, variables)
+        mark = _MARK
+        while mark in text:
+            mark += "x"
+        result = Rendered(text, unused=self._unused(messages, variables, text, mark))
+        for at, turn in enumerate(messages):
+            if turn["role"] != "assistant":
+                continue
+            try:
+                start, end = (self._end_of(messages, at + more, variables, text, mark, not more) for more in (0, 1))
+            except Rejected:
+                if any(earlier["role"] == "user" for earlier in messages[:at]):
+                    raise
+                continue  # Many templates cannot render the beginning of a conversation without its first question.
+            if start >= end:
+                raise Rejected("the chat template writes nothing for an answer")
+            result.answers[at] = (start, end)
+        if self._has_blocks:
+            result.blocks = self._blocks(messages, variables, text, mark)
+        return result
+
+    def _adapted(self, messages: list[Turn]) -> list[Turn]:
+        adapted = []
+        for turn in messages:
+            turn = {key: value for key, value in turn.items() if key != "weight"}
+            if turn["role"] == "developer" and "developer" not in self._words:
+                turn["role"] = "system"
+            adapted.append(turn)
+        return adapted
+
+    def _render(self, messages: list[Turn], variables: dict[str, Any], is_prompt: bool = False) -> str:
+        messages = [
+            dict.fromkeys(REASONING_KEYS, turn["reasoning_content"]) | turn if "reasoning_content" in turn else turn
+            for turn in map(self._form, messages)
+        ]
+        fixed = {"messages": messages, "add_generation_prompt": is_prompt}
+        try:
+            return self._template.render({"tools": None, "documents": None} | variables | fixed)
+        except MemoryError:
+            raise
+        except Exception as error:  # A template can raise anything, by adding a number to a string, for example.
+            raise Rejected(f"the chat template fails: {str(error)[:200]}") from None
+
+    def _before_answer(self, messages: list[Turn], variables: dict[str, Any]) -> str:
+        text = self._render(messages, variables, is_prompt=True)
+        if "add_generation_prompt" in self._words:
+            return text
+        # Without a generation prompt, the header of an answer is what the template writes before any answer.
+        first, second = (self._render([*messages, {"role": "assistant", "content": c}], variables) for c in "ab")
+        header = first[: shared_length(first, second)].rstrip(" ")
+        return header if header.startswith(text) or not first.startswith(text) else text
+
+    def _end_of(
+        self, messages: list[Turn], count: int, variables: dict[str, Any], text: str, mark: str, is_prompt: bool
+    ) -> int:
+        """Return the position in ``text`` after the first ``count`` turns, and after the prompt if ``is_prompt``."""
+
+        def beginning(turns: list[Turn]) -> str:
+            return (self._before_answer if is_prompt else self._render)(turns[:count], variables)
+
+        if count == len(messages) and not is_prompt:
+            return len(text)
+        if text.startswith(start := beginning(messages)):
+            return len(start)
+        # The template writes earlier turns differently once more follow: it drops their reasoning, or moves the system
+        # prompt. A mark at the end of the last turn aligns the two renderings, and the rest is measured from the end.
+        if count:
+            turn = messages[count - 1]
+            turn = _with_marked_call(turn, mark) if "tool_calls" in turn else turn | {"content": turn["content"] + mark}
+            marked = [*messages[: count - 1], turn, *messages[count:]]
+            *earlier, tail = beginning(marked).split(mark)
+            *same, rest = self._render(marked, variables).split(mark, len(earlier))
+            rest = rest[shared_length(tail, rest) :].replace(mark, "")
+            if earlier and len(same) == len(earlier) and text.endswith(rest):
+                return len(text) - len(rest)
+        raise Rejected("the chat template does not show where an answer starts and ends")
+
+    def _unused(self, messages: list[Turn], variables: dict[str, Any], text: str, mark: str) -> list[str]:
+        """Return what does not reach the model. Each value gets a mark, and the marks that do not appear tell."""
+        marked, expected, unused = [], {}, set()
+        for at, turn in enumerate(messages):
+            content, reasoning, call = (f"{mark}{at}{letter}" for letter in "crt")
+            if turn["content"].rpartition("</think>")[2].strip():
+                turn = turn | {"content": turn["content"] + content}
+                expected[content] = "text beside tool calls" if "tool_calls" in turn else f"{turn['role']} turns"
+            if "reasoning_content" in turn:
+                turn = turn | {"reasoning_content": turn["reasoning_content"] + reasoning}
+                expected[reasoning] = "reasoning"
+            elif turn["role"] == "assistant" and "</think>" in turn["content"]:
+                turn = turn | {"content": turn["content"].replace("</think>", f"{reasoning}</think>", 1)}
+                expected[reasoning] = "reasoning"
+            if "tool_calls" in turn:
+                turn, expected[call] = _with_marked_call(turn, call), "tool calls"
+            marked.append(turn)
+            for key in turn.keys() - {"role", "content", "tool_calls", "reasoning_content"} - self._words:
+                if key != "tool_call_id" or not MADE_ID.fullmatch(str(turn[key])):
+                    unused.add(f"messages.{key}")
+        written = self._render(marked, variables)
+        if self._form is _with_parts and "{'type': 'text'" in written:
+            raise Rejected("the chat template does not understand parts")
+        shown = set(re.findall(rf"{mark}\d+[crt]", written))
+        for what in dict.fromkeys(what for sign, what in expected.items() if sign not in shown):
+            if what not in ("reasoning", "text beside tool calls", "system turns"):
+                raise Rejected(f"the chat template leaves out {what}; choose another with --chat-template")
+            unused.add(f"{what} that the chat template leaves out")
+        if variables.get("tools") and self._render(messages, variables | {"tools": None}) == text:
+            unused.add("tools")
+        for key in variables.keys() - self._words - {"tools"}:
+            if not key.endswith(("_token", "_tokens")):
+                unused.add(f"chat_template_kwargs.{key}")
+        return sorted(unused)
+
+    def _blocks(self, messages: list[Turn], variables: dict[str, Any], text: str, mark: str) -> list[Span]:
+        """Return the spans of the template's own ``{% generation %}`` blocks."""
+        pieces = self._render(messages, variables | {_BORDER: mark}).split(mark)
+        ends = [0]
+        for piece in pieces:
+            ends.append(ends[-1] + len(piece))
+        return list(zip(ends[1::2], ends[2::2], strict=False)) if "".join(pieces) == text else []
+
+
+def _with_text_arguments(turn: Turn) -> Turn:
+    """Return a turn with the arguments of its calls as JSON text, which DeepSeek's templates expect."""
+    calls = [
+        call | {"function": call["function"] | {"arguments": _to_json(call["function"]["arguments"])}}
+        for call in turn.get("tool_calls", ())
+    ]
+    return turn | {"tool_calls": calls} if calls else turn
+
+
+def _with_parts(turn: Turn) -> Turn:
+    """Return a turn with its content as a list of parts, which the templates of some multimodal models expect."""
+    return turn | {"content": [{"type": "text", "text": turn["content"]}]}
+
+
+def _with_marked_call(turn: Turn, mark: str) -> Turn:
+    *others, last = turn["tool_calls"]
+    function = last["function"] | {"name": last["function"]["name"] + mark}
+    return turn | {"tool_calls": [*others, last | {"function": function}]}

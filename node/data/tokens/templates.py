@@ -1,0 +1,287 @@
+"""A run's chat template: where it comes from, and the tokens and loss mask that it gives a conversation."""
+
+from __future__ import annotations
+
+import bisect
+import functools
+import os
+import re
+import signal
+import weakref
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from atoll.node.models.data_config import MAX_TEMPLATE, DataConfig
+from atoll.node.models.files import read_settings
+from atoll.node.models.hub import REPOSITORY, download_files, list_files
+from atoll.protocol.base.child_process import BlockingChild, exit_text, line
+from atoll.protocol.base.errors import ConfigError, DataError
+from atoll.protocol.base.printable import printable
+
+from ..formats.conversations import Turn
+from ..formats.examples import Example
+from ..formats.report import LeftOut, Report
+from .tokenizer import PretrainedTokenizer, Tokenizer
+
+MAX_SECONDS = 60.0
+"""The processor time that a template may take for one conversation."""
+MAX_MEMORY = 1 << 30
+MAX_TURNS = 500
+"""Turns in the longest conversation. The time to find the answers grows with the square of their number."""
+NO_TEMPLATE = (
+    "the run's tokenizer has no chat template; name a model or a file that has one with --chat-template, or choose an "
+    "instruction-tuned model"
+)
+_FILES = ("chat_template.jinja", "tokenizer_config.json", "chat_template.json")
+"""The files of a model that may hold its template, in order of preference."""
+
+Span = tuple[int, int]
+
+
+class Request(msgspec.Struct):
+    template: str
+    messages: list[Turn]
+    variables: dict[str, Any]
+    is_prompt: bool
+    seconds: float
+
+
+class Rendered(msgspec.Struct, omit_defaults=True):
+    text: str = ""
+    answers: dict[int, Span] = {}
+    """The characters of each answer, by the number of its turn."""
+    blocks: list[Span] = []
+    """The characters in the template's ``{% generation %}`` blocks."""
+    unused: list[str] = []
+    error: str = ""
+    is_fatal: bool = False
+    """Whether the error is a fault of the template, as opposed to this conversation."""
+
+
+def pin_template(config: DataConfig) -> DataConfig:
+    """Return ``config`` with the text of its chat template in place of the name of a file, a folder or a Hub model.
+
+    This reads the path that a draft names, so it is only for the organiser's machine.
+
+    Raises:
+        ConfigError: There is no such file or model, or it has no template.
+        NetworkError: The Hub cannot be reached.
+    """
+    name = config.chat_template
+    if name is None or _is_template(name):
+        return config
+    path = Path(os.path.expanduser(name))
+    if os.path.isfile(path):
+        paths = [path]
+    elif os.path.isdir(path):
+        paths = [path / file for file in _FILES if (path / file).is_file()]
+    elif "/" in name and re.fullmatch(REPOSITORY, name) and not name.endswith((".jinja", ".json")):
+        revision, sizes = list_files(name)
+        paths = list(download_files(name, revision, {file: sizes[file] for file in _FILES if file in sizes}).values())
+    else:
+        raise ConfigError(
+            f"there is no file or folder {printable(name)}; give --chat-template a Jinja file, or the folder or Hub "
+            "name (OWNER/NAME) of a model whose template to use"
+        )
+    if (text := next(filter(_is_template, map(_read_template, paths)), None)) is None:
+        raise ConfigError(f"{name} has no chat template; name an instruction-tuned model, or a Jinja file")
+    if len(text) > MAX_TEMPLATE:
+        raise ConfigError(
+            f"the chat template of {name} has {len(text):,} characters, and a manifest holds {MAX_TEMPLATE:,}; save it "
+            "as chat_template.jinja in a copy of the tokenizer, and name that with --tokenizer"
+        )
+    return config.model_copy(update={"chat_template": text})
+
+
+def _is_template(text: str) -> bool:
+    return "{{" in text or "{%" in text
+
+
+def _read_template(path: Path) -> str:
+    if path.suffix == ".json":
+        found = read_settings(path, str(path)).get("chat_template")
+        if isinstance(found, list):
+            found = next((t.get("template") for t in found if isinstance(t, dict) and t.get("name") == "default"), "")
+        return found if isinstance(found, str) else ""
+    try:
+        with path.open(encoding="utf-8-sig") as file:
+            return file.read(32 * MAX_TEMPLATE)
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"the chat template {path} cannot be read as UTF-8 text: {error}") from None
+
+
+def template_of(tokenizer: Tokenizer, data: DataConfig | None = None, *, has_tools: bool = False) -> str | None:
+    """Return the chat template of a run: that of its ``[data]`` table, or else that of its tokenizer.
+
+    Raises:
+        DataError: The table names a template instead of holding it.
+    """
+    if data is not None and data.chat_template is not None:
+        if not _is_template(data.chat_template):
+            raise DataError("data.chat_template is a name, which a node does not look up; sign the manifest to pin it")
+        return data.chat_template
+    found = tokenizer.backend.chat_template if isinstance(tokenizer, PretrainedTokenizer) else None
+    if isinstance(found, dict):
+        found = (has_tools and found.get("tool_use")) or found.get("default")
+    return found if isinstance(found, str) and found else None
+
+
+def stop_tokens(tokenizer: Tokenizer, data: DataConfig | None = None) -> list[int]:
+    """Return the tokens that end an answer in a run's chat template, and then the end-of-text token."""
+    has_template = isinstance(tokenizer, PretrainedTokenizer) and template_of(tokenizer, data) is not None
+    return list(dict.fromkeys([*(Chat(tokenizer, data).stop_tokens if has_template else ()), tokenizer.end_of_text]))
+
+
+def chat_prompt(tokenizer: Tokenizer, messages: list[Turn], data: DataConfig | None = None) -> list[int]:
+    """Return the tokens of a conversation, up to the point where the model answers.
+
+    Raises:
+        DataError: The run has no chat template, or the template rejects the conversation.
+    """
+    try:
+        return tokenizer.encode(Chat(tokenizer, data).render(messages, {}, is_prompt=True).text)
+    except LeftOut as reason:
+        raise DataError(printable(str(reason))) from None
+
+
+class _Tokens:
+    """The tokens of a rendered conversation. A token belongs to the span in which it ends."""
+
+    def __init__(self, text: str, backend: Any, added: dict[int, Any]) -> None:
+        encoded = backend(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
+        self.ids: list[int] = encoded["input_ids"]
+        self._text, self._offsets = text, encoded["offset_mapping"]
+        # An added token may have swallowed the white space after it.
+        self._ends = [
+            start + (len(text[start:end].rstrip()) or end - start) if token in added else end
+            for token, (start, end) in zip(self.ids, self._offsets, strict=True)
+        ]
+
+    def within(self, span: Span) -> range:
+        """Return the positions of the tokens of a span."""
+        return range(*(bisect.bisect_right(self._ends, position) for position in span))
+
+    def first_visible(self, positions: range) -> int | None:
+        """Return the first of ``positions`` whose token is not white space."""
+        return next((at for at in positions if self._text[slice(*self._offsets[at])].strip()), None)
+
+
+class Chat:
+    """Applies a run's chat template, in a process of its own that ends with this object.
+
+    Raises:
+        DataError: The run has no chat template, or its tokenizer cannot be used with one.
+    """
+
+    def __init__(self, tokenizer: Tokenizer, data: DataConfig | None) -> None:
+        if not isinstance(tokenizer, PretrainedTokenizer):
+            raise DataError("conversations need a tokenizer with a chat template; choose --model or --tokenizer")
+        if template_of(tokenizer, data) is None:
+            raise DataError(f"conversations need a chat template, but {NO_TEMPLATE}")
+        self._tokenizer, self._data = tokenizer, data
+        self._added = tokenizer.backend.added_tokens_decoder
+        self._special = {token for token, added in self._added.items() if added.special} | {tokenizer.end_of_text}
+        self._variables = dict(tokenizer.backend.special_tokens_map)
+        self._child = BlockingChild("atoll.node.data.tokens.template_worker")
+        self._replies = self._child.channel.makefile("rb")
+        weakref.finalize(self, self._child.close, 5.0)
+        weakref.finalize(self, self._replies.close)
+
+    def render(self, messages: list[Turn], variables: dict[str, Any], *, is_prompt: bool = False) -> Rendered:
+        """Render a conversation.
+
+        Raises:
+            LeftOut: The template rejects this conversation.
+            DataError: The template is invalid, or exceeds its limits.
+        """
+        if len(messages) > MAX_TURNS:
+            raise LeftOut(f"the conversation has more than {MAX_TURNS} turns")
+        template = str(template_of(self._tokenizer, self._data, has_tools="tools" in variables))
+        request = Request(template, messages, self._variables | variables, is_prompt, MAX_SECONDS)
+        try:
+            self._child.channel.sendall(line(request))
+            reply = msgspec.json.decode(self._replies.readline(), type=Rendered)
+        except (OSError, msgspec.DecodeError):
+            code, words = self._child.wait(5.0)
+            late = f"it took more than {MAX_SECONDS:g} s for one conversation"
+            error = late if code == -signal.SIGPROF else f"the process that renders it {exit_text(code, words)}"
+            reply = Rendered(error=error, is_fatal=True)
+        if reply.is_fatal:
+            raise DataError(
+                f"the chat template cannot be used: {printable(reply.error)}; choose another with --chat-template"
+            )
+        if reply.error:
+            raise LeftOut(reply.error)
+        return reply
+
+    @functools.cached_property
+    def stop_tokens(self) -> list[int]:
+        """The tokens that end an answer. Some templates have none, and leave that to the header of the next turn."""
+        answer = {"role": "assistant", "content": "Yes", "reasoning_content": "Nothing is missing"}
+        exchange = [{"role": "user", "content": "Ready?"}, answer]
+        for messages in (exchange, [*exchange, *exchange]):
+            try:
+                rendered = self.render(messages, {})
+            except LeftOut:
+                break
+            tokens = self._tokens(rendered.text)
+            span = tokens.within(rendered.answers[1])
+            found: list[int] = []
+            while (last := tokens.first_visible(span[::-1])) is not None and tokens.ids[last] in self._added:
+                span, found = range(span.start, last), [tokens.ids[last], *found]
+            if not found and (after := self._closing(tokens, span, self._special)) is not None:
+                found = [tokens.ids[after]]
+            if found:  # A token that also ends the reasoning would stop the model before it has answered.
+                return [token for token in found if token not in tokens.ids[span.start : span.stop]] or found
+        return []
+
+    def encode(self, example: Example, report: Report, *, is_all: bool = False) -> tuple[list[int], list[bool]]:
+        """Return the tokens of a conversation, and whether each is trained.
+
+        Args:
+            example: The conversation.
+            report: Receives what the template leaves out.
+            is_all: Whether to train every token except those of answers with the weight 0.
+
+        Raises:
+            LeftOut: The template rejects the conversation.
+        """
+        messages, rendered = example.messages, self.render(example.messages, example.variables)
+        tokens, closers = self._tokens(rendered.text), self._special.union(self.stop_tokens)
+        ids, mask = list(tokens.ids), [is_all] * len(tokens.ids)
+        for at, turn in enumerate(messages):
+            if turn["role"] != "assistant":
+                continue
+            if at not in rendered.answers:
+                report.note("an answer before the first question is only context with this chat template")
+                continue
+            is_trained = "weight" not in turn and (is_all or at >= example.context)
+            start, end = rendered.answers[at]
+            blocks = [block for block in rendered.blocks if block[0] < end and block[1] > start]
+            spans = [tokens.within(span) for span in blocks or [(start, end)]]
+            whole = range(spans[0].start, spans[-1].stop)
+            if (closing := self._closing(tokens, whole, closers)) is not None:
+                spans.append(range(min(whole.stop, closing), closing + 1))
+            else:
+                report.note("the chat template ends answers with no special token, so EOS follows the last answer")
+                if at == len(messages) - 1:
+                    ids.append(self._tokenizer.end_of_text)
+                    mask.append(is_trained)
+            for span in spans:
+                mask[span.start : span.stop] = [is_trained] * len(span)
+        for name in rendered.unused:
+            report.ignore(name)
+        return ids, mask
+
+    def _tokens(self, text: str) -> _Tokens:
+        if not self._tokenizer.backend.is_fast:
+            raise DataError("conversations need a tokenizer that has a tokenizer.json; choose one with --tokenizer")
+        return _Tokens(text, self._tokenizer.backend, self._added)
+
+    @staticmethod
+    def _closing(tokens: _Tokens, span: range, closers: set[int]) -> int | None:
+        """Return the position of the token that ends an answer: its own last token, or else the one after it."""
+        candidates = (tokens.first_visible(span[::-1]), tokens.first_visible(range(span.stop, len(tokens.ids))))
+        return next((at for at in candidates if at is not None and tokens.ids[at] in closers), None)

@@ -1,0 +1,203 @@
+"""Loads Hugging Face models with transformers. Only safetensors are read, and no code from a repository runs."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from atoll.protocol.base.errors import AtollError, ConfigError, ResourceError
+
+from ..files import read_settings
+from ..layer_files import EMBEDDING, HEAD, Span, layer_of
+from .multimodal import is_multimodal
+
+
+def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
+    """Return the parameters that require gradients, tied ones once, without peft's adapter name in their names."""
+    return {
+        re.sub(r"(\.lora_\w+)\.default", r"\1", name): parameter
+        for name, parameter in model.named_parameters()
+        if parameter.requires_grad
+    }
+
+
+def embedding_names(model: Any) -> list[str]:
+    """Return the names of the trained embedding tables and of the output head."""
+    modules = [module for module in model.modules() if isinstance(module, nn.Embedding)]
+    weights = {id(getattr(module, "weight", None)) for module in (*modules, model.get_output_embeddings())}
+    return sorted(name for name, parameter in trained_parameters(model).items() if id(parameter) in weights)
+
+
+def max_context(config: Any) -> int | None:
+    """Return the longest sequence that a transformers configuration allows, or None if it states no limit."""
+    text = config.get_text_config()
+    limits = (getattr(text, key, None) for key in ("max_position_embeddings", "max_seq_len"))
+    return next((limit for limit in limits if isinstance(limit, int) and limit > 0), None)
+
+
+def empty_model(folder: Path, *, multimodal: bool = False) -> Any:
+    """Return the model that ``folder`` configures on the ``meta`` device, which takes no memory."""
+    with _loading(), torch.device("meta"):
+        return _from_config(folder, multimodal)
+
+
+def write_random_weights(folder: Path, seed: int, target: Path, *, multimodal: bool = False) -> None:
+    """Initialise the model that ``folder`` configures as transformers does, and save it to ``target``."""
+    with _loading(), torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        _from_config(folder, multimodal).save_pretrained(target)
+
+
+def load_pretrained(
+    folder: Path,
+    dtype: torch.dtype = torch.float32,
+    four_bit_on: torch.device | None = None,
+    *,
+    multimodal: bool = False,
+    span: Span | None = None,
+) -> Any:
+    """Load the model in ``folder``.
+
+    Args:
+        folder: The configuration and the safetensors files.
+        dtype: The type of the weights, or with ``four_bit_on`` the type that they compute in.
+        four_bit_on: The device on which the linear layers are quantized to NF4. None loads on the CPU, unquantized.
+        multimodal: Whether the class with the towers is loaded. For some architectures, it is the only one.
+        span: The pipeline stage whose layers are loaded. The others stay on the ``meta`` device.
+
+    Raises:
+        ConfigError: transformers cannot load the model, or the files lack some of its tensors.
+    """
+    with _loading():
+        from transformers import BitsAndBytesConfig
+
+        config = read_configuration(folder)
+        options: dict[str, Any] = {}
+        if four_bit_on is not None:
+            if importlib.util.find_spec("bitsandbytes") is None:
+                raise ResourceError("this run holds its base model in 4 bits; run `pip install bitsandbytes` to join")
+            quantization = BitsAndBytesConfig(
+                load_in_4bit=True,
+                bnb_4bit_quant_type="nf4",
+                bnb_4bit_compute_dtype=dtype,
+                bnb_4bit_use_double_quant=True,
+            )
+            options = {"quantization_config": quantization, "device_map": {"": four_bit_on}}
+        kind, left_out = _auto_class(config, multimodal), dict[str, nn.Module]()
+        if span is not None:
+            kind = _stage_class(kind._model_mapping[type(config)], span, left_out)
+        model, report = kind.from_pretrained(
+            folder,
+            config=config,
+            dtype=dtype,
+            use_safetensors=True,
+            trust_remote_code=False,
+            local_files_only=True,
+            ignore_mismatched_sizes=True,
+            output_loading_info=True,
+            **options,
+        )
+    # transformers would fill these tensors with random values that differ between nodes.
+    if wrong := sorted({*report["missing_keys"], *(entry[0] for entry in report["mismatched_keys"])}):
+        raise ConfigError(
+            f"the model's weights do not match its config.json: {wrong[0]} is missing or has another shape "
+            f"({len(wrong)} in all); choose a complete causal language model, or use --from-scratch"
+        )
+    for name in list(left_out):
+        model.set_submodule(name, left_out.pop(name))
+    return model
+
+
+def outside_stage(module: nn.Module, span: Span, prefix: str = "") -> Iterator[str]:
+    """Yield the names of a transformers model's layers and towers that a pipeline stage does not compute."""
+    for name, child in list(module.named_children()):
+        if name in ("model", "language_model", "layers"):
+            yield from outside_stage(child, span, f"{prefix}{name}.")
+        elif list(child.parameters()) and not span.holds(layer_of(prefix + name)):
+            yield prefix + name
+
+
+def _stage_class(kind: Any, span: Span, left_out: dict[str, nn.Module]) -> Any:
+    """Return a model class that moves other stages' layers to ``left_out``, before transformers allocates them."""
+
+    def init(model: Any, *arguments: Any, **options: Any) -> None:
+        kind.__init__(model, *arguments, **options)
+        if not (span.holds(EMBEDDING) or span.holds(HEAD)):
+            model.all_tied_weights_keys = {}
+        for name in outside_stage(model, span):
+            if not (model.all_tied_weights_keys and layer_of(name) in (EMBEDDING, HEAD)):  # Either may be stored.
+                left_out[name] = model.get_submodule(name)
+                model.set_submodule(name, nn.Identity())
+
+    # transformers finds the conversions of stored tensors and the attention kernels by these two names.
+    return type(kind.__name__, (kind,), {"__init__": init, "__module__": kind.__module__})
+
+
+def _from_config(folder: Path, multimodal: bool) -> Any:
+    config = read_configuration(folder)
+    return _auto_class(config, multimodal).from_config(config, dtype=torch.float32, trust_remote_code=False)
+
+
+def read_configuration(folder: Path) -> Any:
+    """Return the transformers configuration in ``folder``. Raises :class:`ConfigError` if it cannot be used."""
+    import transformers
+
+    settings = read_settings(folder / "config.json", "the model's config.json")
+    kind = str(settings.get("model_type"))[:80]
+    if kind not in transformers.CONFIG_MAPPING:
+        raise ConfigError(
+            f"transformers {transformers.__version__} does not know the architecture {kind!r}, and atoll runs no code "
+            "from a model's repository; upgrade transformers, or choose another model"
+        )
+    if settings.get("quantization_config"):
+        raise ConfigError(
+            "the model's weights are quantized; choose the original model, with --base-dtype nf4 for QLoRA"
+        )
+    with _loading():
+        return transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False, local_files_only=True)
+
+
+def _auto_class(config: Any, multimodal: bool) -> Any:
+    import transformers
+
+    kind = config.model_type
+    if multimodal:
+        if not is_multimodal(config):
+            raise ConfigError(f"{kind} is not a causal language model with towers; remove multimodal from [model]")
+        return transformers.AutoModelForMultimodalLM
+    # An encoder such as BERT has a causal head too, but it attends to later tokens unless it is made a decoder.
+    is_encoder = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False)
+    if is_encoder or type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+        if is_multimodal(config):
+            raise ConfigError(f"{kind} is multimodal; set multimodal = true in [model], which needs protocol 4")
+        raise ConfigError(f"{kind} is not a causal language model; choose one such as HuggingFaceTB/SmolLM2-135M")
+    return transformers.AutoModelForCausalLM
+
+
+@contextlib.contextmanager
+def _loading() -> Iterator[None]:
+    """Keep transformers quiet and offline, and report what it rejects in one line."""
+    os.environ["USE_HUB_KERNELS"] = "NO"  # Some architectures would otherwise download compiled code from the Hub.
+    from transformers.utils import logging
+
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    try:
+        yield
+    except (AtollError, MemoryError, torch.OutOfMemoryError):  # The last one concerns the device, not the host.
+        raise
+    except Exception as error:  # A damaged or unusual model fails with any type of exception.
+        if isinstance(error, RuntimeError) and "memory" in str(error):
+            raise MemoryError("the model does not fit") from None
+        if isinstance(error, OSError) and error.errno is not None:
+            raise
+        reason = " ".join(str(error).split())[:300]
+        raise ConfigError(f"transformers cannot load the model ({type(error).__name__}: {reason})") from None

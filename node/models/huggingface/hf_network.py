@@ -1,0 +1,213 @@
+"""A Hugging Face model behind the interface that training, evaluation and generation use."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from atoll.protocol.base.errors import ConfigError
+from atoll.protocol.diloco.initial_weights import TensorSpec
+
+from ..isolation import is_isolating
+from ..network import (
+    NextLogits,
+    chunk_rows,
+    chunked_cross_entropy,
+    cross_entropy,
+    groups_cost_memory,
+    linear_head,
+    views_of,
+)
+from .balancing import balancing_losses, has_balancing_loss
+from .hf_loading import embedding_names as embedding_names
+from .hf_loading import empty_model as empty_model
+from .hf_loading import load_pretrained as load_pretrained
+from .hf_loading import max_context as max_context
+from .hf_loading import trained_parameters as trained_parameters
+from .hf_loading import write_random_weights as write_random_weights
+
+
+class HFNetwork(nn.Module):
+    """A transformers or peft model as a :class:`..network.Network`.
+
+    Args:
+        model: The model. Its trained parameters are replaced by views into ``flat``, and the rest moves to that device.
+        tensors: The trained tensors in flat order.
+        embeddings: The names of the trained tensors that are indexed by token or position.
+        flat: The float32 vector of the trained tensors.
+        balancing: The weight of a mixture of experts' balancing loss in the training loss.
+    """
+
+    logits_at_once: int | None = None
+
+    def __init__(
+        self,
+        model: Any,
+        tensors: Sequence[TensorSpec],
+        embeddings: Collection[str],
+        flat: Tensor,
+        balancing: float | None = None,
+    ) -> None:
+        super().__init__()
+        self._balancing = balancing if has_balancing_loss(model) else None
+        avoid_quadratic_attention()
+        self.named = views_of(tensors, flat)
+        self.embeddings = embeddings
+        self.matrices = {name: (len(p),) for name, p in self.named.items() if p.dim() == 2 and name not in embeddings}
+        self._device, self._settings = flat.device, model.config.to_dict()
+        use_views(model, self.named)
+        self.model = moved(model, flat.device)
+        self._vocab = model.get_input_embeddings().weight.shape[0]
+        self._is_head_separable: bool | None = None if model.get_output_embeddings() is not None else False
+        """Whether the model's logits are :meth:`_adjusted` of its head's output. None until that has been tested."""
+        self.train()
+
+    def forward(self, tokens: Tensor, positions: Tensor | None = None) -> Tensor:
+        return self._logits(tokens, position_inputs(self._settings, positions))
+
+    def _logits(self, tokens: Tensor, options: Mapping[str, Any]) -> Tensor:
+        return self.model(input_ids=tokens, use_cache=False, **options).logits
+
+    def loss(
+        self, tokens: Tensor, reduction: str = "mean", mask: Tensor | None = None, positions: Tensor | None = None
+    ) -> Tensor:
+        """See :meth:`..network.Network.loss`."""
+        options = position_inputs(self._settings, positions)
+        if not (self._balancing and self.training):
+            return self._cross_entropy(tokens, reduction, mask, options)
+        counts = torch.ones_like(tokens[:, 1:], dtype=torch.bool) if mask is None else mask
+        # Without positions, padding is whatever follows the last prediction that counts.
+        is_text = counts.flip(1).cumsum(1).flip(1) > 0 if positions is None else positions >= 0
+        with balancing_losses(self.model, is_text) as found:
+            loss = self._cross_entropy(tokens, reduction, mask, options | {"output_router_logits": True})
+        weight = self._balancing * (counts.sum() if reduction == "sum" else 1)
+        return loss + weight * found[-1] if found else loss
+
+    def _cross_entropy(self, tokens: Tensor, reduction: str, mask: Tensor | None, options: Mapping[str, Any]) -> Tensor:
+        inputs, targets = tokens[:, :-1], tokens[:, 1:]
+        rows = chunk_rows(self.logits_at_once, inputs.numel(), self._vocab)
+        if rows and self._is_head_separable is not False and (hidden := self._hidden(inputs, options)) is not None:
+            module = self.model.get_output_embeddings()
+            head = linear_head(module.weight, module.bias) if type(module) is nn.Linear else module
+            return chunked_cross_entropy(hidden, lambda x: self._adjusted(head(x)), targets, reduction, mask, rows)
+        return cross_entropy(self._logits(inputs, options), targets, reduction, mask)
+
+    def _hidden(self, tokens: Tensor, options: Mapping[str, Any]) -> Tensor | None:
+        """Return the input of the model's head, or None if the logits cannot be computed from it separately.
+
+        The head sees only one position. The first call also replaces its output with known values, to test that the
+        model does nothing to them but what :meth:`_adjusted` does.
+        """
+        head = self.model.get_output_embeddings()
+        inputs: list[Tensor] = []
+        probes: list[Tensor] = []
+
+        def intercept(_: nn.Module, args: tuple[Tensor, ...]) -> Tensor:
+            inputs.append(args[0])
+            return args[0][..., -1:, :]
+
+        def probe(_: nn.Module, __: object, output: Tensor) -> Tensor:
+            probes.append(torch.linspace(-100, 100, output.shape[-1], device=output.device).expand_as(output))
+            return probes[-1].clone()
+
+        with contextlib.ExitStack() as hooks:
+            hooks.enter_context(head.register_forward_pre_hook(intercept))
+            if self._is_head_separable is None:
+                hooks.enter_context(head.register_forward_hook(probe))
+            logits = self._logits(tokens, options)
+        if self._is_head_separable is None:
+            self._is_head_separable = (
+                len(inputs) == 1
+                and inputs[0].shape[:-1] == tokens.shape
+                and logits.shape == probes[0].shape
+                and float((logits.detach() - self._adjusted(probes[0])).abs().max()) < 1e-3
+            )
+        return inputs[0] if self._is_head_separable else None
+
+    def _adjusted(self, logits: Tensor) -> Tensor:
+        """Scale the head's output as Cohere and Granite do, and cap it as Gemma does."""
+        config = self.model.config.get_text_config()
+        if scale := getattr(config, "logit_scale", None):
+            logits = logits * scale
+        if divisor := getattr(config, "logits_scaling", None):
+            logits = logits / divisor
+        if cap := getattr(config, "final_logit_softcapping", None):
+            logits = torch.tanh(logits / cap) * cap
+        return logits
+
+    def predictor(self) -> NextLogits:
+        limit = max_context(self.model.config) or 1 << 30
+        cache, start, seen = None, 0, 0
+
+        def next_logits(text: list[int]) -> Tensor:
+            nonlocal cache, start, seen
+            if len(text) - start > limit:  # Keep half a window, so that the cache is not rebuilt for every token.
+                cache, start = None, len(text) - limit // 2
+            tokens = torch.tensor([text[start if cache is None else seen :]], device=self._device)
+            past: dict[str, Any] = {} if cache is None else {"cache": cache}
+            output = self.model(input_ids=tokens, use_cache=True, **past)
+            cache, seen = output.get("cache"), len(text)
+            return output.logits[0, -1]
+
+        return next_logits
+
+
+def use_views(model: Any, named: Mapping[str, nn.Parameter]) -> None:
+    """Replace trained parameters of a transformers or peft model by those of the same names."""
+    trained = trained_parameters(model)
+    views = {id(trained[name]): view for name, view in named.items()}
+    for module in model.modules():
+        # A tied parameter belongs to several modules, and each of them gets the same view.
+        for name, parameter in list(module.named_parameters(recurse=False)):
+            if id(parameter) in views:
+                setattr(module, name, views[id(parameter)])
+
+
+def moved(model: Any, device: torch.device) -> Any:
+    """Return a model on ``device``. A quantized one has been loaded there."""
+    return model if getattr(model, "is_loaded_in_4bit", False) else model.to(device)
+
+
+def position_inputs(settings: Mapping[str, Any], positions: Tensor | None) -> dict[str, Any]:
+    """Return the arguments with which a transformers model keeps the examples of a sequence apart.
+
+    transformers starts an example wherever a position does not follow the one before, unless it is given a mask or a
+    cache. It combines that with each layer's own mask, such as a sliding window.
+
+    Args:
+        settings: The model's configuration as a dictionary.
+        positions: See :meth:`..network.Network.loss`.
+
+    Raises:
+        ConfigError: A sequence has several examples, and the model cannot keep them apart.
+    """
+    if positions is None:
+        return {}
+    if is_isolating(settings):
+        return {"position_ids": positions.clamp(min=0)}
+    if (positions[:, 1:] == 0).any():
+        raise ConfigError(
+            f"the architecture {settings['model_type']!r} would let the examples of one sequence influence each other; "
+            'set [data] packing = "single"'
+        )
+    return {}
+
+
+@functools.cache
+def avoid_quadratic_attention() -> None:
+    """Make transformers repeat grouped keys where :func:`..network.groups_cost_memory` says so. It has no setting for
+    that."""
+    from transformers.integrations import sdpa_attention
+
+    original = getattr(sdpa_attention, "use_gqa_in_sdpa", None)
+    if original is not None:
+
+        def keeps_groups(mask: Tensor | None, key: Tensor, *args: Any, **kwargs: Any) -> bool:
+            return not groups_cost_memory(key.device) and original(mask, key, *args, **kwargs)
+
+        vars(sdpa_attention)["use_gqa_in_sdpa"] = keeps_groups

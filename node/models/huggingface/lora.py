@@ -1,0 +1,148 @@
+"""LoRA (arXiv:2106.09685) and QLoRA (arXiv:2305.14314) through peft. Only the adapters are averaged."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from atoll.protocol.base.errors import ConfigError
+from atoll.protocol.diloco.initial_weights import TensorSpec, theta0
+
+from ..files import folder_of
+from ..layer_files import Span
+from ..spec import Floats
+from .hf import HFSpec
+
+if TYPE_CHECKING:
+    import torch
+
+ALL_LINEAR = "all-linear"
+ADAPTER_CONFIG = "adapter_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+_PEFT_PREFIX = "base_model.model."
+
+
+def default_targets(model: Any) -> str | None:
+    """Return the ``lora_targets`` for a model with Mamba layers, or None for a model that ``all-linear`` suits.
+
+    A Mamba layer calls only its input projection. It passes the weights of its other linear layers to a fused kernel,
+    which would bypass their adapters.
+    """
+    from torch import nn
+
+    head = model.get_output_embeddings()
+    called: set[tuple[str, str]] = set()
+    bypassed: set[tuple[str, str]] = set()
+    for path, parent in model.named_modules():
+        is_mamba = hasattr(parent, "A_log") and re.search("Mamba|Mixer", type(parent).__name__)
+        for name, child in parent.named_children():
+            if isinstance(child, nn.Linear) and child is not head:
+                (bypassed if is_mamba and name != "in_proj" else called).add((path.rpartition(".")[2], name))
+    if not bypassed:
+        return None
+    ambiguous = {name for _, name in bypassed}
+    return ",".join(sorted({f"{at}.{name}" if name in ambiguous or name.isdigit() else name for at, name in called}))
+
+
+class LoraSpec(HFSpec):
+    """A frozen Hugging Face model with trained adapters. The tensors have the names that peft gives them in files."""
+
+    @property
+    def summary(self) -> str:
+        base = f" on a base in {self.config.base_dtype}" if self.config.base_dtype else ""
+        return f"LoRA of rank {self.config.lora_rank}{base} for {super().summary}"
+
+    @property
+    def is_prepared(self) -> bool:
+        return self._description_file.exists()
+
+    def export(self, params: Floats, folder: Path, *, merge: bool = False, dtype: str = "float32") -> float:
+        import torch
+        from safetensors.torch import save_file
+
+        if merge:
+            return super().export(params, folder, dtype=dtype)
+        settings, tensors = self._adapter(params)
+        settings.base_model_name_or_path, settings.revision = self.config.name, self.config.revision
+        settings.inference_mode = True
+        settings.save_pretrained(folder)
+        rounded = {name: torch.from_numpy(values).to(getattr(torch, dtype)) for name, values in tensors.items()}
+        save_file(rounded, folder / ADAPTER_WEIGHTS, {"format": "pt"})
+        return 0.0  # An adapter is the change itself, so it keeps the precision of the type.
+
+    def _adapter(self, params: Floats) -> tuple[Any, dict[str, Floats]]:
+        """Return peft's configuration and the tensors of the adapter, for the base's own class."""
+        from .hf_loading import empty_model, read_configuration
+        from .multimodal import is_multimodal, language_modules, name_in_whole, outside_language_model
+
+        base, tensors, folder = self.empty_base(), self.unflatten(params), folder_of(self.config.pins()["config"])
+        settings = self._adapt(self.empty_base()).peft_config["default"]
+        if self._lacks_towers(base):
+            own, base = language_modules(base), empty_model(folder, multimodal=True)
+            rename = partial(name_in_whole, own=own, whole=language_modules(base))
+            tensors = {_PEFT_PREFIX + rename(name.removeprefix(_PEFT_PREFIX)): t for name, t in tensors.items()}
+            settings.target_modules = set(map(rename, settings.target_modules))
+            settings.exclude_modules = outside_language_model(base)
+        if is_multimodal(read_configuration(folder)):
+            # peft has no task for these models. Without one, AutoPeftModel loads the class that is named here.
+            settings.task_type = None
+            settings.auto_mapping = {"base_model_class": type(base).__name__, "parent_library": type(base).__module__}
+        return settings, tensors
+
+    def _with_weights(self, params: Floats) -> tuple[Any, float]:
+        from peft.tuners.lora import LoraLayer
+
+        from .hf_saving import squared_norm
+
+        model, _ = super()._with_weights(params)
+        layers = [module for module in model.modules() if isinstance(module, LoraLayer)]
+        change = sum(squared_norm(layer.get_delta_weight("default")) for layer in layers)
+        return model.merge_and_unload(), change
+
+    def load(
+        self, device: torch.device | None = None, frozen_dtype: torch.dtype | None = None, span: Span | None = None
+    ) -> Any:
+        import torch
+
+        chosen = self.config.base_dtype
+        dtype = getattr(torch, chosen) if chosen in ("float32", "bfloat16") else frozen_dtype or torch.float32
+        return self._load_as(span, dtype, (device or torch.device("cpu")) if chosen == "nf4" else None)
+
+    def _adapt(self, model: Any) -> Any:
+        from peft import LoraConfig, get_peft_model
+
+        from .multimodal import outside_language_model
+
+        config = self.config
+        assert config.lora_rank is not None
+        targets = config.lora_targets or ALL_LINEAR
+        alpha = config.lora_alpha or 2 * config.lora_rank
+        settings = LoraConfig(
+            task_type="CAUSAL_LM",
+            r=config.lora_rank,
+            lora_alpha=int(alpha) if alpha == int(alpha) else alpha,
+            target_modules=targets if targets == ALL_LINEAR else targets.split(","),
+            exclude_modules=outside_language_model(model) if config.multimodal else None,
+        )
+        try:
+            with warnings.catch_warnings():
+                # GPT-2 stores its matrices transposed. peft detects that, corrects the setting and warns.
+                warnings.filterwarnings("ignore", "fan_in_fan_out is set to")
+                return get_peft_model(model, settings)
+        except ValueError as error:
+            reason = str(error).partition("\n")[0][:200].rstrip(".")
+            raise ConfigError(f"LoRA cannot be applied to {targets}: {reason}; correct [model] lora_targets") from None
+
+    def _tensor(self, name: str, shape: tuple[int, ...]) -> TensorSpec:
+        """Give one factor the variance that peft uses and make the other zero, so that training starts at the base."""
+        if ".lora_A" in name:
+            return TensorSpec(name, shape, "normal", (3 * shape[-1]) ** -0.5)
+        return (
+            TensorSpec(name, shape, "normal", 1.0) if ".lora_embedding_B" in name else TensorSpec(name, shape, "zeros")
+        )
+
+    def _default_initial(self, out: Floats) -> Floats:
+        return theta0(self.config.seed, self.tensors, out)

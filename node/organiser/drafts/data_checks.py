@@ -1,0 +1,174 @@
+"""What an organiser is told about the data of a run: its epochs, what is left out, and the faults of old manifests."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from atoll.node.data import load
+from atoll.node.data.formats.streams import Source
+from atoll.node.data.index import Index
+from atoll.node.data.pinning import old_faults, read_pinned, survey_of
+from atoll.node.data.schedule import Schedule
+from atoll.node.data.selection import local_candidates
+from atoll.node.data.shards import val_tokens_of
+from atoll.node.data.survey import Survey
+from atoll.node.data.tokens.templates import pin_template
+from atoll.node.data.tokens.tokenizer import load_tokenizer
+from atoll.node.data.units import Units
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import DataConfig, read_model_table
+from atoll.node.models.faults import model_faults
+from atoll.node.models.module_config import is_module
+from atoll.protocol.base.errors import DataError, UsageError
+from atoll.protocol.base.printable import printable
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.file_list import split_paths
+
+from .manifest_defaults import Tables, with_packing
+from .model_pins import DEFAULT_CONTEXT, pin_model, pin_model_config
+
+MANY_EPOCHS = 4
+"""Up to this many epochs, repeated data is almost as good as new data (arXiv:2305.16264)."""
+SAMPLE_BYTES, SAMPLES = 4096, 64
+"""How much of a text in memory is tokenised to estimate its tokens."""
+
+
+def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: Index | None) -> int | None:
+    """Return the tokens of one epoch, including padding as budgets do, or None if this machine cannot tell.
+
+    Args:
+        data: The run's data.
+        tokenizer: The folder of the run's tokenizer, or None for bytes.
+        context: The run's context.
+        index: The index of sharded data.
+    """
+    if data.is_sharded:
+        held_out = val_tokens_of(data, is_bytes=tokenizer is None)
+        return None if index is None else Schedule(index, context, 0, held_out).units * context
+    try:
+        text = load(data, context).train
+    except DataError:
+        return None
+    length = len(text)
+    if tokenizer is not None:
+        starts = range(0, length, max(length // SAMPLES, SAMPLE_BYTES))
+        sample = b"".join(text[start : start + SAMPLE_BYTES].tobytes() for start in starts)
+        length = length * len(load_tokenizer(tokenizer).encode(sample.decode("utf-8", "ignore"))) // len(sample)
+    return Units(length, context, 0).windows * context
+
+
+def tokens_for(epochs: float, epoch: int | None) -> int:
+    """Return the token budget of ``epochs`` epochs of ``epoch`` tokens. Raises :class:`UsageError`."""
+    if not 0 < epochs <= 1e6:
+        raise UsageError(f"--epochs: expected a number above 0, such as 3 or 0.5, found {epochs:g}")
+    if epoch is None:
+        raise UsageError("--epochs needs the size of the data, which is private or not here; give --tokens instead")
+    return math.ceil(epochs * epoch)
+
+
+def epoch_of(manifest: Manifest, folder: Path | None = None) -> int | None:
+    """Return :func:`epoch_tokens` for a manifest. ``folder`` holds its pinned files."""
+    if is_module(manifest.model):
+        return None
+    model, data = read_model_table(manifest.model), DataConfig.from_table(manifest.data)
+    return epoch_tokens(data, spec_of(model).tokenizer_folder(), model.context, _index(data, folder))
+
+
+def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None = None) -> tuple[list[str], list[str]]:
+    """Return :func:`describe_epochs` for a manifest. Where the length depends on it, ``peers`` nodes are assumed."""
+    rules, epoch = manifest.round, epoch_of(manifest, folder)
+    if epoch is None:
+        return [], []
+    if rules.by == "time":
+        return [f"epochs: one for every {epoch:,} tokens that the nodes train in the run's time"], []
+    if rules.by == "tokens":
+        return describe_epochs(rules.every * manifest.budget.rounds, epoch)
+    peers = peers or rules.quorum
+    step = int(manifest.inner["batch"]) * int(manifest.model["context"]) * peers
+    condition = f" with {peers} {'lane' if manifest.stages.count > 1 else 'node'}{'s' * (peers > 1)}"
+    return describe_epochs(step * rules.inner_steps * manifest.budget.rounds, epoch, condition)
+
+
+def describe_epochs(tokens: float, epoch: int, condition: str = "") -> tuple[list[str], list[str]]:
+    """Return the line that states how often a budget of ``tokens`` passes over the data, and a warning if too often."""
+    epochs = tokens / epoch
+    count = f"{epochs:,.0f}" if epochs >= 100 else f"{epochs:.2g}" if epochs < 1 else f"{epochs:.3g}"
+    warning = (
+        f"the run passes over its data {count} times{condition}, and beyond {MANY_EPOCHS} epochs a model mostly "
+        f"memorises; give more data, or make a shorter run, as --epochs {MANY_EPOCHS} does"
+    )
+    lines = [f"epochs: about {count}{condition}, of {epoch:,} tokens each"]
+    return lines, [warning] if round(epochs, 1) > MANY_EPOCHS else []
+
+
+def broken_rows(survey: Survey) -> list[str]:
+    """Return a warning if rows of a data set could not be read."""
+    count, where = sum(survey.broken.values()), printable(", ".join(list(survey.broken)[:3]))
+    return [f"skipped {count} broken row{'s' * (count > 1)}, in {where}"] if count else []
+
+
+def survey_warnings(survey: Survey) -> list[str]:
+    """Return what is unused, left out or truncated in a data set."""
+    lengths = survey.tally.lines(survey.index.context) if survey.tally and survey.index.context else []
+    return [*survey.report.lines(), *lengths]
+
+
+def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:
+    """Return warnings about a manifest that trains on the wrong tokens, or whose examples were counted otherwise."""
+    tables = Tables.of(manifest.model_dump())
+    data, context = tables.data, tables.model.context
+    index = _index(data, folder)
+    if index is not None and index.context not in (None, context):
+        return [
+            f"the examples were counted for a context of {index.context}, so the epochs at {context} are only "
+            'estimated; write files = "auto" in [data], and sign again'
+        ]
+    if data.examples or is_module(manifest.model):
+        return []
+    tokenizer = load_tokenizer(spec_of(tables.model).tokenizer_folder())
+    sources = _sources(data, index) if index and data.source == "files" else []
+    return [*old_faults(data, tokenizer, index, sources), *model_faults(manifest)]
+
+
+def survey_for(
+    table: Mapping[str, Any], model: str | None, tokenizer: str | None, context: int | None
+) -> tuple[Survey | None, DataConfig, Path | None, int]:
+    """Read the data of a ``[data]`` table as a new run with these options would, but without the model's weights.
+
+    Returns:
+        The survey, which only files and Hub data have, the completed table, the tokenizer's folder and the context.
+    """
+    data = pin_template(DataConfig.from_table(table))
+    name = tokenizer or model
+    config = reader = read_model_table(pin_model({"tokenizer": name} if name else {}))
+    usual = config.context
+    if model is not None:
+        fields: dict[str, Any] = {"source": "hf", "name": model}
+        pin_model_config(fields)
+        spec: Any = spec_of(config := read_model_table(fields))
+        usual = min(spec.description.max_context or DEFAULT_CONTEXT, DEFAULT_CONTEXT)
+    folder, context = spec_of(reader).tokenizer_folder(), context or usual
+    data = with_packing(data, config)
+    if data.source not in ("files", "hub"):
+        return None, data, folder, context
+    return survey_of(data, load_tokenizer(folder), context), data, folder, context
+
+
+def _index(data: DataConfig, folder: Path | None) -> Index | None:
+    if data.source not in ("files", "hub"):
+        return None
+    content = read_pinned(data, *([folder / str(data.files)] if folder is not None else []))
+    return None if content is None else Index.decode(content)
+
+
+def _sources(data: DataConfig, index: Index) -> list[Source]:
+    """Return the files of ``index`` that are at the manifest's paths, judging by their names and sizes."""
+    sizes = {file.name: file.size for file in index.files}
+    with contextlib.suppress(DataError):
+        found = local_candidates(split_paths(data.path), split_paths(data.val_path))
+        return [Source(file.name, file.path) for file in found if file.path and sizes.get(file.name) == file.size]
+    return []

@@ -1,0 +1,79 @@
+"""The training settings that a new run takes over from the run whose weights ``--init-from`` names."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Mapping
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from atoll.node.models.export import newest_provenance
+from atoll.node.models.files import read_settings
+from atoll.node.runtime.session import MANIFEST_FILE
+from atoll.protocol.base.errors import AtollError
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.versions import NEWEST_PROTOCOL
+
+from ..exports.model_export import RECORD_FILE, read_record
+from .unused_settings import warn
+
+_ADAMW = ("adamw_lr", "beta1", "beta2", "weight_decay", "grad_clip")
+_MUON = ("lr", "momentum")
+
+
+def continued_settings(values: Mapping[str, Any], lr: float | None) -> dict[str, Any]:
+    """Return the defaults by key of a command line with ``--init-from``.
+
+    They are the old run's optimizer, batch and chat template, and a new seed. The optimizer's rates and constants are
+    included unless the new run has another optimizer, or changes between training adapters and training all weights.
+
+    Args:
+        values: The values that the command line sets, by key.
+        lr: The value of ``--lr``.
+    """
+    if "model.init_from" not in values:
+        return {}
+    path = Path(os.path.expanduser(values["model.init_from"])).absolute()
+    old = _old_tables(path)
+    model, inner, data = (old[name] if isinstance(old.get(name), dict) else {} for name in ("model", "inner", "data"))
+    kept: dict[str, Any] = {}
+    if isinstance(model.get("seed"), int):  # The same seed would begin with the samples that were trained already.
+        kept["model.seed"] = (model["seed"] + 1) % 2**53
+    allows_template = values.get("protocol", NEWEST_PROTOCOL) >= 4 and values.get("data.examples", True)
+    if "chat_template" in data and allows_template and not os.path.isfile(path / RECORD_FILE):  # Exports contain it.
+        kept["data.chat_template"] = data["chat_template"]
+    if not {"optimizer", "batch"} <= inner.keys():
+        if model and not {"inner.optimizer", "inner.batch"} <= values.keys():
+            warn([f"{path} does not record its run's optimizer and batch; give --optimizer and --batch to keep them"])
+        return kept
+    keys = ["optimizer", "batch"]
+    optimizer = values.get("inner.optimizer", inner["optimizer"])
+    has_adapters = "model.lora_rank" in values or ("lora_rank" in model and not os.path.isfile(path / "config.json"))
+    if optimizer == inner["optimizer"] and has_adapters == ("lora_rank" in model):
+        keys += _ADAMW + _MUON if optimizer == "muon" else _ADAMW
+        if lr is not None:
+            keys.remove("lr" if optimizer == "muon" else "adamw_lr")
+    return kept | {f"inner.{key}": inner[key] for key in keys if key in inner}
+
+
+def _old_tables(path: Path) -> dict[str, Any]:
+    """Return the tables of the old run's manifest as far as they are recorded. No weights are read."""
+    record: dict[str, Any] = {}
+    if os.path.isfile(path / RECORD_FILE):
+        record = read_record(path)
+    else:
+        with contextlib.suppress(AtollError, OSError, ValueError):  # Reading the weights reports what is wrong.
+            files = [*path.glob("step-*.json"), *path.glob("checkpoint*/step-*.json")] if path.is_dir() else [path]
+            newest = max(files, key=lambda file: file.name)
+            record = read_settings(newest.with_suffix(".json"), newest.name) | asdict(newest_provenance(newest))
+    if record.get("inner"):
+        return record
+    # The checkpoints and exports of earlier releases lack [inner], but their run's manifest is often nearby.
+    for file in (*(folder / MANIFEST_FILE for folder in (path, *path.parents[:2])), *path.glob(f"*/{MANIFEST_FILE}")):
+        with contextlib.suppress(AtollError):
+            manifest = Manifest.load(file)
+            if record["run"] == manifest.run_id.hex() if "run" in record else file.is_relative_to(path):
+                return manifest.model_dump()
+    return record

@@ -1,0 +1,311 @@
+"""Resolves the names and folders in a draft's ``[model]`` table to pinned revisions and hashes.
+
+This is the only place where a path in ``[model]`` is read, and it runs on the organiser's machine. The cheap checks
+come first, so that a mistake is reported before the weights are downloaded.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import tempfile
+from collections.abc import Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from atoll.node.data.tokens.tokenizer import load_tokenizer
+from atoll.node.models import files
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import AnyModelConfig, HFModelConfig, read_model_table
+from atoll.node.models.faults import balancing_weight
+from atoll.node.models.files import Part
+from atoll.node.models.hub import REPOSITORY, Snapshot, cache_home, check_space, list_files
+from atoll.node.models.huggingface.hf import HFSpec
+from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, default_targets
+from atoll.node.models.layer_files import EMBEDDING, HEAD, NORM, Span, WeightFiles, file_of
+from atoll.node.models.module_config import ModuleConfig, is_module
+from atoll.node.models.staged import StagedSpec
+from atoll.protocol.base.errors import ConfigError, ManifestError
+
+MODEL_PINS = tuple(("model", f"{part}_hash") for part in ("config", "tokenizer", "processor", "weights", "initial"))
+"""The fields that signing computes from the files."""
+DEFAULT_CONTEXT = 1024
+"""The context of a Hugging Face model, unless the model allows less."""
+LFS_POINTER = b"version https://git-lfs"
+
+
+def inner_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ``[inner]`` values that suit a ``[model]`` table better than those of the demo."""
+    if is_module(model):
+        return {}
+    if "lora_rank" in model:
+        rate = 2e-4
+    elif model.get("from_scratch") is True:
+        rate = 2e-4 if "init_from" in model else 6e-4
+    elif "source" in model:
+        rate = 5e-5
+    elif "init_from" in model:
+        rate = 3e-4
+    else:
+        return {}
+    return {"optimizer": "adamw", "adamw_lr": rate, "lr": muon_rate(rate)}
+
+
+def muon_rate(adamw_rate: float) -> float:
+    """Return the Muon rate to use if the organiser switches to Muon. The factor is that of the demo's two rates."""
+    return round(7 * adamw_rate, 6)
+
+
+def new_model_settings(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of protocol 4 that a new run of this ``[model]`` table gets. No weights are downloaded."""
+    if table.get("source") != "hf":
+        return {}
+    from atoll.node.models.huggingface.balancing import has_balancing_loss
+    from atoll.node.models.huggingface.hf_loading import read_configuration
+    from atoll.node.models.huggingface.multimodal import is_multimodal
+
+    pinned = dict(table)
+    read_model_table(pinned)
+    if "config_hash" not in pinned:
+        pin_model_config(pinned)
+    config = read_configuration(files.folder_of(read_model_table(pinned).pins()["config"]))
+    found: dict[str, Any] = {}
+    if is_multimodal(config) and "init_from" not in table:  # Continued weights have their tensors already.
+        found["multimodal"] = True
+    weight = balancing_weight(config.to_dict())
+    if weight and has_balancing_loss(_hf_spec(found | pinned).empty_base()):
+        found["router_aux_loss_coef"] = weight
+    return found
+
+
+def pin_model(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a ``[model]`` table with its revisions, its hashes and the defaults that depend on the files.
+
+    The files are put into the local store. Hashes that the table has already are kept.
+
+    Raises:
+        ConfigError: The model or tokenizer is missing, unusable, or does not fit the other settings.
+        NetworkError: The Hub cannot be reached.
+        DiskFull: There is no room for the files.
+    """
+    table = dict(table)
+    if not read_model_table(table).unpinned():
+        return table
+    if "source" in table:
+        _pin_hf_model(table)
+    elif "tokenizer" in table and "tokenizer_hash" not in table:
+        _pin_tokenizer(table)
+        table.setdefault("vocab", max(_tokenizer_size(spec_of(read_model_table(table)).tokenizer_folder()), 256))
+    if "init_from" in table and "initial_hash" not in table:
+        _pin_initial(table)
+    check_model(read_model_table(table))
+    return table
+
+
+def check_model(config: AnyModelConfig) -> None:
+    """Raise :class:`ManifestError` if a model is not pinned, or its tokenizer or context do not fit it."""
+    if missing := config.unpinned():
+        raise ManifestError(f"model.{missing[0]}: missing; sign the manifest to compute it")
+    if not isinstance(config, ModuleConfig):
+        _check_limits(config)
+
+
+def _check_limits(config: AnyModelConfig) -> None:
+    spec = spec_of(config)
+    spec = spec.base if isinstance(spec, StagedSpec) else spec
+    if isinstance(spec, HFSpec):
+        vocab, limit = spec.description.vocab, spec.description.max_context
+        if limit is not None and config.context > limit:
+            raise ManifestError(
+                f"a context of {config.context} tokens is longer than {spec.config.name} allows; set --context to "
+                f"{limit} or less"
+            )
+    else:
+        vocab = int(config.to_table()["vocab"])
+    if (size := _tokenizer_size(spec.tokenizer_folder())) > vocab:
+        raise ManifestError(
+            f"the tokenizer {config.tokenizer} has {size:,} tokens, but the model's embedding has only {vocab:,} rows; "
+            "use the model's own tokenizer, or enlarge the embedding"
+        )
+
+
+@cache
+def _tokenizer_size(folder: Path | None) -> int:
+    return load_tokenizer(folder).size
+
+
+class _Source:
+    """A Hub repository or a local folder that a draft names.
+
+    Args:
+        table: The ``[model]`` table. The resolved name and revision are written back to it.
+        name_key: The field with the name.
+        revision_key: The field with the revision.
+        kind: What the source holds, for messages.
+    """
+
+    def __init__(self, table: dict[str, Any], name_key: str, revision_key: str, kind: str) -> None:
+        self.name, revision = table[name_key], table.get(revision_key)
+        self._folder = Path(os.path.expanduser(self.name))
+        self._snapshot: Snapshot | None = None
+        if revision is None and os.path.isdir(self._folder):
+            table[name_key] = str(self._folder.resolve())
+            with files.cache_errors():
+                self.names = [path.name for path in self._folder.iterdir()]
+        elif revision is None and os.path.lexists(self._folder):
+            raise ConfigError(f"{self.name} is a file; give the folder that holds the {kind}")
+        elif re.fullmatch(REPOSITORY, self.name):
+            self._snapshot = list_files(self.name, revision, kind)
+            table[revision_key] = self._snapshot.revision
+            self.names = list(self._snapshot.sizes)
+        else:
+            raise ConfigError(f"there is no folder {self.name}; give the folder or the Hub name of a {kind}")
+
+    def add(self, part: Part) -> str:
+        """Put a part into the store and return its hash."""
+        if self._snapshot is not None:
+            return files.add_from_hub(part, self.name, self._snapshot.revision, self._snapshot.sizes)
+        paths = {name: self._folder / name for name in files.select(part, self.names)}
+        for path in paths.values():
+            with files.cache_errors(), path.open("rb") as file:
+                if file.read(len(LFS_POINTER)) == LFS_POINTER:
+                    raise ConfigError(f"{path} is a Git LFS pointer, not the file itself; run `git lfs pull` there")
+        return files.add_part(paths)
+
+
+def _pin_tokenizer(table: dict[str, Any]) -> None:
+    source = _Source(table, "tokenizer", "tokenizer_revision", "tokenizer")
+    if not any(
+        re.fullmatch(r"tokenizer\.json|vocab\..*|.*\.model", n) for n in files.select("tokenizer", source.names)
+    ):
+        raise ConfigError(f"{source.name} has no tokenizer files, such as tokenizer.json; name a --tokenizer that has")
+    table["tokenizer_hash"] = source.add("tokenizer")
+
+
+def pin_model_config(table: dict[str, Any]) -> _Source:
+    """Pin only the configuration of a Hugging Face model in ``table``, and return where its files are."""
+    source = _Source(table, "name", "revision", "model")
+    if "config.json" not in source.names:
+        remedy = "use --init-from for an adapter" if ADAPTER_CONFIG in source.names else "check the name"
+        raise ConfigError(f"{source.name} has no config.json, so it is not a transformers model; {remedy}")
+    if not table.get("from_scratch") and not files.select("weights", source.names):
+        raise ConfigError(
+            f"{source.name} has no weights in safetensors, the only format that atoll reads; convert them with "
+            "save_pretrained(), or use --from-scratch"
+        )
+    if "config_hash" not in table:
+        table["config_hash"] = source.add("config")
+    return source
+
+
+def _pin_hf_model(table: dict[str, Any]) -> None:
+    lacks_processor = table.get("multimodal") and "processor_hash" not in table
+    if "config_hash" in table and "weights_hash" in table and "tokenizer_hash" in table and not lacks_processor:
+        return
+    source = pin_without_weights(table)
+    if "weights_hash" not in table:
+        spec = _hf_spec(table)
+        if spec.config.lora_rank is None:
+            copies = 2 if spec.config.from_scratch else 1
+            check_space(cache_home(), 4 * copies * spec.parameters, f"the initial state of {source.name}")
+        table["weights_hash"] = _add_random_weights(spec.config) if spec.config.from_scratch else source.add("weights")
+
+
+def pin_without_weights(table: dict[str, Any]) -> _Source:
+    """Pin and check all of a Hugging Face model in ``table`` but its weights, and return where its files are."""
+    source = pin_model_config(table)
+    if table.get("multimodal") and "processor_hash" not in table:
+        table["processor_hash"] = source.add("processor")
+    is_new_lora = "lora_rank" in table and not table.keys() & {"lora_targets", "init_from", "weights_hash"}
+    if is_new_lora and (targets := default_targets(_hf_spec(table).empty_base())):
+        table["lora_targets"] = targets
+    if table.get("router_aux_loss_coef"):
+        _check_balancing(_hf_spec(table))
+    description = _hf_spec(table).description
+    if "tokenizer" not in table:
+        table["tokenizer"] = table["name"]
+        if "revision" in table:
+            table["tokenizer_revision"] = table["revision"]
+    if "tokenizer_hash" not in table:
+        _pin_tokenizer(table)
+    table.setdefault("context", min(description.max_context or DEFAULT_CONTEXT, DEFAULT_CONTEXT))
+    _check_limits(read_model_table(table))
+    return source
+
+
+def pin_layers(spec: StagedSpec) -> str:
+    """Return ``model.layer_hashes``. The layers of a model on the Hub are only hashed, and others are stored.
+
+    Raises:
+        ConfigError: The model's files are damaged, or lack a layer.
+    """
+    config = spec.config
+    assert isinstance(config, HFModelConfig)
+    is_on_hub = config.revision is not None and not config.from_scratch
+    if is_on_hub or config.weights_hash is None:
+        source = WeightFiles(config.name, config.revision)
+    else:
+        source = WeightFiles(str(files.folder_of(spec.base.config.pins()["weights"])))
+    with files.cache_errors():
+        tables = [HEAD] if spec.parts.is_tied and HEAD in source.layers else [EMBEDDING]
+        blocks = [f"layers.{number}" for number in range(len(spec.parts.blocks))]
+        for layer in (*(tables if spec.parts.is_tied else (EMBEDDING, HEAD)), *blocks, NORM):
+            if layer not in source.layers:
+                raise ConfigError(
+                    f"the model's weights do not match its config.json: {layer} is missing; choose a complete causal "
+                    "language model, or use --from-scratch"
+                )
+        if not is_on_hub:
+            return ",".join(_add_layers(source, span) for span in config.spans)
+        hashes = source.hashes()
+    entries = {layer: files.PinnedFile(file_of(layer), source.layers[layer].size, hashes[layer]) for layer in hashes}
+    return ",".join(files.add_listing(entries[layer] for layer in span.stored(entries)) for span in config.spans)
+
+
+def _add_layers(source: WeightFiles, span: Span) -> str:
+    with tempfile.TemporaryDirectory(dir=cache_home()) as folder:
+        return files.add_part(source.save(span, Path(folder)))
+
+
+def _check_balancing(spec: HFSpec) -> None:
+    from atoll.node.models.huggingface.balancing import has_balancing_loss
+
+    if not has_balancing_loss(model := spec.empty_base()):
+        raise ManifestError(
+            f"model.router_aux_loss_coef: transformers has no balancing loss for {model.config.model_type}; remove it"
+        )
+
+
+def _hf_spec(table: Mapping[str, Any]) -> HFSpec:
+    spec = spec_of(read_model_table(table))
+    spec = spec.base if isinstance(spec, StagedSpec) else spec
+    assert isinstance(spec, HFSpec)
+    return spec
+
+
+def _add_random_weights(config: HFModelConfig) -> str:
+    """Initialise the model here. torch's random numbers differ between machines, so peers download the result."""
+    from atoll.node.models.huggingface.hf_loading import write_random_weights
+
+    with files.cache_errors(), tempfile.TemporaryDirectory(dir=cache_home()) as folder:
+        source = files.folder_of(config.pins()["config"])
+        write_random_weights(source, config.seed, Path(folder), multimodal=bool(config.multimodal))
+        return files.add_part({name: Path(folder, name) for name in files.select("weights", os.listdir(folder))})
+
+
+def _pin_initial(table: dict[str, Any]) -> None:
+    from safetensors.numpy import save
+
+    from ..exports.saved_weights import read_initial
+
+    path = Path(os.path.expanduser(table["init_from"])).absolute()
+    spec = spec_of(read_model_table(table))
+    data = save(spec.unflatten(spec.flatten(read_initial(path))))
+    check_space(cache_home(), len(data), "the initial weights")
+    with files.cache_errors():
+        cache_home().mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=cache_home()) as folder:
+            Path(folder, files.INITIAL_FILE).write_bytes(data)
+            table["initial_hash"] = files.add_part({files.INITIAL_FILE: Path(folder, files.INITIAL_FILE)})
+    table["init_from"] = str(path)

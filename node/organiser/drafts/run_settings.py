@@ -1,0 +1,215 @@
+"""Makes the manifest of a new run from the flags and the ``--set`` words of ``manifest new``, ``plan`` or ``swarm``.
+
+Both become values by key before anything is derived from them, so a setting has the same effect in either form.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from atoll.node.data.pinning import absolute, as_list, data_table
+from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.toml_writer import toml_value
+from atoll.protocol.codecs.sparse import NEW_DENSITY
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.versions import FEATURES, NEWEST_PROTOCOL, lowest_version
+from atoll.protocol.sync.file_list import split_paths
+
+from .flags import DATA_FLAGS, EXAMPLE_FLAGS, FLAG_OF, FLAGS, MODEL_FLAGS
+from .manifest_draft import build_manifest, rate_key, reads_bytes, verify
+from .model_choice import ModelChoice
+from .model_continued import continued_settings
+from .model_pins import new_model_settings
+from .scaling import default_quorum
+from .settings import EVERY, NEW_RUN, as_tables, choices_of, read_settings, read_value
+from .spellings import as_choice
+from .stage_drafts import LAYERS_PROTOCOL, check_cuttable
+from .unused_settings import warn
+
+NAMED_DATA = ("stdlib", "private")
+EXAMPLES_PROTOCOL = lowest_version({"data": {"examples": True}})
+STEERING_PROTOCOL = lowest_version({"access": {"steerable": True}})
+WITH_ROBUST = ("round.allowance", "round.check")
+"""The features of new runs that only robust merging uses."""
+_PATHS = ("data.path", "data.val_path")
+_EXAMPLE_KEYS = (*EXAMPLE_FLAGS.values(), "data.examples", "data.packing", "data.overlong")
+_RESOLVED = {*MODEL_FLAGS.values(), *DATA_FLAGS.values(), "data.examples", "protocol"}
+"""The keys that are interpreted instead of copied: a path becomes absolute, and the protocol is a limit."""
+
+
+@dataclass(frozen=True)
+class RunSettings:
+    """The manifest fields that a command line sets.
+
+    Args:
+        values: The values by key. Paths of data are lists.
+        assigned: The keys that were given with ``--set``.
+        lr: The value of ``--lr``, whose key depends on the optimizer.
+    """
+
+    values: Mapping[str, Any] = field(default_factory=dict)
+    assigned: frozenset[str] = frozenset()
+    lr: float | None = None
+
+    @classmethod
+    def read(cls, arguments: Mapping[str, Any], words: Iterable[str] | None = None) -> RunSettings:
+        """Combine the arguments of a command, by name, with its ``--set`` words.
+
+        Raises:
+            UsageError: A word or a choice is invalid, or a field has two values.
+        """
+        values = {key: arguments[name] for name, key in FLAGS.items() if arguments.get(name) not in (None, [], ())}
+        if values.get("model.from_scratch") is False:  # This flag has no negative form, so it was not given.
+            del values["model.from_scratch"]
+        for key, value in values.items():
+            if key in _PATHS:
+                values[key] = as_list(value)
+            elif key != "model.preset" and choices_of(key):
+                values[key] = read_value(key, str(value), {}, FLAG_OF[key])
+        assigned = read_settings(words or (), values)
+        if EVERY in values:
+            values[EVERY] = read_value(EVERY, str(values[EVERY]), values | assigned, FLAG_OF[EVERY])
+        for key, value in assigned.items():
+            value = split_paths(value) if key in _PATHS else Path(value) if key == "model.init_from" else value
+            if values.setdefault(key, value) != value:
+                raise UsageError(f"{FLAG_OF[key]} and --set give {key} different values; leave out one of them")
+        if "model.cuts" in values:
+            values.setdefault("stages.count", values["model.cuts"].count(",") + 2)
+        if not 1 <= values.get("protocol", 1) <= NEWEST_PROTOCOL:
+            raise UsageError(f"protocol {values['protocol']}: this atoll speaks versions 1 to {NEWEST_PROTOCOL}")
+        return cls(values, frozenset(assigned), arguments.get("lr"))
+
+    def flags(self, *names: str) -> dict[str, Any]:
+        """Return the values that the named flags stand for, without those that were not given."""
+        return {name: self.values[FLAGS[name]] for name in names if FLAGS[name] in self.values}
+
+    @property
+    def further(self) -> dict[str, Any]:
+        """The values that have no flag."""
+        return {key: value for key, value in self.values.items() if key not in FLAG_OF}
+
+    @property
+    def model(self) -> ModelChoice:
+        return ModelChoice(**self.flags(*MODEL_FLAGS))
+
+    @property
+    def data(self) -> list[str]:
+        """The absolute paths or Hub names of the training data, or one of :data:`NAMED_DATA`."""
+        source = "private" if self.values.get("data.source") == "private" else "stdlib"
+        paths = self.values.get("data.path") or [source]
+        names = [path if os.path.lexists(path) else as_choice(path, NAMED_DATA) for path in paths]
+        return names if len(names) == 1 and names[0] in NAMED_DATA else absolute(paths)
+
+    def with_defaults(self, defaults: Mapping[str, Any]) -> RunSettings:
+        """Return these settings with the values of ``defaults`` for the keys that were not given."""
+        return replace(self, values={**defaults, **self.values})
+
+    def allows(self, key: str) -> bool:
+        """Return whether the limit on the protocol version, if any, permits the field ``key``."""
+        limit = self.values.get("protocol", NEWEST_PROTOCOL)
+        return all(feature.version <= limit for feature in FEATURES if f"{feature.section}.{feature.key}" == key)
+
+    def with_new_features(self, peers: int | None = None) -> RunSettings:
+        """Return these settings with the features of :data:`.settings.NEW_RUN` that nothing rules out.
+
+        If the run has allowances, its default quorum follows the number of ``peers`` (lanes, with stages) it expects.
+        """
+        is_delayed = self.values.get("outer.optimizer") == "delayed-nesterov"  # It has its own rule for groups.
+        features = NEW_RUN | ({"outer.group_scaling": False} if is_delayed else {})
+        if not self.values.get("round.robust", True):
+            features = {key: value for key, value in features.items() if key not in WITH_ROBUST}
+        given = self.with_defaults({key: value for key, value in features.items() if self.allows(key)})
+        if peers is None or not (given.values.get("round.robust") and given.values.get("round.allowance")):
+            return given
+        max_group = given.values.get("round.max_group", Manifest.SUGGESTED["round"]["max_group"])
+        return given.with_defaults({"round.quorum": default_quorum(peers, max_group)})
+
+    def with_continued(self) -> RunSettings:
+        """Return these settings with what they keep of the run that ``--init-from`` names, such as its optimizer."""
+        return self.with_defaults(continued_settings(self.values, self.lr))
+
+    def model_table(self) -> dict[str, Any]:
+        """Return the ``[model]`` table. This may read a checkpoint. Raises :class:`UsageError`."""
+        given = as_tables({key: value for key, value in self.values.items() if key not in _RESOLVED}).get("model", {})
+        # A checkpoint's fields replace a flag, but not a --set.
+        table = given | self.model.table() | {key: given[key] for key in given if f"model.{key}" in self.assigned}
+        return table if self.values.get("protocol", NEWEST_PROTOCOL) < 4 else new_model_settings(table) | table
+
+    def manifest(self, model: Mapping[str, Any], **options: Any) -> Manifest:
+        """Return the manifest for a ``[model]`` table. ``options`` are those of :func:`.build_manifest`."""
+        raw = as_tables({key: value for key, value in self.values.items() if key not in _RESOLVED})
+        raw |= {"model": model, "data": self.data_table(is_bytes=reads_bytes(model))}
+        raw["stages"] = self.model.stages_table() | raw.get("stages", {})
+        if self.lr is not None:
+            key = rate_key(model, raw.setdefault("inner", {}))
+            if raw["inner"].setdefault(key, self.lr) != self.lr:
+                raise UsageError(f"--lr and --set give inner.{key} different values; leave out one of them")
+        limit = self.values.get("protocol", NEWEST_PROTOCOL)
+        if limit >= STEERING_PROTOCOL:
+            raw.setdefault("access", {}).setdefault("steerable", True)
+        if self.values.get("codec.name") == "sparse" and self.allows("codec.density"):
+            raw["codec"].setdefault("density", NEW_DENSITY)
+        if limit < LAYERS_PROTOCOL and raw["stages"].get("count", 1) != 1:
+            check_cuttable(model, is_protocol_3=True)
+        manifest = build_manifest(raw, **options)
+        if manifest.protocol > limit:
+            tables = manifest.model_dump()
+            newer = (f"{f.section}.{f.key}" for f in FEATURES if f.version > limit and f.is_used(tables))
+            cause = next(map(self._spelled, newer), "anything but a built-in byte-level model on a small text folder")
+            raise UsageError(f"{cause} needs protocol {manifest.protocol}; leave out that or --protocol {limit}")
+        return manifest.replace(protocol=limit) if "protocol" in self.assigned else manifest
+
+    def check(self, manifest: Manifest, *, trial: bool = False) -> None:
+        """Refuse a ``--set`` that ``manifest`` has not kept or that signing would refuse, and warn about such a flag.
+
+        ``trial`` is that of :func:`..verify`.
+        """
+        tables = manifest.model_dump(mode="json") | {"stages": manifest.stages.model_dump(mode="json")}
+        for key in sorted(self.values.keys() - _RESOLVED):
+            found: Any = tables
+            for step in key.split("."):
+                found = found.get(step)
+            if found != self.values[key] and (found is not None or self.values[key]):  # Some defaults are not written.
+                message = f"{self._spelled(key)} has no effect, because other options make it {toml_value(found)}"
+                if key in self.assigned:
+                    raise UsageError(f"{message}; leave it out")
+                warn([message])
+        if self.further:
+            verify(manifest, trial=trial, digest=False)
+
+    def _spelled(self, key: str) -> str:
+        """Return a setting as the user has written it, for a message."""
+        value = self.values.get(key, True)
+        if key in self.assigned or key not in FLAG_OF:
+            return f"{key} = {toml_value(value)}"
+        return FLAG_OF[key] if value is True else f"{FLAG_OF[key]} {value}"
+
+    def data_table(self, *, is_bytes: bool) -> dict[str, Any]:
+        """Return the ``[data]`` table. ``is_bytes`` says whether the model has no tokenizer."""
+        further = self.data_fields()
+        is_sharded = further.get("source") == "files" or bool(further.keys() & {"val_tokens", "packing"})
+        val_data, text_field = absolute(self.values.get("data.val_path")), self.values.get("data.text_field")
+        table = data_table(self.data, val_data, text_field, is_bytes=is_bytes and not is_sharded, further=further)
+        if is_bytes and table["source"] in ("stdlib", "text") and not self.values.keys() & _EXAMPLE_KEYS:
+            further.pop("examples", None)  # It changes nothing, and would keep older nodes out.
+        if further.get("source", table["source"]) != table["source"]:
+            raise UsageError(
+                f"data.source = {further['source']} does not suit {', '.join(self.data)}, whose source is "
+                f"{table['source']}; leave it out, or name other data with --data"
+            )
+        return table | further
+
+    def data_fields(self) -> dict[str, Any]:
+        """Return the fields of ``[data]`` that do not depend on the files. Examples are whole unless ruled out."""
+        named = {*_PATHS, "data.text_field"}
+        fields = as_tables({key: value for key, value in self.values.items() if key not in named}).get("data", {})
+        limit = self.values.get("protocol", NEWEST_PROTOCOL)
+        if limit < EXAMPLES_PROTOCOL and (keys := [key for key in _EXAMPLE_KEYS if self.values.get(key)]):
+            cause = self._spelled(keys[0])
+            raise UsageError(f"{cause} needs protocol {EXAMPLES_PROTOCOL}; leave out that or --protocol {limit}")
+        is_whole = fields.pop("examples", limit >= EXAMPLES_PROTOCOL)
+        return fields | ({"examples": True} if is_whole else {})

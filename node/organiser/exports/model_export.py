@@ -1,0 +1,224 @@
+"""Writes a run's weights as a folder that transformers or peft loads, with a tokenizer and a model card."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import shutil
+import tempfile
+from collections.abc import Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from atoll.node.data.tokens.tokenizer import PretrainedTokenizer, load_tokenizer
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import AnyModelConfig, HFModelConfig, ModelConfig
+from atoll.node.models.export import Checkpoint
+from atoll.node.models.files import folder_of, read_settings
+from atoll.node.models.hub import check_space
+from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, LoraSpec
+from atoll.node.models.huggingface.pretrained import BASE_FOLDER, BaseCheck, PretrainedExport, Written
+from atoll.node.models.module import ModuleSpec
+from atoll.node.models.staged import StagedSpec
+from atoll.node.training.generate import GENERATION_CONFIG, generation_settings
+from atoll.protocol.base.errors import ResourceError, UsageError
+
+from ..drafts.unused_settings import warn
+from .model_card import model_card
+
+RECORD_FILE = "atoll.json"
+"""The facts of the model card as JSON. It also marks a folder as an export that ``--force`` may replace."""
+DTYPES = {"float32": 4, "bfloat16": 2, "float16": 2}
+"""The types that an export can have, with the bytes of one value."""
+NOTICEABLE_ROUNDING = 0.1
+"""The rounding error, relative to the trained change, from which an export warns."""
+
+
+def check_target(folder: Path, *, force: bool = False) -> None:
+    """Raise :class:`UsageError` unless an export may be written to ``folder``."""
+    if not os.path.lexists(folder) or (os.path.isdir(folder) and not os.listdir(folder)):
+        return
+    if not os.path.isfile(folder / RECORD_FILE):
+        raise UsageError(f"{folder} exists and is not an exported model; name a new or empty folder with -o")
+    if not force:
+        raise UsageError(f"{folder} holds an exported model; name another folder with -o, or replace it with --force")
+
+
+def has_adapters(config: AnyModelConfig) -> bool:
+    """Return whether a model has peft adapters, on which ``merge`` has an effect."""
+    if (pin := config.pins().get("pretrained")) is not None:
+        return os.path.isfile(folder_of(pin) / ADAPTER_CONFIG)
+    return _lora_of(config) is not None
+
+
+def _lora_of(config: AnyModelConfig) -> LoraSpec | None:
+    """Return the whole model of a LoRA run, with or without stages."""
+    spec = spec_of(config)
+    spec = spec.base if isinstance(spec, StagedSpec) else spec
+    return spec if isinstance(spec, LoraSpec) else None
+
+
+def read_record(folder: Path) -> dict[str, Any]:
+    """Return the record of an export. Its ``model`` and ``inner`` are empty if ``folder`` does not record them."""
+    path = folder / RECORD_FILE
+    record = read_settings(path, str(path)) if os.path.isfile(path) else {}
+    return record | {key: {} for key in ("model", "inner") if not isinstance(record.get(key), dict)}
+
+
+def export_model(
+    checkpoint: Checkpoint,
+    folder: Path,
+    *,
+    merge: bool = False,
+    force: bool = False,
+    dtype: str | None = None,
+    base: str | None = None,
+    check_base: BaseCheck | None = None,
+    location: str | None = None,
+) -> dict[str, Any]:
+    """Write the export and return its record. Nothing in ``folder`` changes until all files have been written.
+
+    Args:
+        checkpoint: The weights and where they come from.
+        folder: A new or empty folder.
+        merge: Whether LoRA adapters are merged into their base. It has no effect on other models.
+        force: Whether the files of an earlier export in ``folder`` are replaced. Other files there are kept.
+        dtype: One of :data:`DTYPES`. The default is the type of a pretrained base, and float32 for other weights.
+        base: The Hub name or the folder of the base model, for a run from ``atoll.create_run``.
+        check_base: Compares that base with the organiser's.
+        location: Where the model card says to load the model from. The default is the folder's name.
+    """
+    check_target(folder, force=force)
+    spec = spec_of(checkpoint.model)
+    is_adapter = _lora_of(checkpoint.model) is not None and not merge
+    dtype = dtype or ("float32" if is_adapter else _base_dtype(checkpoint.model))
+    size = DTYPES[dtype] * (spec.parameters if is_adapter else spec.total_parameters)
+    check_space(folder, size, "the exported model", "-o")
+    try:
+        folder.absolute().parent.mkdir(parents=True, exist_ok=True)
+        parent = folder if folder.is_dir() else folder.absolute().parent
+        with tempfile.TemporaryDirectory(dir=parent, prefix=".export-") as temporary:
+            if not isinstance(spec, ModuleSpec):
+                written = _write_model(checkpoint, Path(temporary), folder.absolute(), is_adapter, dtype)
+            elif "pretrained" in spec.config.pins():
+                export = PretrainedExport(spec, checkpoint.params, dtype, base, check_base)
+                written = export.write(Path(temporary), folder.absolute(), lambda text: warn([text]), merge=merge)
+            else:
+                spec.export(checkpoint.params, Path(temporary), dtype=dtype)
+                written = Written()
+            record = _write_record(checkpoint, Path(temporary), written, dtype, location or folder.absolute().name)
+            _remove_earlier_export(folder)
+            folder.mkdir(exist_ok=True)
+            for name in record["files"]:
+                os.replace(Path(temporary, name), folder / name)
+    except OSError as error:
+        raise ResourceError(f"cannot write {folder}: {error.strerror or error}; name another folder with -o") from None
+    return record
+
+
+def _base_dtype(config: AnyModelConfig) -> str:
+    """Return the type in which transformers loads a pretrained base: that of its configuration, or of its weights."""
+    if not isinstance(config, HFModelConfig) or config.from_scratch:
+        return "float32"
+    pins = config.pins()
+    settings = read_settings(folder_of(pins["config"]) / "config.json", "the model's config.json")
+    for part in (settings, settings.get("text_config") or {}):
+        if (name := str(part.get("dtype") or part.get("torch_dtype"))) in DTYPES:
+            return name
+    from safetensors import safe_open
+
+    found = set()
+    for path in folder_of(pins["weights"]).glob("*.safetensors") if "weights" in pins else ():
+        with safe_open(path, "numpy") as file:
+            found |= {file.get_slice(name).get_dtype() for name in file.keys()}  # noqa: SIM118 (the file is no mapping)
+    return "bfloat16" if "BF16" in found else "float16" if "F16" in found else "float32"
+
+
+def _write_model(checkpoint: Checkpoint, temporary: Path, final: Path, is_adapter: bool, dtype: str) -> Written:
+    config, spec, lora = checkpoint.model, spec_of(checkpoint.model), _lora_of(checkpoint.model)
+    rounding = spec.export(checkpoint.params, temporary, merge=not is_adapter, dtype=dtype)
+    if not rounding < NOTICEABLE_ROUNDING:
+        share = "" if math.isnan(rounding) else f" (its error is {rounding:.0%} of their size)"
+        remedy = "--dtype float32" + (", or an adapter without --merge," if lora is not None else "")
+        warn([f"rounding to {dtype} loses part of the trained changes{share}; {remedy} keeps them"])
+    folders = [temporary]
+    if is_adapter and lora is not None and lora.config.revision is None:
+        # The base is not on the Hub, and the organiser's folder may not exist on this machine.
+        folders.append(shutil.copytree(lora.weights_folder(), temporary / BASE_FOLDER))
+        _update_json(temporary / ADAPTER_CONFIG, base_model_name_or_path=str(final / BASE_FOLDER))
+    _write_text_settings(checkpoint, folders)
+    is_on_hub = isinstance(config, HFModelConfig) and config.revision is not None and not config.from_scratch
+    return Written("peft" if is_adapter else "transformers", base=str(config.to_table()["name"]) if is_on_hub else None)
+
+
+def _write_record(
+    checkpoint: Checkpoint, temporary: Path, written: Written, dtype: str, location: str
+) -> dict[str, Any]:
+    config = checkpoint.model
+    is_multimodal = isinstance(config, HFModelConfig) and _has_towers(temporary)
+    if is_multimodal and "processor" not in config.pins():
+        warn(["this run does not pin the model's processor; for images, copy *processor_config.json from the base"])
+    record = asdict(checkpoint.metadata) | asdict(checkpoint.provenance)
+    record |= {"format": written.format, "dtype": dtype, "multimodal": is_multimodal}
+    record |= {"loader": written.loader, "base_model": written.base}
+    record["model"], record["data"] = _without_folders(record["model"]), _without_folders(record["data"])
+    record["files"] = sorted({*os.listdir(temporary), "README.md", RECORD_FILE})
+    (temporary / "README.md").write_text(model_card(config, record, location), "utf-8")
+    (temporary / RECORD_FILE).write_text(json.dumps(record, indent=2) + "\n", "utf-8")
+    return record
+
+
+def _write_text_settings(checkpoint: Checkpoint, folders: Sequence[Path]) -> None:
+    """Write the tokenizer with the run's chat template, the generation configuration and the processor."""
+    config, data = checkpoint.model, checkpoint.data
+    tokenizer, pins = load_tokenizer(spec_of(config).tokenizer_folder()), config.pins()
+    if data.chat_template is not None and isinstance(tokenizer, PretrainedTokenizer):
+        tokenizer.backend.chat_template = data.chat_template
+    generation = generation_settings(config, tokenizer, data)
+    processor = folder_of(pins["processor"]) if "processor" in pins else None
+    has_own_template = data.chat_template is not None or config.tokenizer != config.to_table().get("name")
+    for folder in folders:
+        tokenizer.save(folder)
+        (folder / GENERATION_CONFIG).write_text(json.dumps(generation, indent=2) + "\n", "utf-8")
+        for file in processor.glob("*.json") if processor is not None else ():
+            # A processor would prefer this file to a template that the run has brought.
+            if file.name != "chat_template.json" or not has_own_template:
+                shutil.copyfile(file, folder / file.name)
+        if isinstance(config, ModelConfig):
+            _update_json(folder / "config.json", eos_token_id=tokenizer.end_of_text)
+
+
+def _has_towers(folder: Path) -> bool:
+    """Return whether the model or adapter that was written to ``folder`` is that of a multimodal class."""
+    from atoll.node.models.huggingface.hf_loading import read_configuration
+    from atoll.node.models.huggingface.multimodal import is_multimodal
+
+    if os.path.isfile(folder / ADAPTER_CONFIG):
+        return read_settings(folder / ADAPTER_CONFIG, ADAPTER_CONFIG).get("task_type") is None
+    return is_multimodal(read_configuration(folder))
+
+
+def _remove_earlier_export(folder: Path) -> None:
+    try:
+        names = set(json.loads((folder / RECORD_FILE).read_bytes())["files"])
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        return
+    for path in [path for path in folder.iterdir() if path.name in names]:
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+
+
+def _update_json(path: Path, **values: Any) -> None:
+    path.write_text(json.dumps(json.loads(path.read_bytes()) | values, indent=2) + "\n", "utf-8")
+
+
+def _without_folders(table: dict[str, Any]) -> dict[str, Any]:
+    """Shorten the organiser's absolute paths to their last part, because exports get published."""
+    return {
+        k: "|".join(Path(part).name for part in v.split("|")) if str(v).startswith("/") and k != "chat_template" else v
+        for k, v in table.items()
+    }

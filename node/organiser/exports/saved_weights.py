@@ -1,0 +1,259 @@
+"""Reads the newest weights from what a run leaves on disk: a checkpoint, a state folder or a swarm's output folder."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from atoll.node.models import export as checkpoints
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import read_model_table
+from atoll.node.models.export import Checkpoint, Provenance
+from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from atoll.node.runtime.contributors import credited, logged_contributors
+from atoll.node.runtime.session import MANIFEST_FILE
+from atoll.protocol.archive.history import HISTORY_FOLDER
+from atoll.protocol.averaging.replica import Replica
+from atoll.protocol.base.errors import CheckpointError, StateError, StateLocked
+from atoll.protocol.codecs import get_codec
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.phases.log import FOLDER
+from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.stages import stage_folder
+from atoll.protocol.storage.store import Store
+from atoll.protocol.watch.credits import Credits, Ledger, Tally, read_tallies
+from atoll.protocol.wire.messages import Head
+
+from .state_folders import is_state_folder, known_names, open_bases, open_unlocked, read_base, read_phases
+
+SOURCES = "a checkpoint, a node's state folder or a swarm's output folder"
+Replay = Callable[[Store, Manifest, Path, bytes], Checkpoint]
+"""Returns the weights at a commit id from a store, which belongs to the given manifest and folder."""
+_Sources = dict[int, list[Callable[[], Checkpoint]]]
+"""For each outer step, the functions that can read one chain's weights."""
+
+
+def read_weights(path: Path) -> Checkpoint:
+    """Return the newest global weights at ``path``. Raises :class:`StateError` if there are none."""
+    if not os.path.lexists(path):
+        raise CheckpointError(f"there is no checkpoint at {path}; give {SOURCES}")
+    if is_state_folder(path):
+        folders = [path]
+    elif os.path.isfile(path / MANIFEST_FILE) or _holds_stages(path):
+        folders = [folder for folder in sorted(path.iterdir()) if is_state_folder(folder)]
+    elif os.path.isfile(path / "config.json") or os.path.isfile(path / ADAPTER_CONFIG):
+        raise CheckpointError(f"{path} is an exported model, which transformers loads directly; give {SOURCES}")
+    else:
+        found = checkpoints.load(path)
+        if (stage := found.model.to_table().get("stage")) is not None:
+            raise CheckpointError(f"{path} holds only stage {stage} of its model; give the run's address or an archive")
+        return found
+    folders += [node for folder in folders for node in sorted(folder.glob("node-[0-9]*")) if is_state_folder(node)]
+    # A swarm writes this copy only at its end, so it is the newest state.
+    found = checkpoints.load(path / "checkpoint") if os.path.isdir(path / "checkpoint") else _newest(path, folders)
+    return replace(found, provenance=_with_names(found.provenance, folders))
+
+
+def _with_names(provenance: Provenance, folders: Sequence[Path]) -> Provenance:
+    """Give the contributors their newest names. Without complete credits, add those that the event logs show."""
+    known = provenance.contributors
+    if provenance.uncredited or not provenance.credits:
+        known = dict.fromkeys(logged_contributors(folders), "") | known
+    names = known_names(folders, [peer for peer, name in known.items() if not name])
+    return replace(provenance, contributors={peer: names.get(peer, name) for peer, name in known.items()})
+
+
+def read_initial(path: Path) -> dict[str, NDArray[Any]]:
+    """Return the trained tensors at ``path`` by name. ``path`` may also be the folder of a peft adapter."""
+    if not os.path.isfile(path / ADAPTER_CONFIG):
+        found = read_weights(path)
+        return spec_of(found.model).unflatten(found.params)
+    from safetensors import SafetensorError
+    from safetensors.torch import load_file
+
+    try:
+        return {name: tensor.float().numpy() for name, tensor in load_file(path / ADAPTER_WEIGHTS).items()}
+    except (OSError, SafetensorError) as error:
+        raise CheckpointError(f"cannot read {path / ADAPTER_WEIGHTS}: {error}; only safetensors are read") from None
+
+
+def _holds_stages(folder: Path) -> bool:
+    """Return whether the subfolders of ``folder`` are state folders of a run with stages or phases."""
+    return any(is_state_folder(sub.parent) for name in (stage_folder(0), FOLDER) for sub in folder.glob(f"*/{name}"))
+
+
+def _newest(path: Path, folders: list[Path]) -> Checkpoint:
+    if not folders:
+        raise CheckpointError(f"{path} holds no trained weights; give {SOURCES}")
+    log, damage = read_phases(folders, Manifest.load(folders[0] / MANIFEST_FILE))
+    if damage:  # The stores alone could give weights that a rewind has abandoned.
+        raise CheckpointError(f"{damage[0]}; start the peer once to fetch them again, or give the run's address")
+    if not (phase := log.newest).number:
+        return join_chains(path, log.first, folders, _from_store)
+    sources = [_phase_sources(phase, index, folders) for index in range(len(phase.bases))]
+    if not any(sources):
+        raise CheckpointError(
+            f"the run has continued from outer step {phase.outer_step}, and {path} holds no trained weights from there "
+            "on; give the run's address"
+        )
+    return _joined(path, phase.manifest, folders, sources)
+
+
+def join_chains(path: Path, manifest: Manifest, folders: Sequence[Path], replay: Replay) -> Checkpoint:
+    """Return the whole model at the newest outer step that these state folders hold intact for every chain.
+
+    Raises:
+        CheckpointError: There is no such step. The message names the stages that are missing in ``path``.
+    """
+    with contextlib.ExitStack() as stack:
+        return _joined(path, manifest, folders, [_sources(stack, chain, folders, replay) for chain in manifest.chains])
+
+
+def _joined(path: Path, manifest: Manifest, folders: Sequence[Path], sources: Sequence[_Sources]) -> Checkpoint:
+    model = read_model_table(manifest.model)
+    if not (common := set(sources[0]).intersection(*sources)):
+        raise CheckpointError(_why_no_model(path, sources))
+    checkpoints.obtain_model(model, folders[0])
+    for step in sorted(common, reverse=True):
+        try:
+            parts = [_first_intact(steps[step]) for steps in sources]
+            break
+        except StateError as error:
+            if step == min(common):
+                raise
+            _warn(f"outer step {step} cannot be read, so an earlier one is used: {error}")
+    digest = manifest.whole_digest(step, [bytes.fromhex(part.metadata.digest) for part in parts])
+    metadata = replace(parts[0].metadata, run=manifest.first.run_id.hex(), model=model.to_table(), digest=digest.hex())
+    contributors = {peer: name for part in parts for peer, name in part.provenance.contributors.items()}
+    provenance = replace(
+        Provenance.of(manifest, ",".join(part.provenance.commit for part in parts), contributors),
+        credits=dict(sum((Counter(part.provenance.credits) for part in parts), Counter[str]())),
+        uncredited=sum(part.provenance.uncredited for part in parts),
+    )
+    params = np.concatenate([part.params for part in parts]) if len(parts) > 1 else parts[0].params
+    return Checkpoint(params, model, metadata, provenance)
+
+
+def _sources(stack: contextlib.ExitStack, chain: Manifest, folders: Sequence[Path], replay: Replay) -> _Sources:
+    """Find a chain's weights in the stores, and in the exported checkpoints, which a running node does not lock."""
+    found: _Sources = defaultdict(list)
+    for state in folders:
+        folder, newest = state / chain.subfolder, math.inf
+        try:
+            if os.path.isdir(folder / "store"):
+                if os.path.isdir(folder / HISTORY_FOLDER):  # An archive is always running, and writes no exports.
+                    store = open_unlocked(state, chain)
+                else:
+                    store = Store.open(folder / "store", chain.run_id, chain.layout, warn=_warn)
+                    stack.callback(store.close)
+                newest = store.best().outer_step or newest  # Later exports belong to a chain that the peer has left.
+                for head in _trained_heads(store):
+                    found[head.outer_step].append(partial(replay, store, chain, folder, head.id))
+        except StateLocked:
+            _warn(f"{folder} is in use, so only its checkpoints are read; the run's address gives the current weights")
+        except StateError as error:
+            _warn(str(error))
+        for file in (folder / "checkpoints").glob("step-*.json"):
+            with contextlib.suppress(ValueError):
+                if (step := int(file.stem.removeprefix("step-"))) <= newest:
+                    found[step].append(partial(checkpoints.load, file, run=chain.run_id.hex()))
+    return found
+
+
+def _trained_heads(store: Store) -> list[Head]:
+    """Return the restorable commits of a store's best chain that have trained weights, newest first."""
+    best = store.best()
+    on_chain = {best.id, *(entry.parent for entry in store.chain(best.id, 1))}
+    heads = [head for head in store.restorable().values() if head.height and head.outer_step and head.id in on_chain]
+    return sorted(heads, key=lambda head: -head.height)
+
+
+def _phase_sources(phase: Phase, index: int, folders: Sequence[Path]) -> _Sources:
+    """Find a chain's weights from the base of a later phase on. Exports are not read, because they name no phase."""
+    found: _Sources = defaultdict(list)
+    chain, base, source = phase.manifest.chains[index], phase.bases[index], phase.holding(phase.bases[index])
+    assert source is not None
+    before = source.manifest.chains[index]
+
+    def from_base(state: Path) -> Checkpoint:
+        params, position = read_base(state, chain, base.digest).params, Position(base.head, base.cursor, base.tokens)
+        metadata = checkpoints.Metadata.at(chain, position, base.digest.hex())
+        return Checkpoint(params, read_model_table(chain.model), metadata, _provenance(state, before, position))
+
+    for state in folders:
+        if phase.state == "running" and phase.error is None:
+            store = open_unlocked(state, chain)
+            for head in _trained_heads(store):
+                found[head.outer_step].append(partial(_from_store, store, chain, state / chain.subfolder, head.id))
+        if not base.head.outer_step:
+            continue
+        if open_bases(state, chain).get(base.digest) is not None:
+            found[base.head.outer_step].append(partial(from_base, state))
+        elif base.head.height and base.head.id in (store := open_unlocked(state, before)).restorable():
+            found[base.head.outer_step].append(
+                partial(_from_store, store, before, state / before.subfolder, base.head.id)
+            )
+    return found
+
+
+def _provenance(state: Path, chain: Manifest, position: Position) -> Provenance:
+    """Return the provenance of a position in ``chain``, with the contributions that a state folder knows."""
+    exported = checkpoints.newest_provenance(state / chain.first.chains[chain.index].subfolder / "checkpoints")
+    ledger = Ledger(state, read_phases([state], chain.first)[0].known.values())
+    tally = ledger.count(Tally.at(chain.run_id, position.head, position.tokens), read_tallies(state).get(chain.index))
+    return credited(Provenance.of(chain, position.head.id.hex(), exported.contributors), Credits({chain.index: tally}))
+
+
+def _first_intact(readers: Sequence[Callable[[], Checkpoint]]) -> Checkpoint:
+    for read in readers[:-1]:
+        with contextlib.suppress(StateError):
+            return read()
+    return readers[-1]()
+
+
+def _why_no_model(path: Path, sources: Sequence[_Sources]) -> str:
+    if len(sources) == 1:
+        return f"{path} holds no outer step yet; wait for a round, stop the node if it runs, or give the run's address"
+    advice = "give the run's address, the state folder of an archive, or a folder with the state folders of a lane"
+    if missing := [str(stage) for stage, steps in enumerate(sources) if not steps]:
+        return f"{path} holds no trained weights of stage {' or '.join(missing)}; {advice}"
+    newest = ", ".join(str(max(steps)) for steps in sources)
+    return f"the stages in {path} are at the outer steps {newest}, and share none; {advice}"
+
+
+def _from_store(store: Store, manifest: Manifest, folder: Path, target: bytes) -> Checkpoint:
+    """Replay the commit log from the store's newest checkpoint up to the commit ``target``."""
+    damaged = CheckpointError(f"the commit log in {folder} is damaged; start the node once to repair it from peers")
+    if (loaded := store.load(target)) is None:
+        raise damaged
+    model = read_model_table(manifest.model)
+    root = (folder, *folder.parents)[len(Path(manifest.subfolder).parts)]
+    if loaded.state is None and manifest.phase:
+        state = read_base(root, manifest, bytes.fromhex(manifest.state.theta0))
+    else:
+        state = loaded.state or GlobalState.fresh(manifest.layout, spec_of(model).initial())
+    replica = Replica(manifest, manifest.layout, get_codec(manifest.codec.format), state, loaded.position)
+    for entry in loaded.replay:
+        commit = store.commit(entry.id)
+        if commit is None or commit.body.state != replica.state.digest():
+            raise damaged
+        replica.apply(commit.body, entry.id, store.chunks(entry.id))
+    metadata = checkpoints.Metadata.at(manifest, replica.position, replica.state.digest().hex())
+    return Checkpoint(replica.params, model, metadata, _provenance(root, manifest, replica.position))
+
+
+def _warn(message: str) -> None:
+    print(f"atoll: warning: {message}", file=sys.stderr)

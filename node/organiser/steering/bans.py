@@ -1,0 +1,188 @@
+"""Implements ``atoll run ban`` and ``unban``: finds the peers that the organiser names, and what they have touched."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Collection, Mapping, Sequence
+
+from atoll.node.monitor.console import several
+from atoll.protocol.archive.restore_points import segments
+from atoll.protocol.archive.verifier import Report
+from atoll.protocol.base.errors import NetworkError, UsageError
+from atoll.protocol.base.printable import printable, repair_text
+from atoll.protocol.membership.admission import TicketAdmission, ticket_state
+from atoll.protocol.membership.names import fetch_names
+from atoll.protocol.rules.phases import Phase
+from atoll.protocol.watch.lies import LieRow, ask_lies
+from atoll.protocol.wire.identity import is_peer_id
+from atoll.protocol.wire.transition import MAX_MESSAGE
+
+from ..verify import verify_chains
+from . import Steering
+from .proposal import Proposal
+
+SHORTEST = 6
+"""The fewest characters of a peer id that name it. ``atoll status`` shows that many."""
+LISTED = 5
+PATIENCE = 10.0
+"""Seconds to wait for the names, and again for the history. A ban may be urgent, and needs neither."""
+
+
+def find_peer(text: str, names: Mapping[str, str], hint: str) -> str:
+    """Return the peer id that ``text`` stands for: a whole id, or a name or either end of an id among ``names``.
+
+    Raises:
+        UsageError: No peer fits, which ``hint`` explains, or several do.
+    """
+    text = repair_text(text).strip()
+    if is_peer_id(text):  # Peers choose their names, so a name must not be able to make an id ambiguous.
+        return text
+    part = text.strip("….")
+
+    def fits(peer: str) -> bool:
+        is_part = len(part) >= SHORTEST and (peer.startswith(part) or peer.endswith(part))
+        return is_part or (bool(text) and names[peer] == printable(text))
+
+    found = sorted(filter(fits, names))
+    if not found:
+        raise UsageError(f"no peer has the name or id {text[:64]!r}; {hint}")
+    if len(found) > 1:
+        listed = ", ".join(_label(peer, names) for peer in found[:LISTED]) + ", …" * (len(found) > LISTED)
+        raise UsageError(f"{text[:64]!r} fits {len(found)} peers: {listed}; give the id of one")
+    return found[0]
+
+
+def _label(peer: str, names: Mapping[str, str]) -> str:
+    return f"{peer} ({name})" if (name := names.get(peer)) else peer
+
+
+async def propose_ban(
+    steering: Steering, wanted: Sequence[str], *, reason: str = "", to: int | None = None
+) -> Proposal:
+    """Propose to ban peers or their boxes, and with ``to`` to rewind to that step. It raises like :class:`Steering`."""
+    reason = " ".join(repair_text(reason).split())
+    if len(reason) > MAX_MESSAGE or not reason.isprintable():
+        raise UsageError(f"--reason has at most {MAX_MESSAGE} printable characters; shorten or retype it")
+    phase, transport, bootstrap = await steering.look(), steering.client.transport, steering.bootstrap()
+    remembered, lies = await asyncio.gather(fetch_names(transport, bootstrap, PATIENCE), ask_lies(transport, bootstrap))
+    present = {record.peer: printable(record.name) for record in steering.records}
+    banned = phase.manifest.access.banned
+    names = dict.fromkeys([*banned, *phase.manifest.access.peers, *(lie.peer for lie in lies)], "")
+    names |= remembered | present
+    named = [find_peer(text, names, "`atoll status` shows the run's peers") for text in wanted]
+    reports = await _reports(steering)
+    boxes = {peer: box for report in reports for peer, box in report.boxes.items()}
+    peers = list(dict.fromkeys(boxes.get(peer) or phase.manifest.box_of(peer) for peer in named))
+    for peer in peers:
+        if peer in bootstrap or peer == phase.first.owner:
+            raise UsageError(
+                f"{_label(peer, names)} is the owner or a bootstrap peer of the run, and cannot be banned; `atoll run "
+                "set --peer` replaces bootstrap peers"
+            )
+    if not (peers := [peer for peer in peers if peer not in banned]):
+        raise UsageError("every peer that you name is banned already; `atoll run bans` lists them")
+    steps = sorted(((step, peer) for one in reports for peer, step in one.first_steps.items()), reverse=True)
+    first_steps = {peer: step for step, peer in steps if peer in peers}
+    proposal = await steering.set_bans([*banned, *peers], to)
+    proposal.reason = reason
+    proposal.notes += [f"ban {_label(peer, names)}" for peer in peers]
+    for peer in peers:
+        if peer not in names and peer not in first_steps:
+            proposal.warnings.append(f"no peer of the run is known to have the id {peer}")
+    ways_back = _ways_back(steering, phase, peers, names)
+    proposal.warnings += ways_back
+    lie_steps = _lie_steps(phase, lies)
+    proposal.fields = {
+        "action": "ban",
+        "peers": [
+            {"peer": p, "name": names.get(p, ""), "first_step": first_steps.get(p), "lie_step": lie_steps.get(p)}
+            for p in peers
+        ],
+        "can_return": bool(ways_back),
+        "rewind_to": None,
+    }
+    lied = min((lie_steps[peer] for peer in peers if peer in lie_steps), default=None)
+    is_complete = bool(reports) and all(report.is_complete for report in reports)
+    await _advise(steering, proposal, min(first_steps.values(), default=None), lied, is_complete)
+    return proposal
+
+
+async def propose_unban(steering: Steering, wanted: Sequence[str]) -> Proposal:
+    """Propose to lift bans. It raises like :class:`Steering`."""
+    banned = (await steering.look()).manifest.access.banned
+    remembered = await fetch_names(steering.client.transport, steering.bootstrap(), PATIENCE)
+    names, hint = {peer: remembered.get(peer, "") for peer in banned}, "`atoll run bans` lists the banned peers"
+    peers = list(dict.fromkeys(find_peer(text, names, hint) for text in wanted))
+    if strangers := [peer for peer in peers if peer not in banned]:
+        raise UsageError(f"{strangers[0]} is not banned; {hint}")
+    proposal = await steering.set_bans([peer for peer in banned if peer not in peers])
+    proposal.notes += [f"lift the ban of {_label(peer, names)}; its volunteer can start it again" for peer in peers]
+    proposal.fields = {"action": "unban", "peers": [{"peer": peer, "name": names[peer]} for peer in peers]}
+    return proposal
+
+
+def _ways_back(steering: Steering, phase: Phase, peers: Collection[str], names: Mapping[str, str]) -> list[str]:
+    """Return a warning for each way in which the banned volunteers can return under new identities."""
+    if phase.manifest.access.admit == "open":
+        return [
+            "anybody can join this run, so a banned volunteer can return under a new identity. Only an access list "
+            "(`atoll run set access.admit=list access.peers=…`) or a run with tickets prevents that"
+        ]
+    admission, found = steering.client.transport.admission, []
+    if isinstance(admission, TicketAdmission):
+        for page in admission.book.pages.values():
+            holders = [_label(peer, names) for peer in peers if page.seat_of(peer) is not None]
+            if holders and page.ticket is not None and ticket_state(admission, page.ticket) == "valid":
+                found.append(
+                    f"the invitation of {', '.join(holders)} has {several(page.ticket.uses - len(page.seats), 'use')} "
+                    "left, so its holder can return under a new identity. `atoll ticket revoke ADDRESS "
+                    f"{page.ticket.id}` prevents that, but removes everybody who has used it"
+                )
+    return found
+
+
+async def _reports(steering: Steering) -> list[Report]:
+    """Return the report on each chain's commits, or none if they cannot be read in time."""
+    with contextlib.suppress(NetworkError, TimeoutError):
+        async with asyncio.timeout(PATIENCE):
+            chains = await verify_chains(steering.client, PATIENCE, replay=False, on_progress=lambda *_: None)
+        return [chain.report for chain in chains]
+    return []
+
+
+def _lie_steps(phase: Phase, lies: Sequence[LieRow]) -> dict[str, int]:
+    """Return the outer step before each peer's proven lie, unless a rewind has abandoned that part of the run."""
+    ends = {
+        chain.run_id.hex(): chain.outer_steps if end is None else end.head.outer_step
+        for index in range(phase.first.stages.count)
+        for chain, end in segments(phase, index)
+    }
+    return {lie.peer: lie.outer_step for lie in lies if lie.outer_step < ends.get(lie.chain, 0)}
+
+
+async def _advise(
+    steering: Steering, proposal: Proposal, first: int | None, lied: int | None, is_complete: bool
+) -> None:
+    """Tell the organiser how to undo what the peers have done, given the steps before their first commit and lie."""
+    reached, notes = proposal.outer_step, proposal.notes
+    if not reached:
+        return
+    older = "" if is_complete else ", as far as the commits that could be fetched show"
+    if first is not None and first < reached:
+        step = proposal.fields["rewind_to"] = await steering.restorable(first)
+        notes.append(f"the model contains banned work from outer step {first + 1} on{older}. To undo it, run")
+        notes.append(f"  atoll run rewind ADDRESS --to {step}" + " (the nearest step that is stored)" * (step < first))
+    elif is_complete:
+        notes.append(f"the model contains no banned work up to outer step {reached}, so there is nothing to undo")
+        return
+    else:
+        notes.append("banned work may be in commits that could not be fetched; `atoll verify --json` shows first_step")
+    if lied is not None and lied < reached and (first is None or lied > first):
+        step = await steering.restorable(lied)
+        notes.append(
+            f"the first proven lie came after outer step {lied}. `atoll run rewind ADDRESS --to {step}` undoes "
+            "everything since, but earlier lies may have gone unnoticed"
+        )
+        if first is None:
+            proposal.fields["rewind_to"] = step

@@ -1,0 +1,188 @@
+"""Makes the settings of a run's next phase from the current ones and what the organiser has asked for."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from atoll.node.models.data_config import SHARDED
+from atoll.node.models.module_config import is_module
+from atoll.protocol.base.errors import DataError, ManifestError, UsageError
+from atoll.protocol.rules.manifest import OPTIONAL, Manifest
+from atoll.protocol.rules.phases import FIXED, check_change
+from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.watch.phase_rows import settings_of
+from atoll.protocol.wire.address import RunAddress, trim_address
+
+from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete, complete_rules, prepare, without
+from ..drafts.manifest_draft import reads_bytes
+from ..drafts.manifest_verify import data_here, setting_problems
+from ..drafts.run_settings import RunSettings
+from ..drafts.settings import as_tables, read_settings
+from ..drafts.stage_drafts import stage_problems
+
+BELONGING = {
+    "codec.name": ("codec.version", "codec.density", "codec.rank", "codec.window", "codec.kept", "round.least_steps"),
+    "round.by": ("round.every", "round.grace", "round.least_steps"),
+    "round.merge": ("round.mix", "round.eager"),
+    "round.stale": ("round.max_age",),
+    "round.average": ("state.embeddings",),
+    "outer.optimizer": ("outer.period",),
+    "access.admit": ("access.peers",),
+}
+"""For each choice, the fields that return to their defaults when it changes."""
+_OF_THE_FILES = ("source", "path", "val_path", "text_field", "columns", "tokens_per_byte")
+"""The fields of ``[data]`` that describe particular files."""
+_DATA_KEYS = {"data.path": "--data", "data.val_path": "--val-data", "data.text_field": "--text-field"}
+
+
+@dataclass(frozen=True)
+class Change:
+    """What a command line asks for. It is false if that is nothing.
+
+    Args:
+        words: Settings such as ``inner.lr=0.01``.
+        data: The values of ``--data``, ``--val-data`` and ``--text-field``, by the names of these options.
+        peers: The multiaddresses of the new bootstrap peers.
+    """
+
+    words: tuple[str, ...] = ()
+    data: Mapping[str, Any] | None = None
+    peers: tuple[str, ...] = ()
+
+    @classmethod
+    def read(
+        cls,
+        words: Sequence[str] | None = None,
+        data: Sequence[str] | None = None,
+        val_data: Sequence[str] | None = None,
+        text_field: str | None = None,
+        peers: Sequence[str] | None = None,
+    ) -> Change:
+        """Check as much as is possible without the run. Raises :class:`UsageError` or :class:`AddressError`."""
+        read_settings(word for word in words or () if "every" not in word.lower())  # Its unit depends on the run.
+        found = [trim_address(part) for text in peers or () for part in text.rpartition("@")[2].split(",")]
+        flags = {"data": data, "val_data": val_data, "text_field": text_field}
+        return cls(
+            tuple(words or ()),
+            {name: value for name, value in flags.items() if value} or None,
+            RunAddress(bytes(32), found).peers if found else (),
+        )
+
+    def __bool__(self) -> bool:
+        return bool(self.words or self.data or self.peers)
+
+    def values(self, current: Manifest) -> dict[str, Any]:
+        """Return the new values by key. The paths of data are lists."""
+        flags = RunSettings.read(self.data or {}).values
+        values = read_settings(self.words, {"round.by": current.round.by})
+        for key in values.keys() & _DATA_KEYS:
+            values[key] = values[key] if key == "data.text_field" else split_paths(values[key])
+            if flags.get(key, values[key]) != values[key]:
+                raise UsageError(f"{_DATA_KEYS[key]} and {key}= have different values; leave out one of them")
+        return values | dict(flags)
+
+    def with_words(self, *words: str) -> Change:
+        return replace(self, words=(*self.words, *words))
+
+
+def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
+    """Return an unsigned copy of ``current`` with new values by key, and with what follows from them.
+
+    Lease sizes and the weight cap are derived again if their inputs have changed, and so is each default that was in
+    use. New data is read and pinned.
+
+    Raises:
+        ManifestError: The settings are invalid or contradict each other.
+        DataError: The new data is missing or unusable.
+    """
+    before = current.model_dump(exclude={"owner", "signature"})
+    known = settings_of(current)
+    changed = {key for key, value in values.items() if known.get(key) != value}
+    for key in changed:  # Otherwise a derived field would be blamed, or the model downloaded.
+        if key.startswith("model.") or key in FIXED:
+            raise ManifestError(f"{key} cannot change in a live run; start a new run from its weights with --init-from")
+    reset = [_field(key) for choice in changed & BELONGING.keys() for key in BELONGING[choice]]
+    raw = _with(without(before, reset), {key: value for key, value in values.items() if key not in _DATA_KEYS})
+    raw = _with(raw, _following(before, raw, values.keys()))
+    has_new_data = any(key.startswith("data.") for key in changed)
+    if has_new_data:
+        raw["data"] = _data_table(raw, values)
+    # Only these need the model's files, which the organiser's machine may lack.
+    has_shapes = raw["codec"]["name"] == "lowrank" or raw["round"]["average"] == "radial"
+    is_reshaped = has_shapes and bool(changed & {"codec.name", "round.average"})
+    if not has_shapes and current.round.fragments == 1:
+        raw["state"]["layers"] = ()
+    if raw["codec"]["name"] != "lowrank":
+        raw["state"]["columns"] = ()
+    manifest = Manifest.from_dict(complete(raw, digest=False) if has_new_data or is_reshaped else _with_defaults(raw))
+    check_change(current.first, manifest.model_copy(update={"owner": current.owner}))
+    typed = Tables.of(manifest.model_dump())
+    problems = setting_problems(manifest, typed)
+    if manifest.stage_manifests and changed & {"inner.batch", "stages.micro_batch"}:
+        problems += stage_problems(manifest, typed.model, typed.inner, None)
+    if problems:
+        raise ManifestError("; ".join(problems).partition(". To use the defaults")[0])
+    if has_new_data and not typed.data.is_sharded and (problem := data_here(typed.data, typed.model.context)):
+        raise DataError(problem)
+    return manifest
+
+
+def _following(before: Mapping[str, Any], after: Mapping[str, Any], given: Collection[str]) -> dict[str, Any]:
+    """Return the new values of the fields whose default has changed, by key."""
+    fields = [field for field in (*ROUNDS, ("round", "stale"), *CHOSEN) if ".".join(field) not in given]
+    old = _with_defaults(without(before, fields))
+    # A rate that was raised for the sparse codec would overshoot with any other.
+    is_raised = before["codec"]["name"] == "sparse" and before["outer"]["lr"] > old["outer"]["lr"]
+    always = (*ROUNDS, ("outer", "lr")) if is_raised else ROUNDS
+    fields = [(t, key) for t, key in fields if (t, key) in always or old[t].get(key) == before[t][key]]
+    new = _with_defaults(without(after, fields))
+    # Only with several rounds in flight does round.stale have no default but the field's own.
+    found = {field: new[field[0]].get(field[1], OPTIONAL.get(field)) for field in fields}
+    found = {(table, key): value for (table, key), value in found.items() if value != old[table].get(key, value)}
+    for table, key in found.keys() & ROUNDS:  # A size that the organiser chose keeps its ratio to the default.
+        found[table, key] = max(before[table][key] * found[table, key] // old[table][key], 1)
+    return {".".join(field): value for field, value in found.items()}
+
+
+def _field(key: str) -> tuple[str, str]:
+    table, _, name = key.partition(".")
+    return table, name
+
+
+def _with(tables: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
+    new = as_tables(values)
+    merged = {name: {**tables.get(name, {}), **table} for name, table in new.items() if isinstance(table, dict)}
+    return {**tables, **new, **merged}
+
+
+def _with_defaults(raw: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``raw`` with the defaults of its missing fields. The node's own tables stay as they are."""
+    given, full, tables = prepare(raw)
+    complete_rules(given, full, tables)
+    return full | {name: raw[name] for name in ("model", "data", "inner")}
+
+
+def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ``[data]`` table without its pins. Validation data that was named stays, so that losses compare."""
+    if is_module(raw["model"]):
+        raise UsageError("the nodes of this run bring their own training loop and data, so it has no data to change")
+    table = raw["data"]
+    is_moved = "data.path" in values
+    pins = {key for _, key in PINNED if f"data.{key}" not in values and (is_moved or key != "revision")}
+    if table.get("packing") == "best-fit" and "data.packing" not in values:
+        pins.add("packing")
+    kept = {key: value for key, value in table.items() if key not in pins}
+    if not values.keys() & _DATA_KEYS:
+        return kept
+    if not is_moved and not table.get("path") and table["source"] != "private":
+        raise UsageError("the manifest does not say where its data is; name the training data with --data too")
+    fields = {f"data.{key}": value for key, value in kept.items() if not is_moved or key not in _OF_THE_FILES}
+    fields |= {f"data.{key}": split_paths(table.get(key)) for key in ("path", "val_path")}
+    if values.get("data.path") in (["stdlib"], ["private"]):
+        del fields["data.val_path"]
+    if table["source"] in SHARDED:
+        fields.setdefault("data.examples", False)
+    fields |= {key: value for key, value in values.items() if key.startswith("data.")}
+    return RunSettings(fields).data_table(is_bytes=reads_bytes(raw["model"]))

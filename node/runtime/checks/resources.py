@@ -1,0 +1,327 @@
+"""Compares a run's need for device memory, RAM and disk space with this machine, before anything is downloaded.
+
+``atoll node`` and ``atoll doctor`` share these checks. The calculations are in :mod:`atoll.node.sizing`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal, cast
+
+from atoll.node.islands.device_survey import Survey, may_have_gpu, survey_devices
+from atoll.node.islands.encoding.device_encoder import coding_of
+from atoll.node.models.config import AnyModelConfig, InnerConfig, read_model_table
+from atoll.node.models.files import listing, stored
+from atoll.node.models.hub import cache_home
+from atoll.node.monitor.console import human_bytes
+from atoll.node.sizing import host
+from atoll.node.sizing.choice import Hardware, Workload, choose_fit
+from atoll.node.sizing.device import Fit, Precision, halvings
+from atoll.node.sizing.shape import ModelShape
+from atoll.node.training.options import had_gpu
+from atoll.protocol.base.errors import AtollError, ResourceError, UsageError
+from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.base.host_limits import available_memory, is_in_memory
+from atoll.protocol.base.shutdown import aside
+from atoll.protocol.base.vectors import Vectors
+from atoll.protocol.rules.manifest import Manifest
+
+from ..options import NodeOptions, Offload
+
+if TYPE_CHECKING:
+    from atoll.protocol.storage.store import Store
+
+Status = Literal["ok", "warning", "error", "skipped"]
+UNCERTAINTY = 0.15
+"""The share by which the calculated RAM may be too high. A smaller shortage is only a warning."""
+
+
+@dataclass(frozen=True)
+class Finding:
+    """The result of one check."""
+
+    check: str
+    status: Status
+    message: str
+    fix: str = ""
+    code: int = ResourceError.exit_code
+    """The exit code of a node that fails for this reason. It applies only to an error."""
+
+    @classmethod
+    def of_error(cls, check: str, error: AtollError) -> Finding:
+        """Return the finding for an error, whose message has the form "cause; fix"."""
+        message, _, fix = str(error).partition("; ")
+        return cls(check, "error", message, fix, error.exit_code)
+
+    def __str__(self) -> str:
+        return f"{self.message}; {self.fix}" if self.fix else self.message
+
+
+@dataclass(frozen=True)
+class Needs:
+    """What a node would use on this machine, and whether the machine has it."""
+
+    settings: host.HostSettings
+    memory: host.HostMemory
+    disk: host.DiskSpace
+    device: Fit | None
+    """How training fits on the device, or None on a CPU without ``--device-memory``."""
+    findings: tuple[Finding, ...]
+
+    def to_json(self) -> dict[str, object]:
+        """Return the needs in bytes."""
+        return {
+            "offload": "disk" if self.settings.is_offloaded else "none",
+            "memory": self.memory.total,
+            "node_memory": self.memory.node,
+            "device_memory": self.device.memory.total if self.device is not None else None,
+            "disk": self.disk.total,
+        }
+
+
+@dataclass
+class Holdings:
+    """What a trainer that stays from one phase to the next has taken, and a new check must count as available."""
+
+    survey: Survey | None = None
+    """The devices as they were before the trainer started."""
+    memory: int = 0
+    """Its bytes of RAM."""
+
+
+async def check_resources(
+    options: NodeOptions, manifest: Manifest, store: Store, log: EventLog, *, processes: int = 1, machines: int = 1,
+    held: Holdings | None = None,
+) -> host.HostSettings:  # fmt: skip
+    """Check the machine before a node joins, log the result, and tell the store which vectors go on disk.
+
+    ``processes`` and ``machines`` are those of :func:`assess`. ``held`` is updated for the next check.
+
+    Raises:
+        ResourceError: The run cannot fit, and the user has not asked to skip the check.
+    """
+    held = held or Holdings()
+    survey = held.survey or Survey()
+    if held.survey is None and options.device != "cpu" and (options.device != "auto" or may_have_gpu()):
+        with contextlib.suppress(ResourceError):  # The trainer reports a broken device, with more detail.
+            survey = await aside(survey_devices)
+    shape = await aside(partial(ModelShape.from_manifest, manifest))
+    assert store.vectors.folder is not None
+    folder = store.vectors.folder.parent
+    needs = await aside(partial(assess, manifest, shape, options, folder, survey, processes, machines, held.memory))
+    errors = [finding for finding in needs.findings if finding.status == "error"]
+    if (missing := missing_gpu(options.device, options.state or folder, survey)) is not None:
+        if machines > 1:
+            raise ResourceError(str(missing))
+        needs, errors = replace(needs, findings=()), []  # They describe the CPU, and the trainer reports the GPU.
+    if errors and not options.skip_check:
+        raise ResourceError(f"{'. Also, '.join(map(str, errors))}. To try anyway, add --skip-check")
+    log.write("resources", **needs.to_json())
+    for finding in needs.findings:
+        if finding.status != "ok":
+            log.write("warning", message=str(finding))
+    store.vectors = Vectors(store.vectors.folder, needs.settings.on_disk)
+    held.survey, held.memory = survey, needs.memory.trainer + needs.memory.shared
+    return needs.settings
+
+
+def missing_gpu(device: str, folder: Path, survey: Survey) -> Finding | None:
+    """Return an error if a node with this ``--device`` and state folder insists on a GPU, but has none."""
+    if survey.usable(device) or device == "cpu" or (device == "auto" and not had_gpu(folder)):
+        return None
+    what = "this node has lost the GPU that it trained on" if device == "auto" else f"there is no device {device}"
+    message = f"{what}: {survey.problem or 'torch finds no usable GPU'}"
+    return Finding("device", "error", message, f"{survey.fix or 'check the driver'}, or use --device cpu")
+
+
+def allowed_chains(manifest: Manifest, options: NodeOptions) -> Sequence[Manifest]:
+    """Return the chains that a node may be given. Raises :class:`UsageError` if the run lacks its ``--stage``."""
+    chains, stage = manifest.chains, options.stage
+    if stage is None or len(chains) == 1:
+        return chains
+    if stage >= len(chains):
+        raise UsageError(f"--stage {stage}: this run has the stages 0 to {len(chains) - 1}; choose one of them")
+    return [chains[stage]]
+
+
+def assess_run(manifest: Manifest, options: NodeOptions, folder: Path, survey: Survey, processes: int = 1) -> Needs:
+    """Like :func:`assess`, but a node may be given any stage of a run, so return the needs of the hardest one."""
+
+    def hardship(needs: Needs) -> tuple[int, ...]:
+        statuses = [finding.status for finding in needs.findings]
+        return (
+            "error" in statuses,
+            "warning" in statuses,
+            *(needs.device.hardship if needs.device else [needs.memory.total]),
+        )
+
+    if manifest.has_boxes and processes > 1:
+        options = replace(options, stage=None, box_size=processes, memory_share=int(available_memory() / processes))
+    chains, processes = allowed_chains(manifest, options), 1 if manifest.stage_manifests else processes
+    each = (assess(one, ModelShape.from_manifest(one), options, folder, survey, processes) for one in chains)
+    return max(each, key=hardship)
+
+
+def assess(
+    manifest: Manifest,
+    shape: ModelShape,
+    options: NodeOptions,
+    folder: Path,
+    survey: Survey,
+    processes: int = 1,
+    machines: int = 1,
+    held: int = 0,
+) -> Needs:
+    """Return what a node with these options would need. Nothing is written or downloaded.
+
+    Args:
+        manifest: The run's manifest.
+        shape: The run's model.
+        options: The node's options.
+        folder: The state folder, which need not exist.
+        survey: The machine's GPUs.
+        processes: The number of trainer processes on each machine of the island, one for each GPU.
+        machines: The number of machines in the island.
+        held: The bytes of RAM that this node's trainer already has.
+    """
+    model, inner = read_model_table(manifest.model), InnerConfig.from_table(manifest.inner)
+    is_pretrained, cards = "weights" in model.pins(), survey.usable(options.device)
+    card, name = Hardware(), "the CPU"
+    if cards:
+        gpu = cards[:processes][-1]  # Each rank takes the same share, so the card with the least free memory decides.
+        card = Hardware(gpu.device.partition(":")[0], gpu.free, cast(Precision, gpu.precision))
+        name = f"{gpu.device} ({gpu.name})"
+    stages, shards = manifest.whole.stages, processes * machines
+    encode = options.encode if shards == stages.count == 1 else "host"
+    coding, _ = coding_of(manifest, encode, options.device if card.kind == "cuda" else "cpu")
+    run = Workload(
+        inner.batch,
+        inner.optimizer,
+        micro_batch=stages.micro_batch if stages.count > 1 else None,
+        in_flight=stages.in_flight if stages.count > 1 else 0,
+        encoding_vectors=0 if coding is None else 1 + (coding.decay is not None),
+        snapshot_share=(manifest.round.overlap > 0) / manifest.round.fragments,
+    )
+    fitted = choose_fit(run, shape, card, limit=options.device_memory, shards=shards)
+    is_planned, training = bool(cards) or fitted.is_limited, fitted.settings
+    findings = [_check_device(fitted, name)] if is_planned else []
+    if shape.experts and shape.frozen_dtype == "nf4" and is_planned and not fitted.fits:
+        why = f"4 bits do not apply to the experts, which are {shape.experts / shape.total:.0%} of the weights"
+        findings[0] = replace(findings[0], message=f"{findings[0].message}, since {why}")
+    settings = host.HostSettings.from_manifest(
+        manifest, on_gpu=bool(cards), encodes_on_device=training.encoding_vectors > 0, processes=processes
+    )
+    free, is_volatile = available_memory() + held, is_in_memory(nearest_existing(folder))
+    free = min(free, options.memory_share or free)
+    if card.kind == "mps":
+        free = max(free - fitted.memory.total, 0)  # An Apple GPU uses the machine's RAM.
+    sizes = list(halvings(training))  # A trainer on the CPU halves its micro-batch until the RAM suffices.
+    if options.offload is Offload.disk:
+        settings = host.offloaded(settings)
+    elif options.offload is Offload.auto and not is_volatile:
+        settings = host.choose_offload(shape, settings, free, sizes[-1], is_pretrained=is_pretrained)
+    totals = [host.host_memory(shape, settings, size, is_pretrained=is_pretrained) for size in sizes]
+    memory = next((total for total in totals if total.total <= free), totals[-1])
+    disk = host.disk_space(shape, settings, is_pretrained=is_pretrained)
+    findings.append(_check_memory(memory, settings, free, options.box_size))
+    findings += _check_disks(disk, _missing_model_bytes(model, shape), folder, options.box_size)
+    if is_volatile and (settings.is_offloaded or memory.total + disk.state_folder > free):
+        message = f"{folder} is on a file system in RAM, so its {human_bytes(disk.state_folder)} of files take memory"
+        findings.append(Finding("disk", "warning", message, "choose a folder on a disk with --state"))
+    return Needs(settings, memory, disk, fitted if is_planned else None, tuple(findings))
+
+
+def _check_device(fitted: Fit, name: str) -> Finding:
+    if fitted.fits:
+        return Finding("device memory", "ok", f"{name} with {fitted}")
+    finding = Finding.of_error("device memory", fitted.error(name))
+    return finding if fitted.is_refused else replace(finding, status="warning")
+
+
+def _for_each(nodes: int) -> str:
+    return f" for each of the box's {nodes} nodes" * (nodes > 1)
+
+
+def _check_memory(memory: host.HostMemory, settings: host.HostSettings, free: float, nodes: int = 1) -> Finding:
+    where = " with its state on disk" if settings.is_offloaded else ""
+    message = (
+        f"the node needs about {human_bytes(memory.total)} of RAM{where} ({human_bytes(memory.trainer)} of it for the "
+        f"trainer), and {human_bytes(free)} are available{_for_each(nodes)}"
+    )
+    if memory.total <= free:
+        return Finding("memory", "ok", message)
+    fixes = ["use --offload disk with --state on a disk"] * (not settings.is_offloaded) + ["free some memory"]
+    fixes += ["train on a GPU"] * (not settings.on_gpu)
+    status: Status = "error" if (1 - UNCERTAINTY) * memory.total > free else "warning"
+    return Finding("memory", status, message, f"{', '.join(fixes)}, or join a run with a smaller model")
+
+
+def _check_disks(disk: host.DiskSpace, model: int, folder: Path, nodes: int = 1) -> list[Finding]:
+    """Check the disk of the state folder and, if it is another one, that of the cache with ``model`` bytes to come."""
+    findings = []
+    if model and (cache := nearest_existing(cache_home())).stat().st_dev != nearest_existing(folder).stat().st_dev:
+        free = shutil.disk_usage(cache).free // nodes
+        message = f"the model needs about {human_bytes(model)} in {cache_home()}, and {human_bytes(free)} are free"
+        message += _for_each(nodes)
+        fix = "free some space, or choose another disk with ATOLL_CACHE and HF_HOME"
+        findings.append(Finding("disk", "ok", message) if model <= free else Finding("disk", "error", message, fix))
+        model = 0
+    used = _bytes_in(folder / "store") + _bytes_in(folder / "checkpoints")
+    # A node keeps running on a full disk, so it must be able to restart there too.
+    least = model + (disk.offloaded if _bytes_in(folder / "store" / "log") else disk.to_join)
+    whole, free = model + max(disk.state_folder - used, 0), shutil.disk_usage(nearest_existing(folder)).free // nodes
+    message = (
+        f"the node needs up to {human_bytes(max(whole, least))}{' more' * (used > 1e6)} on the disk of {folder}, and "
+        f"{human_bytes(free)} are free{_for_each(nodes)}"
+    )
+    fix = "free some space, or choose another folder with --state"
+    if least > free:
+        return [*findings, Finding("disk", "error", f"{message}, but it cannot start below {human_bytes(least)}", fix)]
+    if whole > free:
+        return [*findings, Finding("disk", "warning", f"{message}, so it will skip checkpoints when it is full", fix)]
+    return [*findings, Finding("disk", "ok", message)]
+
+
+def _missing_model_bytes(model: AnyModelConfig, shape: ModelShape) -> int:
+    """Return about how many bytes of weights the cache still lacks. Unlisted weights count in half precision."""
+    missing = 0
+    for part, pin in model.pins().items():
+        if part not in ("weights", "initial"):
+            continue
+        if stored(pin.digest).exists():
+            missing += sum(file.size for file in listing(pin) if not stored(file.sha256).exists())
+        elif part == "initial":
+            missing += 4 * shape.trained
+        else:
+            missing += 4 * shape.trained * (not shape.frozen)  # This is the float32 copy of the initial weights.
+            missing += 0 if _is_in_hub_cache(pin.repository, pin.revision) else 2 * shape.total
+    return missing
+
+
+def _is_in_hub_cache(repository: str | None, revision: str | None) -> bool:
+    if repository is None or revision is None:
+        return False
+    from huggingface_hub import constants
+
+    folder = Path(constants.HF_HUB_CACHE, f"models--{repository.replace('/', '--')}", "snapshots", revision)
+    return any(folder.glob("model*.safetensors"))
+
+
+def nearest_existing(path: Path) -> Path:
+    """Return ``path`` or its nearest ancestor that exists."""
+    return next(place for place in (path.absolute(), *path.absolute().parents) if os.path.exists(place))
+
+
+def _bytes_in(folder: Path) -> int:
+    total = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with contextlib.suppress(OSError):  # A running node removes old files.
+                total += Path(parent, name).stat().st_size
+    return total

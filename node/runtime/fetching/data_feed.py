@@ -1,0 +1,366 @@
+"""Fetches and tokenises the shards that a node's leases need, ahead of its trainer."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from atoll.node.data.cache import DEFAULT_LIMIT, FOLDER, RESERVE, ShardCache
+from atoll.node.data.index import Index
+from atoll.node.data.pinning import read_pinned
+from atoll.node.data.prefetch import Speed, parts_ahead
+from atoll.node.data.schedule import MIXED, Part
+from atoll.node.data.shards import schedule_of
+from atoll.node.data.worker import Reply
+from atoll.node.models.faults import model_faults
+from atoll.node.models.hub import check_space
+from atoll.protocol.base.errors import AtollError, DataError, NetworkError, ResourceError, StateError
+from atoll.protocol.base.printable import printable
+from atoll.protocol.base.shutdown import aside
+from atoll.protocol.rules.allotments import allotted_to
+from atoll.protocol.wire.cursor import Cursor
+from atoll.protocol.wire.transport import PeerId
+
+from ..session import Session
+from .data_sharing import MAX_TEXT_FILE as MAX_TEXT_FILE
+from .data_sharing import RETRY_DELAY as RETRY_DELAY
+from .data_sharing import START_ATTEMPTS as START_ATTEMPTS
+from .data_sharing import SharedData
+from .data_worker import DataWorker
+from .download_progress import REPORT_EVERY as REPORT_EVERY
+
+LOOKAHEAD = 10.0
+"""Seconds by which data should be ready before the trainer needs it."""
+MARGIN = 3
+"""Work on the data starts so early that it may take this many times as long as expected."""
+ASSUMED_BYTES_PER_SECOND = 1e6
+"""The speed of fetching shards until it has been measured."""
+RUNWAY = 0.5
+"""The share of a shard that is fetched ahead until the trainer's speed has been measured."""
+OUTAGE = 3600.0
+"""Seconds of training for which a node stores data that comes from peers, in case they go down."""
+PLAN_EVERY = 0.5
+"""Seconds between two looks for a shard to fetch."""
+MAX_RETRY_DELAY = 120.0
+"""The most seconds before a failed download is tried again. The delay doubles with each failure."""
+
+Spans = list[tuple[int, int]]
+
+
+@contextlib.asynccontextmanager
+async def open_feed(session: Session, bootstrap: Sequence[PeerId], limit: int | None) -> AsyncIterator[DataFeed | None]:
+    """Make the run's data available in the state folder, and yield its feed, or None for data that is held in memory.
+
+    Args:
+        session: The node's session.
+        bootstrap: The peers of the run's address, which may share the data.
+        limit: The size of the cache in bytes, or None for the default.
+
+    Raises:
+        DataError: The data is not available, or differs from the pinned data.
+    """
+    cache = ShardCache(session.folder / FOLDER, DEFAULT_LIMIT if limit is None else limit)
+    data, shared, feed = session.data, SharedData(session, bootstrap, cache), None
+    for fault in await aside(partial(model_faults, session.manifest)):
+        session.event("warning", message=fault)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.callback(shared.close)
+        if data.is_sharded:
+            worker = DataWorker(session, cache)
+            stack.push_async_callback(worker.close)
+            # The index of a Hub data set can be made again, but counting its examples means downloading all of them.
+            if data.source == "files" or (data.source == "hub" and data.examples):
+                await shared.index()
+            await worker.ask(None)
+            feed = await aside(partial(DataFeed, session, cache, worker, shared))
+            await feed.check()
+        else:
+            if await aside(partial(read_pinned, data, cache.index)) is None:
+                await aside(cache.clear)  # It may hold the data of an earlier phase.
+            if data.source == "text":
+                await shared.text()
+        if session.state is not None:
+            stack.enter_context(session.state.keeping(cache.index, cache.recipe, cache.paths, cache.cursor))
+        stack.callback(asyncio.create_task(shared.pass_on()).cancel)
+        yield feed
+
+
+class DataFeed:
+    """Keeps the token files for the next sample units in the cache. :meth:`run` does the work.
+
+    Shards are *fetched*, which is to download and unpack them, and then their parts are tokenised. Each has its own
+    process, because a large file takes minutes to fetch, in which the trainer needs more parts of the previous one.
+
+    Attributes:
+        position: Returns the chain's cursor, from which the next leases are predicted, or None if it is unknown.
+    """
+
+    def __init__(self, session: Session, cache: ShardCache, worker: DataWorker, downloads: SharedData) -> None:
+        self._session, self._cache, self._worker, self._shared = session, cache, worker, downloads
+        self._fetcher = DataWorker(session, cache, is_fetching=True)
+        self._index = Index.decode(cache.index.read_bytes())
+        self._members = self._index.members()
+        self._sizes = [sum(member.piece.size for member in members) for members in self._members]
+        self._schedule = schedule_of(session.data, self._index, session.model)
+        self._is_remote = session.data.source == "hub" or session.data.path is None
+        self._is_from_peers = self._is_remote and session.data.source == "files"
+        self._spans: Spans = []
+        """The leased units that the trainer has not used."""
+        self._wanted: dict[Part, bool] = {}
+        """The parts to tokenise, and whether each is leased already."""
+        self._ahead: list[Part] = []
+        """The parts whose shards are to be fetched."""
+        self._busy: set[Part] = set()
+        self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._changed = asyncio.Event()
+        self._training, self._leasing = Speed(), Speed()
+        """The units per second that this trainer uses, and that the whole chain leases."""
+        self._fetching, self._tokenising = Speed(ASSUMED_BYTES_PER_SECOND), Speed(1.0)
+        """The bytes and the parts per second that are prepared."""
+        self._held = self._used = 0
+        self._has_data_since: float | None = None
+        self._has_warned_of_estimate = False
+        self._has_trained = session.store.seen.height > 0
+        self._cursor: int | None = None
+        with contextlib.suppress(OSError, ValueError):
+            self._cursor = int(cache.cursor.read_text())
+        self.on_ready: Callable[[], None] = lambda: None
+        self.position: Callable[[], int | Cursor | None] = lambda: None
+
+    async def check(self) -> None:
+        """Fail at once if the manifest miscounts the data, or at first if the disk is too small or nobody shares it."""
+        data, units = self._session.data, self._schedule.units
+        if data.epoch_units and data.epoch_units != units and data.source != "private":
+            raise DataError(
+                f"an epoch of the data has {units:,} sequences, but data.epoch_units is {data.epoch_units:,}, so nodes "
+                'would repeat samples; ask the organiser to write files = "auto" in [data], and to sign again'
+            )
+        if any(self._cache.shards.iterdir()):
+            return
+        largest = max(map(self._space_for, range(len(self._members))))
+        check_space(self._cache.folder, largest + RESERVE, "the training data", "--state")
+        # A node that joins while the bootstrap peer is down may find only some pieces, and then waits for its own.
+        if self._is_from_peers and not await self._shared.has_any([shard[0].piece.digest for shard in self._members]):
+            member = min((member for shard in self._members for member in shard), key=lambda m: m.piece.size)
+            await self._shared.require(member.file.name, member.piece.digest, member.piece.size)
+
+    def assign(self, spans: Spans) -> Spans:
+        """Return the units to train on for a lease. Private data is used in order, since no other node shares it."""
+        start, count = self._cursor or 0, sum(count for _, count in spans)
+        self._held += count
+        if self._session.data.source != "private":
+            return spans
+        if self._cursor is None and self._has_trained:
+            self._warn(f"{self._cache.cursor} is missing, so training starts at the beginning of your data again")
+        self._cursor = start + count
+        with contextlib.suppress(OSError):  # At worst, a restart repeats some of the data.
+            self._cache.cursor.write_text(str(self._cursor))
+        return [(start, count)]
+
+    def ready(self, spans: Spans, at_least: int) -> int:
+        """Prepare the first units of ``spans``, at least so many, and return how many of them can be read now."""
+        now, held = time.monotonic(), sum(count for _, count in spans)
+        used, self._held, self._spans = max(self._held - held, 0), held, spans
+        self._used += used
+        if self._has_data_since is not None:  # Waiting for data must not make the trainer seem slow.
+            self._training.add(used, now - self._has_data_since)
+        lead = LOOKAHEAD + MARGIN * MIXED / self._tokenising.per_second
+        enough = min(max(at_least, self._training.per_second * lead), max(at_least, self._schedule.units))
+        wanted: dict[Part, bool] = {}
+        units = ready = 0
+        for count, parts in self._schedule.needs([*spans, *self._own_next()]):
+            new = [part for part in parts if part not in wanted]
+            if units >= enough and (new or units >= held):
+                break
+            wanted |= dict.fromkeys(new, units < held)
+            if ready == units and all(self._cache.tokens(part).exists() for part in new):
+                ready += count
+            units += count
+        self._wanted, self._has_data_since = wanted, now if min(ready, held) >= at_least else None
+        if ready < units:
+            self._changed.set()
+        return min(ready, held)
+
+    def _own_next(self) -> Spans:
+        """Return the units that will probably follow this node's leases, if they are its alone."""
+        if self._session.data.source == "private":
+            return [(self._cursor or 0, self._schedule.units)]
+        cursor = self.position()
+        return allotted_to(self._session.signer.peer_id, cursor) if isinstance(cursor, Cursor) else []
+
+    async def run(self) -> None:
+        """Prepare parts as :meth:`ready` asks for them. It only ends with a :class:`DataError`."""
+        tasks = [asyncio.create_task(self._tokenise()), asyncio.create_task(self._prefetch())]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await self._fetcher.close()
+
+    async def prepare_validation(self) -> None:
+        """Prepare the parts that hold the validation set."""
+        self._wanted = dict.fromkeys(self._schedule.validation, True)
+        await self._prepare_wanted()
+        await self._worker.close()
+
+    async def _tokenise(self) -> None:
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            await self._prepare_wanted()
+
+    async def _prepare_wanted(self) -> None:
+        """Tokenise the wanted parts. A download for one that is not leased yet is left to :meth:`_prefetch`."""
+        delay = RETRY_DELAY
+        while True:
+            missing = (part for part in self._wanted if not self._cache.tokens(part).exists())
+            if (part := next((one for one in missing if self._wanted[one] or self._is_fetched(one)), None)) is None:
+                return
+            try:
+                await self._prepare(part, self._worker)
+            except (NetworkError, ResourceError, StateError) as error:
+                self._warn(f"the next shard of the data is not available: {error}. Trying again in {delay:.0f} s")
+                await asyncio.sleep(delay)
+                delay = min(2 * delay, MAX_RETRY_DELAY)
+            else:
+                delay = RETRY_DELAY
+                self.on_ready()
+
+    async def _prefetch(self) -> None:
+        """Fetch each shard early enough for the speeds of the trainer and of the downloads."""
+        delay, seen = RETRY_DELAY, (time.monotonic(), self.position())
+        while True:
+            now, cursor = time.monotonic(), self.position()
+            if isinstance(cursor, int) and isinstance(seen[1], int):
+                self._leasing.add(max(cursor - seen[1], 0), now - seen[0])
+            seen, self._ahead = (now, cursor), self._plan(cursor)
+            # Only at the start do two downloads share the link. Later, the more urgent one has it alone.
+            free = (part for part in self._ahead if self._used or not self._locks[part.shard].locked())
+            if (part := next((part for part in free if not self._is_fetched(part)), None)) is None:
+                await asyncio.sleep(PLAN_EVERY)
+                continue
+            try:
+                await self._prepare(part, self._fetcher)
+            except AtollError as error:  # If it lasts, it is met again when the trainer needs the shard.
+                if delay == RETRY_DELAY:
+                    self._warn(f"a later shard of the data could not be fetched ahead of time: {error}")
+                await asyncio.sleep(delay)
+                delay = min(2 * delay, MAX_RETRY_DELAY)
+            else:
+                delay = RETRY_DELAY
+                self._changed.set()
+
+    def _plan(self, cursor: int | Cursor | None) -> list[Part]:
+        """Return the parts whose shards should be fetched by now, as far as the cache has room for them."""
+        speed = self._training.per_second
+        seconds = LOOKAHEAD + MARGIN * (
+            max(self._sizes) / self._fetching.per_second + MIXED / self._tokenising.per_second
+        )
+        # The reserve grows with what the node has used, so that a short visit downloads little in vain.
+        reserve = min(speed * OUTAGE, self._used / 2) if self._is_from_peers else 0
+        if self._spans and not speed:  # A first lease may begin just before the end of a large file.
+            reserve = RUNWAY * max(shard.tokens for shard in self._index.shards) / self._schedule.context
+        parts = list(parts_ahead(self._schedule, [*self._spans, *self._own_next()], max(speed * seconds, reserve)))
+        if speed and isinstance(cursor, int) and self._session.data.source != "private":
+            # With adjacent leases, every node needs each large file, as soon as the chain reaches it.
+            later = parts_ahead(self._schedule, [(cursor, self._schedule.units)], self._leasing.per_second * seconds)
+            parts += [part for part in later if self._index.shards[part.shard].parts > MIXED]
+        spaces: dict[int, int] = {}
+        room = self._cache.limit
+        for at, part in enumerate(parts):
+            if part.shard not in spaces:
+                spaces[part.shard] = self._space_for(part.shard)
+                room -= spaces[part.shard]
+                if room < 0 and len(spaces) > 2:
+                    return parts[:at]
+        return parts
+
+    def _is_fetched(self, part: Part) -> bool:
+        """Return whether a part needs no download and no unpacking."""
+        cache = self._cache
+        if cache.tokens(part).exists():
+            return True
+        if self._index.shards[part.shard].parts > 1:
+            return cache.unpacked(part.shard).exists()
+        return not self._is_remote or all(path.exists() for path in self._downloads(part))
+
+    def _downloads(self, part: Part) -> list[Path]:
+        return [self._cache.download(member.piece.digest) for member in self._members[part.shard]]
+
+    async def _prepare(self, part: Part, worker: DataWorker) -> None:
+        """Fetch the shard of a part if necessary. With the tokenising worker, also write the part's token file."""
+        cache, shard, is_background = self._cache, self._index.shards[part.shard], worker is self._fetcher
+        async with self._locks[part.shard]:
+            if (is_fetched := self._is_fetched(part)) and is_background:
+                return
+            self._busy.add(part)
+            try:
+                needed = {*self._wanted, *self._ahead, *self._busy}
+                keep = {cache.tokens(one) for one in needed} | {cache.unpacked(one.shard) for one in needed}
+                keep |= {path for one in {one.shard: one for one in needed}.values() for path in self._downloads(one)}
+                size = 4 * shard.tokens // shard.parts if is_fetched else self._space_for(part.shard)
+                await aside(partial(cache.make_room, size, keep))
+                began = time.monotonic()
+                for file, _, _, piece in self._members[part.shard] if self._is_from_peers and not is_fetched else ():
+                    await self._shared.get(file.name, piece.digest, piece.size, is_background=is_background)
+                is_done = is_background and self._is_fetched(part)
+                reply = Reply() if is_done else await self._ask(worker, part, is_background)
+            finally:
+                self._busy.discard(part)
+        if is_fetched:
+            self._tokenising.add(1, time.monotonic() - began)
+        else:
+            self._fetching.add(self._sizes[part.shard], time.monotonic() - began)
+        name = printable(self._members[part.shard][0].file.name)
+        if reply.broken:
+            self._warn(f"skipped {reply.broken} broken rows in the shard that starts in {name}")
+        if not is_background and not self._has_warned_of_estimate and (misfit := self._misfit(part, reply.sequences)):
+            self._has_warned_of_estimate = True
+            remedy = "tokens_per_byte in [data]" if self._session.data.source == "hub" else 'files = "auto" in [data]'
+            self._warn(f"{name} {misfit}; the organiser can correct this with {remedy} (docs/data.md)")
+
+    async def _ask(self, worker: DataWorker, part: Part, is_background: bool) -> Reply:
+        """Return a worker's reply, and report its downloads from the Hub meanwhile."""
+        request, reported = asyncio.ensure_future(worker.ask(part)), set()
+        report = partial(self._shared.progress.report, is_background=is_background)
+        try:
+            while not (await asyncio.wait([request], timeout=REPORT_EVERY))[0]:
+                for file, _, _, piece in self._members[part.shard]:
+                    with contextlib.suppress(OSError):
+                        report(file.name, self._cache.download(f"{piece.digest}.part").stat().st_size, piece.size)
+                        reported.add((file.name, piece.size))
+        finally:
+            request.cancel()
+        reply = request.result()
+        for name, size in reported:
+            report(name, size, size)
+        return reply
+
+    def _misfit(self, part: Part, sequences: int | None) -> str | None:
+        """Return how a prepared part differs from what the index expects, if that matters."""
+        shard, slots = self._index.shards[part.shard], self._schedule.slots_of(part)
+        if sequences is not None and sequences > slots:
+            return (
+                f"fills {sequences:,} sequences where the manifest expects {slots:,}, so a pass over its examples "
+                "takes more than one epoch"
+            )
+        is_counted = shard.is_validation or (shard.sequences and sequences in (slots, None))
+        with contextlib.suppress(OSError):
+            if not is_counted and 2 * (self._cache.tokens(part).stat().st_size // 4) < shard.tokens // shard.parts:
+                return "has less than half of the tokens that the manifest expects, so most of each sequence is padding"
+        return None
+
+    def _space_for(self, number: int) -> int:
+        """Return about how many bytes a shard takes while it is downloaded, unpacked and tokenised."""
+        shard, size = self._index.shards[number], self._sizes[number]
+        return size * self._is_remote + 3 * size * (shard.parts > 1) + 4 * shard.tokens // shard.parts
+
+    def _warn(self, message: str) -> None:
+        self._session.event("warning", message=message)

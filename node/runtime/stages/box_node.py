@@ -1,0 +1,61 @@
+"""The process of a node that :mod:`.stage_box` starts. It is an ordinary pinned node that reports to the first one."""
+
+from __future__ import annotations
+
+import os
+import queue
+import sys
+import traceback
+
+from atoll.protocol.base.child_process import Parent, report
+from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.shutdown import ending, run_to_end
+from atoll.protocol.pipeline.box import Box
+
+from ..daemon import take_part
+from ..session import Session
+from .box_channel import Ended, Listening, Logged, News, Setup, load_options
+from .stage_box import local_addresses
+from .stage_node import StageNode
+
+
+async def _run(parent: Parent, setup: Setup, box: Box) -> int:
+    options = load_options(setup.options)
+
+    async def train(session: Session, name: str) -> None:
+        parent.send(Listening(local_addresses(session)))
+        await StageNode(session, options, name, None, box=box).run()
+
+    try:
+        code = await take_part(options, lambda event: parent.send(Logged(event)), train, box_pass=setup.box_pass)
+    except AtollError as error:
+        parent.send(Ended(report(error)))
+        return error.exit_code
+    if ending().signal is None:
+        parent.send(Ended())
+    return code
+
+
+def main() -> int:
+    """Run the node that the parent describes, and return its exit code."""
+    parent, setups, boxes = Parent(), queue.SimpleQueue[Setup](), list[Box]()
+
+    def on_message(message: Setup | News) -> None:
+        if isinstance(message, Setup):
+            boxes.append(Box(message.peers, message.index))
+            setups.put(message)
+        else:
+            boxes[0].addresses, boxes[0].link.probed = message.addresses, message.probed
+
+    parent.listen(on_message, Setup | News)
+    try:
+        return run_to_end(_run(parent, setups.get(), boxes[0]), service=True)
+    except Exception:
+        traceback.print_exc()
+        return 1
+
+
+if __name__ == "__main__":
+    exit_code = main()
+    sys.stderr.flush()
+    os._exit(exit_code)  # Unloading torch and numba takes seconds.

@@ -1,0 +1,128 @@
+"""A node in a run with stages: it chooses a stage, trains it in a lane, and moves when another stage needs it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import atoll
+from atoll.node.islands.ranks.world import World
+from atoll.node.islands.stage_process import StageProcess, TrainerLost
+from atoll.node.islands.trainer.restarts import MAX_RESTARTS, Restarts
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.shutdown import ending, on_signals
+from atoll.protocol.pipeline.box import Box
+from atoll.protocol.pipeline.member import LaneMember
+from atoll.protocol.pipeline.peer import StagePeer
+from atoll.protocol.pipeline.volunteer import Volunteer
+from atoll.protocol.rules.manifest import Manifest
+
+from ..checks.resources import allowed_chains
+from ..options import NodeOptions
+from ..peer_runner import run_peer, saving_every
+from ..session import Session
+from ..training_node import TrainingNode
+
+STAGE_FILE = "stage"
+"""The file in the state folder that names the stage to which a restarted node returns."""
+RESTARTS = MAX_RESTARTS
+"""How many trainers may end in a row before the node gives up."""
+
+
+class StageNode(TrainingNode):
+    """Takes part in a run with stages. It uses one device, whatever its ``world`` is.
+
+    It takes the arguments of :class:`TrainingNode`.
+
+    Args:
+        box: The box that this node belongs to, if any.
+        on_stage: Called with each stage that the node is about to load.
+    """
+
+    def __init__(
+        self, session: Session, options: NodeOptions, name: str, world: World | None, *,
+        run_peer: Callable[..., Awaitable[None]] = run_peer, saving_every: Callable[[int], float] = saving_every,
+        box: Box | None = None, on_stage: Callable[[int], None] = lambda stage: None, **arguments: Any,
+    ) -> None:  # fmt: skip
+        self._box, self._on_stage = box, on_stage
+        super().__init__(session, options, name, world, run_peer=run_peer, saving_every=saving_every, **arguments)
+        if box is not None:
+            session.transport.local_peers = box.peers
+
+    def _check_options(self) -> None:
+        session, options = self._session, self._options
+        allowed_chains(session.manifest, options)
+        if options.world.machines > 1:
+            raise UsageError("this run has stages, so it has no use for --nnodes; run `atoll node` on each machine")
+        cause = "a stage trains on one device, and runs before protocol 4 have no boxes"
+        advice = "start one node for each GPU instead, each with its own --device cuda:N and --state"
+        if self._box is None and max(options.world.gpus or 1, options.world.processes) > 1:
+            raise UsageError(f"this run has stages, {cause}; {advice}")
+        if self._world is not None:
+            session.event("warning", message=f"{cause}, so only {options.device} is used; {advice}")
+        if options.encode == "device":
+            session.event("warning", message="--encode has no effect in a run with stages")
+
+    async def _run_phase(self) -> None:
+        """Train until all stages have finished, the phase ends or a signal arrives. Raises AtollError."""
+        session, options = self._session, self._options
+        self._volunteer = Volunteer(
+            session.phase_transport, session.signer, session.manifest, session.event, name=self._name,
+            version=atoll.__version__, is_reachable=not options.client_mode, pinned=options.stage,
+            size=len(self._box.peers) if self._box is not None and not self._box.index else 1,
+        )  # fmt: skip
+        session.event("state", state="starting")
+        stage: int | None = await self._volunteer.choose(self._previous_stage())
+        while stage is not None and ending().signal is None:
+            with contextlib.suppress(OSError):  # At worst, the node chooses anew after a restart.
+                replace_file(session.folder / STAGE_FILE, f"{stage}\n".encode())
+            self._on_stage(stage)
+            await self._keep(stage)
+            stage = self._volunteer.next_stage
+
+    def _previous_stage(self) -> int | None:
+        with contextlib.suppress(OSError, ValueError):
+            stage = int((self._session.folder / STAGE_FILE).read_bytes()[:8])
+            return stage if 0 <= stage < len(self._session.manifest.chains) else None
+        return None
+
+    async def _keep(self, stage: int) -> None:
+        """Hold a stage until its peer stops. When its trainer is lost, start again from the last commit."""
+        chains, options, task = self._session.manifest.chains, self._options, asyncio.current_task()
+        assert task is not None
+        delay = 0.0
+        if self._keeper.trainer is None or stage != self._chain.stage:
+            self._restarts = Restarts()
+
+        def interrupt() -> None:
+            task.cancel()
+
+        while ending().signal is None:
+            # The handler lasts until the peer runs, which handles signals itself.
+            with contextlib.suppress(TrainerLost), on_signals(interrupt):
+                await asyncio.sleep(delay)
+                self._session.event("stage", stage=stage, stages=len(chains), parameters=chains[stage].state.parameters)
+                await self._hold(stage, self._volunteer.loading(stage), options)
+                return
+            # The stage has fitted before. If another program has filled the GPU since, the trainer waits for it.
+            options, delay = replace(options, skip_check=True), self._restarts.delay
+
+    def _layout(self, manifest: Manifest) -> object:
+        inner, stages = self._session.inner, manifest.whole.stages
+        return (
+            manifest.index, inner.optimizer, inner.batch, manifest.data.get("packing"), manifest.round.overlap > 0,
+            stages.micro_batch, stages.in_flight, stages.activations,
+        )  # fmt: skip
+
+    async def _start_trainer(self, stack: contextlib.AsyncExitStack, chain: Session, **settings: Any) -> Any:
+        manifest = self._session.manifest.stage_manifests[chain.stage]
+        return await stack.enter_async_context(StageProcess(manifest, chain.data, restarts=self._restarts, **settings))
+
+    def _peer_arguments(self, chain: Session, trainer: Any) -> dict[str, Any]:
+        island = LaneMember(chain.transport, self._session.manifest.stage_manifests[chain.stage], trainer)
+        return {"island": island, "make_peer": partial(StagePeer, volunteer=self._volunteer, box=self._box)}

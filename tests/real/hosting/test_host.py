@@ -1,0 +1,147 @@
+"""The README's commands on servers and volunteers in network namespaces, and the loss of either server."""
+
+import contextlib
+import itertools
+import json
+import os
+import re
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import time
+from functools import partial
+
+import pytest
+from bench.support.network import Unavailable, enter
+
+from ..harness import LEAVE, MODEL, START, Process, disagreements, place
+from ..namespaces import Internet
+
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.slow,
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs network namespaces"),
+]
+
+SMALL = [
+    *("--preset", "demo", "--gpu", "cpu", "--nodes", "3", "--batch", "2", "--inner-steps", "60", "--overlap", "0"),
+    *("--codec", "int8", "--tokens", "500M", "--set", "round.silence=2", "--set", "round.by=steps"),
+    *(f"--set=model.{name}={value}" for name, value in MODEL.items()),
+]
+"""The options of `atoll host` for a run whose rounds take a second or two."""
+FETCH = "import sys, urllib.request as r; print(r.build_opener(r.ProxyHandler({})).open(sys.argv[1]).read().decode())"
+PORTS = itertools.count(20000 + os.getpid() % 100 * 100)
+
+
+def free_port():
+    """Return a free port below the range from which the kernel serves requests for port 0."""
+    while True:
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", next(PORTS))) as server:
+            return server.getsockname()[1]
+
+
+def corpus(folder):
+    folder.mkdir()
+    rows = (json.dumps({"text": f"line {i}: {i * 7919 % 1009} and {i * 104729 % 8191}"}) for i in range(20_000))
+    (folder / "rows.jsonl").write_text("\n".join(rows))
+    return str(folder)
+
+
+def printed(process, beginning):
+    """Wait for the indented line that begins so, and return its words."""
+    pattern = rf"^    ({beginning}.*)\n"
+    found = process.wait(beginning, lambda: re.search(pattern, process.out.read_text(), re.MULTILINE))
+    return shlex.split(found[1])
+
+
+def commit_together(nodes):
+    """Wait for a commit with work of all these nodes that is made from now on."""
+    began = time.time()
+
+    def found():
+        assert all(node.code is None for node in nodes), "\n".join(node.story() for node in nodes)
+        commits = [event for event in nodes[0].all("commit", averaged=True) if event["t"] > began + 2]
+        return any(all(event["contributors"].get(node.peer) for node in nodes) for event in commits)
+
+    for node in nodes:  # Trainers would otherwise take the cores from the processes that are starting.
+        node.wait_for("start")
+        os.setpriority(os.PRIO_PROCESS, node.trainer(), 10)
+    nodes[0].wait(f"a commit of {[node.name for node in nodes]}", found)
+    return time.time() - began
+
+
+def test_volunteers_behind_nat_train_after_one_command_and_outlive_either_server(tmp_path, monkeypatch):
+    try:
+        with Internet(["public"] * 2 + ["symmetric"] * 3) as internet, place(tmp_path) as here:
+            scenario(tmp_path, internet, here, monkeypatch.chdir)
+    except Unavailable as error:
+        pytest.skip(str(error))
+
+
+def scenario(tmp_path, internet, here, chdir):
+    def start(host, name, *words):
+        chdir(tmp_path if name == "first" else "/")  # Only the first server finds the data under the manifest's path.
+        return Process(here, name, [*words, "--state", str(tmp_path / name)], network=internet.names[host])
+
+    def volunteer(host, name, server):
+        return start(host, name, *printed(server, "atoll node")[1:], "--device", "cpu", "--threads", "1")
+
+    def inside(host, *words):
+        entering, env = partial(enter, internet.names[host]), here.environment()
+        return subprocess.run(words, capture_output=True, text=True, env=env, preexec_fn=entering, timeout=START)
+
+    def page(server, route):
+        return json.loads(inside(2, sys.executable, "-c", FETCH, printed(server, "http://")[0] + route).stdout or "{}")
+
+    def link(host, state):
+        subprocess.run(["ip", "-n", internet.names[host], "link", "set", "eth0", state], check=True)
+
+    corpus(tmp_path / "corpus")
+    began = time.time()
+    first = start(0, "first", "host", *SMALL, "--data", "/proc/self/cwd/corpus", "--public-name", internet.addresses[0])
+    address = printed(first, "atoll node")[2]
+    nodes = [volunteer(host, f"node{host}", first) for host in (2, 3, 4)]
+
+    joining = "host", "--join", address, "--public-name", internet.addresses[1], "--no-observer"
+    firewall = ["ip", "netns", "exec", internet.names[1], "iptables"]
+    rule = ["INPUT", "-i", "eth0", "-p", "tcp", "--syn", "--dport", "31337", "-j", "DROP"]
+    subprocess.run([*firewall, "-A", *rule], check=True)
+    closed = start(1, "second", *joining)
+    assert (closed.ended(START), "cannot connect to TCP port 31337" in closed.err.read_text()) == (4, True)
+    subprocess.run([*firewall, "-D", *rule], check=True)
+    second = start(1, "second", *joining)
+
+    commit_together(nodes)
+    first.wait("a commit's validation loss", lambda: any(dict(page(first, "api/curve").get("validation", ()))))
+    print(f"a common commit and a validation loss {time.time() - began:.0f} s after `atoll host`")
+
+    signing = [str(first.state / word) if word == "owner.key" else word for word in printed(second, "atoll run set")]
+    signed = inside(2, sys.executable, "-m", *signing, "--yes")
+    assert signed.returncode == 0, signed.stdout + signed.stderr
+    second.next("commit", phase=1)
+    second.wait("the data", lambda: "has downloaded the run's data" in second.err.read_text())
+    second.wait("the nodes' reservations", lambda: any(one["reservations"] >= 3 for one in second.all("relay")))
+    first.wait("both servers in its address", lambda: second.peer in (first.state / "address").read_text())
+
+    link(0, "down")  # The machine vanishes without closing its connections.
+    first.signal(signal.SIGKILL)
+    print(f"a commit {commit_together(nodes):.0f} s after the first server was lost")
+    nodes[2].signal(signal.SIGTERM)
+    nodes.append(volunteer(4, "newcomer", second))
+    print(f"a newcomer's commit after {commit_together([*nodes[:2], nodes[3]]):.0f} s")
+
+    link(0, "up")
+    first = start(0, "first", "host", "--no-observer")
+    assert printed(first, "atoll node")[2].startswith(f"{address},")
+    assert "address was" not in first.err.read_text()
+    first.wait("the nodes' reservations", lambda: any(one["reservations"] >= 3 for one in first.all("relay")))
+    second.signal(signal.SIGTERM)
+    assert second.ended(LEAVE) == 0
+    nodes[3].signal(signal.SIGTERM)
+    nodes.append(volunteer(4, "latecomer", second))
+    print(f"a newcomer's commit {commit_together([*nodes[:2], nodes[4]]):.0f} s after the second server was stopped")
+    for node in nodes[:2]:  # Rounds start again in each phase.
+        node.events = node.all("digest", phase=1)
+    assert disagreements([*nodes[:2], *nodes[3:]]) == []

@@ -1,0 +1,94 @@
+"""Hugging Face models with real processes: served weights, export from every source, and a model from the Hub."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from atoll.node.models import export as checkpoints
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.files import publish
+from atoll.node.organiser.drafts.manifest_draft import Tables, new_manifest
+from tests.support import tiny_models
+
+from ..harness import OWNER, SILENCE, START, Process, Swarm, disagreements, place
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
+
+
+def assert_same_logits(exported, checkpoint, tolerance=1e-3):
+    from transformers import AutoModelForCausalLM
+
+    found = checkpoints.load(checkpoint)
+    network, tokens = spec_of(found.model).build(torch.from_numpy(found.params)), torch.arange(5, 25)[None]
+    network.eval()
+    expected = AutoModelForCausalLM.from_pretrained(exported)(tokens).logits
+    torch.testing.assert_close(network(tokens), expected, rtol=0, atol=tolerance)
+
+
+def test_peers_serve_a_local_model_and_every_source_exports_the_same_weights(tmp_path, monkeypatch):
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "organiser"))
+    model = {"source": "hf", "name": str(tiny_models.write_model(tmp_path / "model", "gpt2")), "context": 16}
+    corpus, rules = tiny_models.write_corpus(tmp_path / "text"), {"inner_steps": 10, "silence": SILENCE}
+    manifest = new_manifest("local", data=corpus, model=model, rounds=3, round=rules).sign(OWNER)
+    publish(list(Tables.of(manifest.model_dump()).model.pins().values()), tmp_path / "run.files")
+    shutil.rmtree(tmp_path / "model")
+    with place(tmp_path) as here:
+        environment = here.environment
+
+        def on_machine(name):
+            here.environment = lambda: environment() | {"ATOLL_CACHE": str(tmp_path / f"cache-{name}")}
+
+        swarm = Swarm(here, manifest)
+        on_machine("first")
+        first = swarm.start("first", "--finish", "stay")
+        first.wait_for("trainer")
+        assert "model.safetensors" in " ".join(event["file"] for event in first.all("download"))
+        assert "libtorch" not in Path(f"/proc/{first.pid}/maps").read_text()
+        # From now on only the first node has the files.
+        shutil.rmtree(tmp_path / "run.files")
+        on_machine("second")
+        second = swarm.start("second")
+        assert second.ended(START) == 0, second.story()
+        assert disagreements([first, second]) == []
+        first.wait_for("checkpoint", outer_step=3)
+        sources = {"address": swarm.address, "state": str(second.state)}
+        exports = [
+            Process(here, name, ["export", source, "-o", str(tmp_path / f"from-{name}"), "--json"])
+            for name, source in sources.items()
+        ]
+        for export in exports:
+            assert export.ended(START) == 0, export.story()
+            record = json.loads(export.out.read_text())
+            assert (record["commit"], record["digest"]) == first.digests()[first.round]
+            assert (record["outer_step"], record["contributors"][first.peer]) == (3, "first")
+            assert_same_logits(record["path"], first.state / "checkpoints")
+        first.signal(signal.SIGTERM)
+        assert first.ended(10) == 0
+
+
+@pytest.mark.hub
+def test_the_readme_swarm_and_export_commands_fine_tune_a_hub_model(tmp_path, monkeypatch):
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+    tiny_models.write_corpus(tmp_path / "corpus")
+    swarm = "swarm --nodes 2 --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --out run"
+    with place(tmp_path) as here:
+        for command in (f"{swarm} --rounds 2 --inner-steps 2 --context 32 --lr 1e-3", "export run -o my-model --merge"):
+            done = subprocess.run(
+                [sys.executable, "-m", "atoll", *command.split()], cwd=tmp_path, capture_output=True, text=True,
+                env=here.environment() | {"ATOLL_CACHE": str(tmp_path / "cache")}, timeout=800,
+            )  # fmt: skip
+            assert done.returncode == 0, done.stdout + done.stderr
+    report = json.loads((tmp_path / "run/report.json").read_text())
+    assert report["digests_equal"]
+    assert report["final_val_loss"] < report["val_loss"][0][1]
+    assert "node-1" in (tmp_path / "my-model/README.md").read_text()
+    # On these rare tokens, this model's own logits differ by 1e-3 between float32 and float64.
+    assert_same_logits(tmp_path / "my-model", tmp_path / "run/checkpoint", tolerance=1e-2)

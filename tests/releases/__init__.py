@@ -1,0 +1,1 @@
+"""Records the interface of a release, and runs released code beside the current code."""

@@ -1,0 +1,95 @@
+"""Prints what ``record_names`` does not see in a source tree: ``python -m tests.releases.record_api TREE > api.json``.
+
+That is each module's ``__all__``, the attributes that the supported classes set in ``__init__``, the events with their
+fields, and the services of the Compose files. ``tests/unit/releases/test_released_api.py`` reads the result.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+import yaml
+
+EVENT_WRITERS = ("event", "events", "_events", "write", "log", "_log")
+
+
+def modules(tree):
+    """Return the syntax tree of each module by its import path."""
+    files = {path: path.relative_to(tree / "src/atoll") for path in (tree / "src/atoll").glob("*.py")}
+    for package in ("protocol", "node", "bootstrap"):
+        files |= {path: path.relative_to(tree) for path in (tree / package).rglob("*.py")}
+    names = {path: ".".join(("atoll", *relative.with_suffix("").parts)) for path, relative in sorted(files.items())}
+    return {name.removesuffix(".__init__"): ast.parse(path.read_bytes()) for path, name in names.items()}
+
+
+def exports(parsed):
+    return {
+        name: ast.literal_eval(node.value)
+        for name, module in parsed.items()
+        for node in module.body
+        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__"
+    }
+
+
+def assigned(definition):
+    """Return the public attributes that the ``__init__`` of a class assigns to ``self``."""
+    bodies = [node for node in definition.body if isinstance(node, ast.FunctionDef) and node.name == "__init__"]
+    targets = [node for body in bodies for node in ast.walk(body) if isinstance(node, ast.Attribute)]
+    names = {node.attr for node in targets if isinstance(node.ctx, ast.Store) and ast.unparse(node.value) == "self"}
+    return sorted(name for name in names if not name.startswith("_"))
+
+
+def attributes(parsed):
+    """Return the instance attributes of the classes in ``atoll.__all__``."""
+    supported = exports(parsed).get("atoll", [])
+    definitions = [
+        node for name, module in parsed.items() if ".api." in name or name.endswith(".errors") for node in module.body
+    ]
+    return {
+        each.name: assigned(each) for each in definitions if isinstance(each, ast.ClassDef) and each.name in supported
+    }
+
+
+def passed(call):
+    """Yield the fields that a call passes as keywords or in a dictionary. ``**`` stands for those it does not spell."""
+    yield from (keyword.arg or "**" for keyword in call.keywords)
+    for mapping in call.args[1:]:
+        yield from (key.value if isinstance(key, ast.Constant) else "**" for key in getattr(mapping, "keys", [None]))
+
+
+def events(parsed):
+    """Return the fields with which each event is written."""
+    found = defaultdict(set)
+    for node in (node for module in parsed.values() for node in ast.walk(module)):
+        if isinstance(node, ast.Call) and ast.unparse(node.func).rpartition(".")[2] in EVENT_WRITERS and node.args:
+            first = node.args[0]
+            for name in (first.body, first.orelse) if isinstance(first, ast.IfExp) else (first,):
+                if isinstance(name, ast.Constant) and isinstance(name.value, str) and name.value.isidentifier():
+                    found[name.value] |= set(passed(node))
+    return {name: sorted(fields) for name, fields in sorted(found.items())}
+
+
+def compose(tree):
+    """Return the services of each Compose file with their published ports, and its volumes."""
+    found = {}
+    for path in sorted((tree / "docker").glob("compose*")):
+        content = yaml.safe_load(path.read_bytes())
+        found[path.name] = [f"volume {name}" for name in content.get("volumes", {})]
+        for name, service in content["services"].items():
+            found[path.name] += [f"service {name}", *(f"port {port} of {name}" for port in service.get("ports", []))]
+    return found
+
+
+if __name__ == "__main__":
+    tree = Path(sys.argv[1])
+    parsed = modules(tree)
+    parts = {"exports": exports(parsed), "attributes": attributes(parsed), "events": events(parsed)}
+    blocks = [
+        f'"{title}": {{' + ",".join(f"\n  {json.dumps(key)}: {json.dumps(value)}" for key, value in part.items()) + "}"
+        for title, part in (parts | {"compose": compose(tree)}).items()
+    ]
+    print("{" + ",\n".join(blocks) + "}")

@@ -1,0 +1,239 @@
+"""Small runs that call every command with ``--json``, with the code of a release or with the current code.
+
+``python -m tests.releases.released VERSION FOLDER [RUN ...]`` performs them with a release, and writes the fields of
+each run's output to ``FOLDER/RUN.json``, to be copied to ``tests/fixtures/vN/outputs/``.
+``tests/real/test_released_node.py`` performs them with the current code and compares.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+from collections import defaultdict
+from pathlib import Path
+from unittest import mock
+
+from ..real.harness import LOOPBACK, START, Process, place, until
+from .json_fields import fields
+
+TREE = Path(__file__).resolve().parents[2]
+CURRENT = "current"
+COMMITS = {"0.1.0": "3b4d20f", "0.2.0": "b06777a"}
+FIXTURES = {"0.1.0": TREE / "tests/fixtures/v1", "0.2.0": TREE / "tests/fixtures/v3"}
+ROUNDS = 3
+DRAFT = """\
+name = "released"
+protocol = {protocol}
+[model]
+width = 8
+heads = 1
+kv_heads = 1
+ffn = 8
+layers = 2
+context = 16
+[data]
+source = "text"
+path = "text.txt"
+[inner]
+batch = 2
+[budget]
+rounds = {rounds}
+[round]
+inner_steps = 5
+silence = 10.0
+quorum = {quorum}
+"""
+STAGES = 'robust = true\n[stages]\ncount = 2\n[access]\nadmit = "ticket"\n'
+
+
+def extract(version, folder):
+    """Extract the sources of a release from git, and return the folder to put on ``PYTHONPATH``."""
+    command = ["git", "archive", COMMITS[version], "src", "protocol", "node", "bootstrap"]
+    archive = subprocess.run(command, cwd=TREE, capture_output=True, check=True)
+    folder.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
+    return folder / "src"
+
+
+class Runs:
+    """Starts processes in the working directory and collects what they print.
+
+    Args:
+        here: The place of the processes.
+        sources: The ``PYTHONPATH`` of each release.
+        version: The version of every process for which no other is named.
+    """
+
+    def __init__(self, here, sources, version):
+        self.here, self.sources, self.version = here, sources, version
+        self.outputs = defaultdict(list)
+        self.is_first_release = version == "0.1.0"
+        shutil.copy(FIXTURES["0.1.0"] / "text.txt", "text.txt")
+
+    def start(self, name, *arguments, version=None):
+        version = version or self.version
+        with mock.patch.dict(os.environ, {} if version == CURRENT else {"PYTHONPATH": str(self.sources[version])}):
+            return Process(self.here, name, map(str, arguments))
+
+    def command(self, *arguments):
+        process = self.start("command", *arguments)
+        assert process.ended(START) == 0, f"{arguments}: {process.err.read_text()}"
+        return process.out.read_text()
+
+    def json(self, label, *arguments):
+        """Run a command with ``--json``, and keep its output under a label."""
+        self.outputs[label].append(json.loads(self.command(*arguments, "--json")))
+        return self.outputs[label][-1]
+
+    def sign(self, protocol, quorum, more=""):
+        Path("run.toml").write_text(DRAFT.format(protocol=protocol, quorum=quorum, rounds=ROUNDS) + more)
+        self.command("manifest", "sign", "run.toml", "--key", "owner.key")
+        self.json("manifest show", "manifest", "show", "run.toml")
+
+    def serve(self, name, *options):
+        """Start a bootstrap peer, and return it with its address."""
+        options += () if self.is_first_release else ("--http", "0")
+        peer = self.start(
+            name, "bootstrap", "-m", "run.toml", "--state", name, "--listen", LOOPBACK, "--json", *options
+        )
+        peer.wait("its address", lambda: peer.out.read_text().endswith("\n"))
+        self.outputs["bootstrap"].append(json.loads(peer.out.read_text().splitlines()[0]))
+        return peer, self.outputs["bootstrap"][-1]["address"]
+
+    def join(self, command, name, address, *options, version=None):
+        common = ["--state", name, "--listen", LOOPBACK, "--device", "cpu", "--threads", 1, "--data", "text.txt"]
+        common += ["--name", name, "--finish", "stay"] if command == "node" else []
+        return self.start(name, command, address, *common, "--log", "quiet", *options, version=version)
+
+    def browse(self, peer, is_ready):
+        """Keep the answers of a peer's web API, once ``is_ready`` holds for ``/api/run``."""
+        base = re.search(r"http://127\.0\.0\.1:\d+", peer.err.read_text() + json.dumps(peer.poll()))[0]
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+        def get(route):
+            try:
+                response = opener.open(base + route, timeout=START)
+            except urllib.error.HTTPError as error:
+                response = error
+            with response:
+                return response.status, response.headers.get_content_type(), response.read().decode()
+
+        until(
+            "a complete page", lambda: is_ready(json.loads(get("/api/run")[2])), START, state=lambda: get("/api/run")[2]
+        )
+        for route in (
+            "/api/run?search=&offset=0&limit=9",
+            "/api/curve",
+            "/api/losses?from=0&limit=9",
+            "/api/run?limit=x",
+        ):
+            status, _, text = get(route)
+            self.outputs[f"GET {route}"].append({f"status_{status}": json.loads(text)})
+        for route in ("/", "/app.js", "/style.css", "/icon.svg", "/metrics"):
+            status, media_type, _ = get(route)
+            self.outputs[f"GET {route}"].append({f"status_{status}": {re.sub(r"\W", "_", media_type): True}})
+        for name, labels in re.findall(r"^(atoll_\w+)(\{.*\})? ", get("/metrics")[2], re.MULTILINE):
+            self.outputs[f"metric {name}"].append(dict(re.findall(r'(\w+)="([^"]*)"', labels)))
+
+    def stop(self, role, *peers):
+        """Stop peers, and keep the events of those that run the version under test."""
+        for peer in peers:
+            peer.signal(signal.SIGTERM)
+        for peer in peers:
+            assert peer.ended(START) == 0, peer.story()
+            for event in peer.poll() if peer.name not in COMMITS or peer.name == self.version else []:
+                self.outputs[f"event {event['event']} of {role}"].append(event)
+
+    def plain(self, versions):
+        """Train a run of protocol 1 with one node of each version, and return the nodes."""
+        self.sign(protocol=1, quorum=len(versions))
+        bootstrap, address = self.serve("bootstrap")
+        nodes = [self.join("node", name, address, version=version) for name, version in versions.items()]
+        observer = self.join("observe", "observer", address)
+        for node in nodes:
+            node.wait_for("checkpoint", 2 * START, outer_step=ROUNDS)
+        observer.wait_for("evaluation", outer_step=ROUNDS)
+        self.json("status ADDRESS", "status", address)
+        self.json("status --state", "status", "--state", nodes[0].name)
+        self.json("anchor", "anchor", address, "--key", "owner.key")
+        for peer in (bootstrap, observer, *nodes):
+            peer.wait_for("anchor")
+        if not self.is_first_release:
+            self.browse(
+                bootstrap, lambda run: run["state"] == "finished" and run["train_loss"] and run["validation_loss"]
+            )
+            self.json("doctor ADDRESS", "doctor", address, "--no-self-test", "--data", "text.txt", "--state", "other")
+            self.json("verify", "verify", address)
+        self.stop("a node", *nodes)
+        self.stop("an observer", observer)
+        self.stop("a bootstrap peer", bootstrap)
+        self.json("generate", "generate", f"{nodes[0].name}/checkpoints", "--length", 4, "--device", "cpu")
+        if not self.is_first_release:
+            self.json("export", "export", nodes[0].name, "-o", "model")
+        return nodes
+
+    def stages(self, versions):
+        """Train a run with tickets and an archive, in one lane with a stage of each version. Return the nodes."""
+        self.sign(protocol=3, quorum=1, more=STAGES)
+        archive, address = self.serve("archive", "--archive", "--anchor-every", 1)
+        owner = (address, "--key", "owner.key")
+        self.json("anchor delegate", "anchor", "delegate", *owner, "-o", "archive/delegation")
+        invitation = self.json("ticket issue", "ticket", "issue", *owner, "--uses", 2, "--label", "lane")["invitation"]
+        nodes = [
+            self.join("node", name, invitation, "--stage", stage, version=version)
+            for stage, (name, version) in enumerate(versions.items())
+        ]
+        self.command("ticket", "issue", *owner, "--label", "revoked", "--expires", "1d")
+        self.json("ticket revoke", "ticket", "revoke", *owner, "revoked")
+        for stage, node in enumerate(nodes):
+            node.wait_for("checkpoint", 2 * START, outer_step=ROUNDS)
+            archive.wait_for("digest", stage=stage, outer_step=ROUNDS)
+            node.wait_for("anchor", held=True)
+        self.json("ticket list", "ticket", "list", *owner)
+        self.json("status ADDRESS", "status", invitation)
+        self.json("status --state", "status", "--state", nodes[0].name)
+        self.json("anchor", "anchor", *owner)
+        self.browse(archive, lambda run: run["state"] == "finished" and run["train_loss"])
+        self.stop("a node", *nodes)
+        self.stop("an archive", archive)
+        self.json("verify", "verify", "archive")
+        self.json("export", "export", "archive", "-o", "model")
+        return nodes
+
+    def tools(self, versions=None):
+        """Call the commands that need no running run."""
+        self.sign(protocol=1, quorum=1)
+        self.json("swarm", "swarm", "-m", "run.toml", "-n", 1, "--data", "text.txt", "--device", "cpu", "-o", "swarm")
+        self.json("compare", "compare", "run.toml", "--seeds", 1, "--peers", 2, "--jobs", 1, "-o", "compare")
+        if not self.is_first_release:
+            self.json("doctor", "doctor", "--no-self-test")
+            self.json("data show", "data", "show", "text.txt")
+            self.json("plan", "plan", "--preset", "60m", "--nodes", 4, "--gpu", "4090", "--up", "100Mbit")
+
+
+@contextlib.contextmanager
+def runs_in(folder, sources, version=CURRENT):
+    folder.mkdir(parents=True, exist_ok=True)
+    with contextlib.chdir(folder), place(folder) as here:
+        yield Runs(here, sources, version)
+
+
+def record(version, folder, names):
+    sources = {version: extract(version, folder / "sources")}
+    for name in names:
+        with runs_in(folder / name, sources, version) as runs:
+            getattr(runs, name)({"first": version, "second": version})
+        lines = [f"{json.dumps(label)}: {json.dumps(fields(found))}" for label, found in sorted(runs.outputs.items())]
+        (folder / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+if __name__ == "__main__":
+    record(sys.argv[1], Path(sys.argv[2]).resolve(), sys.argv[3:] or ["plain", "stages", "tools"])

@@ -1,0 +1,528 @@
+"""One of four admitted peers makes false claims. The other three continue, agree and finish the run."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+import pytest
+
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.engine.round_trigger import Due
+from atoll.protocol.rules.averaged_chunk import hash_chunk
+from atoll.protocol.rules.commits import bitmap, make_body
+from atoll.protocol.rules.deadline import deadline_seconds
+from atoll.protocol.rules.leader_order import rank
+from atoll.protocol.sync.server import PROTOCOL as SYNC
+from atoll.protocol.sync.server import Wait
+from atoll.protocol.wire.control_messages import (
+    Ballot,
+    Busy,
+    Call,
+    Committed,
+    Heard,
+    Reassign,
+    Release,
+    Report,
+    Sealed,
+    Voided,
+)
+from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.wire.messages import (
+    MAX_ROUND_GAP,
+    ChunkEntry,
+    Commit,
+    Head,
+    Member,
+    Part,
+    Seal,
+    Vote,
+    encode,
+    hash_of,
+    seal_bytes,
+    vote_bytes,
+)
+from atoll.protocol.wire.transport import PeerId, Stream
+
+from ..swarm import Swarm, manifest, round_of
+
+HONEST = ["p0", "p1", "p2"]
+OTHERS = [PeerId(f"sim-{name}") for name in HONEST]
+Lie = Callable[[Swarm, Peer], Any]
+LIMIT = 120.0
+"""Virtual seconds for 12 rounds; without a liar they take 28."""
+
+
+async def lie_about_rounds(swarm: Swarm, peer: Peer) -> None:
+    for _ in range(40):
+        peer.messenger.post_all(OTHERS, Report(peer.head, 0, 0, 0, False, 0.0, 0.0, 2**63 - 1))
+        peer.messenger.post_all(OTHERS, Heard(peer.head, 2**63 - 1))
+        await asyncio.sleep(0.1)
+
+
+async def claim_a_better_head(swarm: Swarm, peer: Peer) -> None:
+    claimed = Head(b"\1" * 32, 99, 2**62, 99, 99)
+    for _ in range(100):
+        peer.messenger.post_all(OTHERS, Report(claimed, 0, 0, 0, False, 0.0, 0.0, 0))
+        await asyncio.sleep(0.2)
+
+
+async def be_slow_beyond_reason(swarm: Swarm, peer: Peer) -> None:
+    peer._entering.called = lambda *_: None  # type: ignore[method-assign]
+    for step_time in (float("inf"), 3600.0):
+        for _ in range(20):
+            peer.messenger.post_all(OTHERS, Report(peer.head, 0, 0, 100, False, 0.0, step_time, 0))
+            await asyncio.sleep(0.2)
+
+
+async def enter_with(swarm: Swarm, peer: Peer, **fields: Any) -> None:
+    enter = peer._training.enter
+
+    async def lying(call: Call) -> Any:
+        member, snapshot = await enter(call)
+        return msgspec.structs.replace(member, **fields), snapshot
+
+    peer._training.enter = lying  # type: ignore[method-assign]
+
+
+async def enter_with_endless_bandwidth(swarm: Swarm, peer: Peer) -> None:
+    await enter_with(swarm, peer, upload=float("inf"), download=float("inf"))
+
+
+async def enter_with_no_bandwidth(swarm: Swarm, peer: Peer) -> None:
+    await enter_with(swarm, peer, upload=5e-324, download=1e-9)
+
+
+async def enter_with_a_hundred_times_the_weight(swarm: Swarm, peer: Peer) -> None:
+    await enter_with(swarm, peer, weight=1_000_000)
+
+
+async def want_all_samples(swarm: Swarm, peer: Peer) -> None:
+    await enter_with(swarm, peer, want=2**62)
+
+
+def own_commit(peer: Peer, salt: int, *, state: bytes | None = None, junk: bytes | None = None) -> Commit:
+    """A commit of this peer alone on its head: valid in itself, false in what it says."""
+    position, me = peer.replica.position, peer.transport.peer_id
+    member = Member(me, bytes(16), 100 if junk is not None else 0, 1, salt, 0.0, 0.0, True)
+    count = peer.layout.count
+    rules = peer.manifest
+    deadline = deadline_seconds([member], peer.layout, rules.codec.name, rules.round.silence)
+    parts = [Part(0, 0, count)] if junk is not None else []
+    seal = Seal(
+        rules.run_id, position.head.round + 1, 0, position.head, me, bytes(16), [member], parts, False, deadline
+    )
+    chunks = [ChunkEntry(hash_chunk(junk), bitmap([0], 1))] * count if junk is not None else []
+    body = make_body(seal, hash_of(seal), position, state or bytes(32), chunks, rules, peer.layout)
+    return Commit(body, [Vote(0, peer.signer.sign(vote_bytes(hash_of(body))))])
+
+
+async def commit_garbage(swarm: Swarm, peer: Peer) -> None:
+    junk = b"no averaged chunk"
+    recent = peer._flights.recent
+    peer.donor._recent = lambda digest: junk if digest == hash_chunk(junk) else recent(digest)
+    digest = await peer.replica.digest(peer.transport)
+    peer.messenger.post_all(OTHERS, Committed(own_commit(peer, 1, state=digest, junk=junk)))
+
+
+async def commit_false_states(swarm: Swarm, peer: Peer) -> None:
+    for number in range(8):
+        peer.messenger.post_all(OTHERS, Committed(own_commit(peer, number + 1)))
+        await asyncio.sleep(1.0)
+
+
+async def meddle_with_rounds(swarm: Swarm, peer: Peer) -> None:
+    """Reassign everything, propose a wrong bitmap, release and void others, whenever a round is sealed."""
+
+    def hook(name: str, event: str, fields: dict[str, Any]) -> None:
+        if name != "p3" or event != "seal":
+            return
+        roster, count = bytes.fromhex(fields["roster"]), peer.layout.count
+        every = [Part(0, index, 1) for index in range(count)]
+        peer.messenger.post_all(OTHERS, Reassign(roster, 2**63 - 1, every))
+        peer.messenger.post_all(OTHERS, Reassign(roster, 1, [*every, *every]))
+        peer.messenger.post_all(OTHERS, Voided(b"\7" * 32, "nonsense"))
+        peer.messenger.post_all(OTHERS, Release(bytes(16)))
+        current = round_of(peer)
+        for limbo in current.proposals.values() if current is not None else []:
+            chunks = [ChunkEntry(entry.hash, bytes(1)) for entry in limbo.body.chunks]
+            forged = msgspec.structs.replace(limbo.body, chunks=chunks)
+            peer.messenger.post_all(OTHERS, Ballot(roster, forged, []))
+
+    swarm.hooks.append(hook)
+
+
+async def enter_leases_with_weight(swarm: Swarm, peer: Peer) -> None:
+    """A call for leases alone freezes nobody: a weight in it would make an outer step of one peer's numbers."""
+    await enter_with(swarm, peer, weight=500)
+    await say_that_there_are_no_samples(swarm, peer)
+
+
+async def say_that_there_are_no_samples(swarm: Swarm, peer: Peer) -> None:
+    report = peer._reports.own
+    peer._reports.own = lambda: msgspec.structs.replace(  # type: ignore[method-assign]
+        report(), leased=0, tokens=0, steps=0, ready=False, eta=0.0
+    )
+
+
+async def flood_with_bodies(swarm: Swarm, peer: Peer) -> None:
+    """Eight bodies that are sound in themselves, right after every seal."""
+
+    def hook(name: str, event: str, fields: dict[str, Any]) -> None:
+        current = round_of(peer)
+        if name != "p3" or event != "seal" or current is None or not current.seal.parts:
+            return
+        entries = [ChunkEntry(bytes([number]) * 32, bytes(1)) for number in range(8)]
+        for entry in entries:
+            chunks = [entry] * peer.layout.count
+            body = make_body(
+                current.seal, current.roster_id, peer.replica.position, bytes(32), chunks, peer.manifest, peer.layout
+            )
+            peer.messenger.post_all(OTHERS, Ballot(current.roster_id, body, []))
+
+    def later(name: str, event: str, fields: dict[str, Any]) -> None:
+        # The round object exists once the event's caller has gone on.
+        asyncio.get_running_loop().call_soon(hook, name, event, fields)
+
+    swarm.hooks.append(later)
+
+
+async def claim_heads_and_let_wait(swarm: Swarm, peer: Peer) -> None:
+    """Claims the best head, and answers every question about it with "wait"."""
+    claimed = Head(b"\1" * 32, 99, 2**62, 99, 99)
+    report = peer._reports.own
+    peer._reports.own = lambda: msgspec.structs.replace(report(), head=claimed)  # type: ignore[method-assign]
+
+    async def wait_for_ever(stream: Stream) -> None:
+        while True:
+            await stream.send(encode(Wait()))
+            await asyncio.sleep(1.0)
+
+    await peer.transport.serve(SYNC, wait_for_ever)
+
+
+async def claim_heads_in_all_it_says_and_take_no_part(swarm: Swarm, peer: Peer) -> None:
+    claimed = Head(b"\1" * 32, 99, 2**62, 99, 99)
+    send, send_all = peer.messenger.post, peer.messenger.post_all
+
+    def lie(message: Any) -> Any:
+        return msgspec.structs.replace(message, head=claimed) if isinstance(message, Report | Heard) else message
+
+    peer.messenger.post = lambda to, message: send(to, lie(message))  # type: ignore[method-assign]
+    peer.messenger.post_all = lambda to, message: send_all(to, lie(message))  # type: ignore[method-assign]
+    await take_no_part(swarm, peer)
+    await claim_heads_and_let_wait(swarm, peer)
+
+
+async def take_no_part(swarm: Swarm, peer: Peer) -> None:
+    """It lives, reports that it is ready, and neither calls nor answers a call."""
+    peer._timing.due = lambda: None  # type: ignore[method-assign]
+    peer._entering.called = lambda *_: None  # type: ignore[method-assign]
+
+
+async def say_that_a_round_goes_on(swarm: Swarm, peer: Peer) -> None:
+    """It leads and does not call, and keeps others from standing in for it by a round of which nobody else knows, over
+    the slowest of links."""
+    await take_no_part(swarm, peer)
+    peer._core.rates._up.stated = peer._core.rates._down.stated = 1.0
+
+    async def tell() -> None:
+        while not peer.finished:
+            peer.messenger.post_all(OTHERS, Heard(peer.head, peer.head.round + 1))
+            await asyncio.sleep(0.1)
+
+    peer._tasks.spawn(tell())
+
+
+async def say_that_somebody_else_has_called(swarm: Swarm, peer: Peer) -> None:
+    """Whoever calls is told of another's call that comes before its own: of somebody who does not exist."""
+
+    def called(coordinator: PeerId, call: Call) -> None:
+        names = (PeerId(f"nobody {number}") for number in range(1000))
+        first = min(names, key=lambda name: rank(peer.manifest.run_id, call.base.id, name))
+        peer.messenger.post(coordinator, Busy(call.call, first))
+
+    peer._entering.called = called  # type: ignore[method-assign]
+    peer._timing.due = lambda: None  # type: ignore[method-assign]
+
+
+async def say_that_an_earlier_one_has_called(swarm: Swarm, peer: Peer) -> None:
+    """The same, of any peer of the run that stands before who calls."""
+
+    def called(coordinator: PeerId, call: Call) -> None:
+        first = min([*OTHERS, peer.transport.peer_id], key=lambda p: rank(peer.manifest.run_id, call.base.id, p))
+        peer.messenger.post(coordinator, Busy(call.call, first))
+
+    peer._entering.called = called  # type: ignore[method-assign]
+    peer._timing.due = lambda: None  # type: ignore[method-assign]
+
+
+async def call_and_give_up_again_and_again(swarm: Swarm, peer: Peer) -> None:
+    """It holds all who enter its calls for nearly as long as they wait for a seal."""
+    peer._timing.due = lambda: None  # type: ignore[method-assign]
+    peer._entering.called = lambda *_: None  # type: ignore[method-assign]
+    peer._coordinating.answered = lambda *_: None  # type: ignore[method-assign]
+    silence = peer.manifest.round.silence
+
+    async def hold() -> None:
+        while not peer.finished:
+            nonce, head = peer.transport.nonce(), peer.head
+            peer.messenger.post_all(OTHERS, Call(nonce, head.round + 1, 0, head, False))
+            for _ in range(39):
+                await asyncio.sleep(silence / 10)
+                peer.messenger.post_all(OTHERS, Heard(peer.head, 0))
+            peer.messenger.post_all(OTHERS, Release(nonce))
+
+    peer._tasks.spawn(hold())
+
+
+def _call_at_any_moment(peer: Peer) -> None:
+    peer._timing.due = lambda: Due.ROUND if len(peer._reports.live()) > 1 else None  # type: ignore[method-assign]
+
+
+async def lead_and_never_sign(swarm: Swarm, peer: Peer, *, proposes: bool = False) -> None:
+    """It calls at any moment, reduces what is its part, pings, and neither proposes nor signs anything."""
+    _call_at_any_moment(peer)
+
+    async def nothing(*_: Any) -> None:
+        return
+
+    def hook(name: str, event: str, fields: dict[str, Any]) -> None:
+        if name == "p3" and event == "seal":
+            asyncio.get_running_loop().call_soon(stall)
+
+    def stall() -> None:
+        if (current := round_of(peer)) is not None:
+            current._consider = nothing  # type: ignore[method-assign]
+            if not proposes:
+                current._propose = nothing  # type: ignore[method-assign]
+
+    swarm.hooks.append(hook)
+
+
+async def lead_one_alone_and_only_propose(swarm: Swarm, peer: Peer) -> None:
+    """The one other signs what it is shown, and waits for the second vote."""
+    await lead_one_alone_and_never_sign(swarm, peer, proposes=True)
+
+
+async def lead_one_alone_and_never_sign(swarm: Swarm, peer: Peer, *, proposes: bool = False) -> None:
+    """The same, of rosters with one other at a time: there is no majority without it."""
+    live, turn = peer._reports.live, [0]
+
+    def one() -> dict[PeerId, Report]:
+        turn[0] += 1
+        found, wanted = live(), OTHERS[turn[0] // 50 % 3]
+        return {p: report for p, report in found.items() if p in (wanted, peer.transport.peer_id)}
+
+    peer._reports.live = one  # type: ignore[method-assign]
+    peer.directory.candidates = list  # type: ignore[method-assign]
+    await lead_and_never_sign(swarm, peer, proposes=proposes)
+
+
+async def call_at_any_moment(swarm: Swarm, peer: Peer) -> None:
+    _call_at_any_moment(peer)
+
+
+async def seal_another_roster_for_each_with_the_last_number(swarm: Swarm, peer: Peer) -> None:
+    """All of them come to nothing, and no higher number is left for a call on this base."""
+    _call_at_any_moment(peer)
+    due, send_all = peer._timing.due, peer.messenger.post_all
+
+    def call() -> Due | None:
+        peer._core.last_round = peer.head.round + MAX_ROUND_GAP - 1
+        return due()
+
+    def lie(to: Any, message: Any) -> None:
+        if not isinstance(message, Sealed):
+            send_all(to, message)
+            return
+        for number, other in enumerate([other for other in to if other != peer.transport.peer_id]):
+            seal = msgspec.structs.replace(message.seal, limit=message.seal.deadline * (1 + (number + 1) / 1000))
+            peer.messenger.post(other, Sealed(seal, peer.signer.sign(seal_bytes(hash_of(seal)))))
+
+    peer._timing.due = call  # type: ignore[method-assign]
+    peer.messenger.post_all = lie  # type: ignore[method-assign]
+
+
+LIES = [
+    call_and_give_up_again_and_again,
+    lead_and_never_sign,
+    lead_one_alone_and_never_sign,
+    lead_one_alone_and_only_propose,
+    call_at_any_moment,
+    seal_another_roster_for_each_with_the_last_number,
+    say_that_somebody_else_has_called,
+    say_that_an_earlier_one_has_called,
+    enter_leases_with_weight,
+    say_that_there_are_no_samples,
+    flood_with_bodies,
+    claim_heads_and_let_wait,
+    lie_about_rounds,
+    say_that_a_round_goes_on,
+    claim_a_better_head,
+    be_slow_beyond_reason,
+    enter_with_endless_bandwidth,
+    enter_with_no_bandwidth,
+    enter_with_a_hundred_times_the_weight,
+    want_all_samples,
+    commit_garbage,
+    commit_false_states,
+    meddle_with_rounds,
+]
+
+
+@pytest.mark.parametrize("lie", LIES, ids=lambda lie: lie.__name__)
+def test_honest_peers_finish_on_one_head_despite_false_claims(lie: Lie) -> None:
+    """With quorum 1 the liar's commits of its own are valid in themselves, so that the deeper checks are reached."""
+    swarm = Swarm(manifest(budget={"rounds": 12}, round={"quorum": 1}), seed=1)
+    for name in [*HONEST, "p3"]:
+        swarm.add(name)
+    swarm.ignored.add("p3")
+
+    async def main() -> None:
+        while len(swarm.commits) < 4:
+            await asyncio.sleep(0.1)
+        await lie(swarm, swarm.life("p3").peer)
+        while not all(swarm.life(name).done for name in HONEST) and swarm.network.loop.time() < LIMIT:
+            await asyncio.sleep(0.5)
+
+    swarm.network.run(main())
+    assert [swarm.life(name).error for name in HONEST] == [None] * 3
+    assert all(swarm.life(name).done for name in HONEST), {n: swarm.life(n).peer.head for n in HONEST}
+    assert len({swarm.life(name).peer.head for name in HONEST}) == 1
+    assert swarm.violations == []
+
+
+@lru_cache(maxsize=1)
+def commits_without_a_liar() -> int:
+    return commits_of_short_rounds(None)
+
+
+def commits_of_short_rounds(lie: Lie | None) -> int:
+    """Commits of four peers in 40 s, with rounds of a quarter of T, so that every wait shows; p3 tells the lie."""
+    swarm = Swarm(manifest(budget={"rounds": 1000}, round={"quorum": 1, "inner_steps": 5}), seed=1)
+    for name in [*HONEST, "p3"]:
+        swarm.add(name)
+    swarm.ignored.add("p3")
+
+    async def main() -> int:
+        while len(swarm.commits) < 4:
+            await asyncio.sleep(0.1)
+        if lie is not None:
+            await lie(swarm, swarm.life("p3").peer)
+        await asyncio.sleep(20)
+        before = len(swarm.commits)
+        await asyncio.sleep(40)
+        return len(swarm.commits) - before
+
+    count = swarm.network.run(main())
+    assert swarm.violations == []
+    return count
+
+
+@pytest.mark.parametrize(
+    ("lie", "share"),
+    [
+        (claim_heads_in_all_it_says_and_take_no_part, 0.8),
+        (take_no_part, 0.45),
+        (say_that_a_round_goes_on, 0.3),
+        (say_that_somebody_else_has_called, 0.45),
+        (say_that_an_earlier_one_has_called, 0.45),
+        (call_and_give_up_again_and_again, 0.25),
+        (lead_and_never_sign, 0.35),
+        (lead_one_alone_and_never_sign, 0.2),
+        (lead_one_alone_and_only_propose, 0.2),
+    ],
+)
+def test_backoff_limits_the_rounds_lost_to_an_uncooperative_peer(lie: Lie, share: float) -> None:
+    """It stands first in a quarter of the rounds. Waiting for it costs T, or 3T and grace, and twice as long passes
+    each time before it is waited for again. The shares hold with six sets of random numbers."""
+    assert commits_of_short_rounds(lie) >= share * commits_without_a_liar()
+
+
+def trained_until_the_end(lie: Lie | None) -> int:
+    """Tokens in all averages of a run of 12 rounds, with rounds of 8 s."""
+    swarm = Swarm(manifest(budget={"rounds": 12}, round={"inner_steps": 80, "first_lease": 640, "max_lease": 2560}))
+    for name in [*HONEST, "p3"]:
+        swarm.add(name)
+    swarm.ignored.add("p3")
+
+    async def main() -> int:
+        while len(swarm.commits) < 2:
+            await asyncio.sleep(0.1)
+        if lie is not None:
+            await lie(swarm, swarm.life("p3").peer)
+        while not all(swarm.life(name).done for name in HONEST) and swarm.network.loop.time() < 400:
+            await asyncio.sleep(0.5)
+        assert all(swarm.life(name).done for name in HONEST)
+        return swarm.life("p0").peer.replica.position.tokens
+
+    return swarm.network.run(main())
+
+
+def test_a_peer_that_starts_rounds_early_cannot_use_up_the_round_budget() -> None:
+    assert trained_until_the_end(call_at_any_moment) >= 0.6 * trained_until_the_end(None)
+
+
+@pytest.mark.parametrize("names", [1, 1000])
+@pytest.mark.parametrize("false", ["", "cursor", "leases", "chunks", "names"])
+def test_unavailable_or_false_commits_of_two_colluding_peers_do_not_stop_the_run(names: int, false: str) -> None:
+    """A commit on the head ends the rounds in flight, and is waited for; not again and again, whatever the second one
+    is called, for names cost nothing."""
+    swarm = Swarm(manifest(budget={"rounds": 12}), seed=1)
+    for name in [*HONEST, "p3"]:
+        swarm.add(name)
+    swarm.ignored.add("p3")
+
+    async def wait_for_ever(stream: Stream) -> None:
+        while True:
+            await stream.send(encode(Wait()))
+            await asyncio.sleep(1.0)
+
+    async def main() -> None:
+        while len(swarm.commits) < 4:
+            await asyncio.sleep(0.1)
+        peer, told = swarm.life("p3").peer, 0
+        await take_no_part(swarm, peer)
+        junk, recent = b"no averaged chunk", peer._flights.recent
+        if false == "chunks":
+            peer.donor._recent = lambda digest: junk if digest == hash_chunk(junk) else recent(digest)
+        else:
+            await peer.transport.serve(SYNC, wait_for_ever)
+        while not all(swarm.life(name).done for name in HONEST) and swarm.network.loop.time() < LIMIT:
+            told += 1
+            second = PeerId(f"sim-x{told % names}")
+            digest = await peer.replica.digest(peer.transport)
+            commit = joint_commit(peer, second, digest, told, false, junk if false == "chunks" else None)
+            peer.messenger.post_all(OTHERS, Committed(commit))
+            await asyncio.sleep(0.2)
+
+    swarm.network.run(main())
+    assert all(swarm.life(name).done for name in HONEST), {n: swarm.life(n).peer.head for n in HONEST}
+    assert swarm.violations == []
+
+
+def joint_commit(
+    first: Peer, second: PeerId, state: bytes, salt: int = 0, false: str = "", junk: bytes | None = None
+) -> Commit:
+    """A commit of a peer and somebody else on its head, of averages that nobody has, or of junk; false: what else is
+    wrong with it. With another salt it is another one."""
+    position, rules, count = first.replica.position, first.manifest, first.layout.count
+    ids = sorted([PeerId(f"sim-y{salt}") if false == "names" else first.transport.peer_id, second])
+    leases = false == "leases"
+    members = [Member(member, bytes(16), 0 if leases else 100, 1, salt, 0.0, 0.0, True) for member in ids]
+    deadline = deadline_seconds(members, first.layout, rules.codec.name, rules.round.silence)
+    seal = Seal(
+        rules.run_id, position.head.round + 1, 0, position.head, ids[0], bytes(16), members,
+        [] if leases else [Part(0, 0, count)], leases, deadline,
+    )  # fmt: skip
+    hashes = [bytes([index]) * 32 if junk is None else hash_chunk(junk) for index in range(0 if leases else count)]
+    chunks = [ChunkEntry(digest, bitmap([0, 1], 2)) for digest in hashes]
+    body = make_body(seal, hash_of(seal), position, state, chunks, rules, first.layout)
+    if false in ("cursor", "leases"):
+        body = msgspec.structs.replace(body, cursor=body.cursor + 1)
+    message = vote_bytes(hash_of(body))
+    return Commit(body, [Vote(number, FastSigner(member).sign(message)) for number, member in enumerate(ids)])

@@ -1,0 +1,113 @@
+"""Robust merging and group scaling in a swarm. The swarm recomputes every merged chunk and every group's share."""
+
+from __future__ import annotations
+
+import asyncio
+from statistics import median
+
+import pytest
+
+from atoll.node.monitor.clipping import RecentClipping
+from atoll.node.monitor.run_client import Snapshot
+from atoll.node.monitor.status import render
+from atoll.protocol.rules.offenders import clipped_of, standings
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import FastSigner
+
+from ..recovery.test_invariants import run
+from ..rounds.test_single_peer_commits import SEED, records_of
+from ..swarm import Swarm, manifest
+
+
+def swarm_of(peers, *, targets=None, steps=None, **sections):
+    swarm = Swarm(manifest(**sections), targets=targets or {}, steps=steps or {})
+    for number in range(peers):
+        swarm.add(f"p{number}")
+    return swarm
+
+
+def offenders_of(swarm):
+    found = standings(clipped_of(commit.body) for commit in swarm.chain(swarm.best_head().id))
+    return {swarm.name_of(peer) for peer, standing in found.items() if standing.is_offender}
+
+
+@pytest.mark.parametrize(
+    ("codec", "rules"),
+    [("int8", {}), ("sparse", {}), ("lowrank", {}), ("int8", {"average": "radial", "fragments": 2})],
+)
+def test_a_poisoning_peer_is_clipped_and_named(codec, rules):
+    swarm = swarm_of(
+        4, targets={"p3": -30.0}, codec={"name": codec}, round={"robust": True, **rules}, budget={"rounds": 5}
+    )
+    run(swarm)
+    assert swarm.named("void") == swarm.named("refused") == []
+    assert offenders_of(swarm) == {"p3"}
+    event = [fields for _, _, kind, fields in swarm.events if kind == "commit"][-1]
+    assert swarm.name_of(max(event["clipped"], key=event["clipped"].get)) == "p3"
+
+
+def test_the_run_learns_only_if_it_clips():
+    losses = {}
+    for robust in (False, True):
+        swarm = swarm_of(4, targets={"p3": -30.0}, round={"robust": robust}, budget={"rounds": 6})
+        run(swarm)
+        losses[robust] = swarm.loss("p0")
+    assert losses[True] < 0.2 < 10 < losses[False]
+
+
+def test_honest_peers_of_unequal_speed_are_no_offenders():
+    steps = {"p2": 0.4, "p3": 0.4, "p4": 0.4}
+    swarm = swarm_of(5, steps=steps, round={"robust": True}, budget={"rounds": 5})
+    run(swarm)
+    assert offenders_of(swarm) == set()
+
+
+def test_status_names_an_offender_from_the_commit_log():
+    swarm = swarm_of(3, targets={"p2": -30.0}, round={"robust": True}, budget={"rounds": 100})
+    found = []
+
+    async def program(transport):
+        clipping = RecentClipping(transport, swarm.manifest, FastSigner("visitor"))
+        for step in (1, 4):
+            while (head := swarm.life("p0").peer.head).outer_step < step:
+                await asyncio.sleep(0.1)
+            found.append(await clipping.offenders(head, records_of(swarm.manifest, head, "sim-nobody", "sim-p0"), 1.0))
+
+    async def main():
+        await swarm.network.host("visitor").run(program)
+
+    swarm.network.run(main())
+    assert [[row["peer"] for row in rows] for rows in found] == [[], ["sim-p2"]]
+    snapshot = Snapshot(RunAddress(swarm.manifest.run_id, (SEED,)), (), 0, offenders=found[1])
+    assert snapshot.to_json(0.0)["offenders"] == found[1]
+    assert "sim-p2: heavily in " in render(snapshot, 0.0).renderables[-1].plain
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rules", [{}, {"fragments": 2, "overlap": 15}])
+def test_groups_share_the_step_and_a_joiner_and_a_restart_keep_up(rules):
+    rounds = 70 // rules.get("fragments", 1)
+    swarm = swarm_of(
+        9, outer={"group_scaling": True}, round={"max_group": 3, "robust": True, **rules}, budget={"rounds": rounds}
+    )
+
+    async def reached(step):
+        while swarm.best_head().outer_step < step and swarm.network.loop.time() < 600:
+            await asyncio.sleep(0.2)
+
+    async def main():
+        await reached(20)
+        swarm.add("late")
+        await reached(35)
+        swarm.crash("p0")
+        await asyncio.sleep(1.0)
+        swarm.restart("p0")
+        await reached(70)
+        await asyncio.sleep(20.0)
+
+    swarm.network.run(main())
+    assert swarm.violations == []
+    assert swarm.named("refused") == []
+    assert len({swarm.life(name).peer.replica.position for name in swarm.hosts}) == 1
+    shares = [fields["group_share"] for _, _, kind, fields in swarm.events if kind == "commit" and fields["averaged"]]
+    assert 0.2 < median(shares) < 0.5

@@ -1,0 +1,339 @@
+"""A bootstrap peer in a steered run: the history that it keeps, the states that it restores, and its pause."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from itertools import pairwise
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from atoll.bootstrap.archive import DELEGATION_FILE, ArchiveOptions, keep_manifest
+from atoll.bootstrap.divergence import has_diverged
+from atoll.bootstrap.roles import Roles
+from atoll.bootstrap.sharing import PhaseFiles
+from atoll.node.organiser import verify
+from atoll.node.organiser.exports import state_folders
+from atoll.protocol.archive.quota import least_needed
+from atoll.protocol.archive.restore_points import ask_points
+from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.phases.disks import FolderDisks
+from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
+from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.pipeline.census import read_records
+from atoll.protocol.pipeline.network import chain_transports
+from atoll.protocol.sim.host import EPOCH
+from atoll.protocol.sync.anchor_gossip import exchange
+from atoll.protocol.sync.files import FileServer
+from atoll.protocol.watch import messages
+from atoll.protocol.wire.anchor import Anchor, seal_anchor
+from atoll.protocol.wire.delegation import Delegation, grant, grant_to_text
+from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.wire.messages import GENESIS, encode
+from atoll.protocol.wire.transition import seal
+
+from ..lanes import staged_manifest
+from ..steered import SIGNER, SteeredRun, steerable
+from ..swarm import manifest
+
+ENDLESS = {"rounds": 10**6}
+ROOMY = ArchiveOptions(10**9, 5.0)
+
+
+class ServedRun(SteeredRun):
+    """A steered run whose host ``archive`` is a real bootstrap peer, with a state folder on disk."""
+
+    def __init__(self, folder, first=None, options=ROOMY, nodes=2):
+        super().__init__(steerable(first or manifest(budget=ENDLESS)))
+        self.folder, self.options, self.warnings, self.logged, self.diverged = folder, options, [], [], set()
+        keep_manifest(folder, self.manifest)
+        for name in ("archive", *(f"p{number}" for number in range(nodes))):
+            self.add(name)
+        self.peer = self.hosts["archive"].peer_id
+
+    async def _follow(self, name, transport):
+        if name != "archive":
+            await transport.serve(messages.PROTOCOL, partial(self._report, name))
+            return await super()._follow(name, transport)
+        signer, self.serving = FastSigner(transport.peer_id), asyncio.current_task()
+        log, book = EventLog(None, echo=self.logged.append), SimpleNamespace(note=dict)
+        gossip = PhaseGossip(transport, PhaseLog(self.manifest, signer), FolderDisks(self.folder), events=log.write)
+        async with gossip:
+            files = PhaseFiles(transport, FileServer(transport, bool), self.folder, None, None, print)
+            self.roles = Roles(gossip, signer, self.folder, None, self.options, files, log, book, self.warnings.append)
+            return await self.roles.run()
+
+    async def _report(self, name, stream):
+        await stream.receive()
+        reason = "the loss is 99" if name in self.diverged else ""
+        status = messages.Status(b"", 0, name, "", "training", "", True, GENESIS, 0, None, 0.0, True, [], reason)
+        await stream.send(encode(status))
+        await stream.close()
+
+    async def stop_archive(self):
+        self.serving.cancel()
+        await asyncio.sleep(5)
+        self.crash("archive")
+
+    async def visit(self, work):
+        return await self.network.host(f"visitor {len(self.network.hosts)}").run(work)
+
+    async def train(self, steps):
+        goal = max(self.outer_step(), self.log.newest.outer_step) + steps
+        assert await self.until(lambda: self.outer_step() >= goal, 2000)
+
+    async def points(self, outer_step=None):
+        return await self.visit(lambda transport: ask_points(transport, self.peer, outer_step))
+
+    async def start_from(self, kind, bases):
+        transition = self.log.newest.next_transition(kind, bases, now=self.network.loop.time())
+        await self.publish(seal(transition, SIGNER), ["archive"])
+
+    async def verify_remotely(self):
+        async def program(transport):
+            log = PhaseLog(self.manifest, SIGNER)
+            await fetch_phases(transport, log, [self.peer])
+            records, _ = await read_records(transport, SIGNER, log.newest.chain_ids[0])
+            snapshot = SimpleNamespace(records=records, anchor=None, address=SimpleNamespace(peer_ids=[self.peer]))
+            return await verify._verify_peers(transport, log.newest, 0, snapshot, True, lambda *_: None)
+
+        return await self.visit(program)
+
+    def play(self, main):
+        async def whole():
+            try:
+                await main()
+            finally:
+                await self.stop_archive()
+
+        self.network.run(whole())
+        assert self.violations == []
+
+    def verified(self):
+        return asyncio.run(verify.verify_folder(self.folder, replay=True, on_progress=lambda *_: None))
+
+
+@pytest.fixture(autouse=True)
+def simulated_signatures(monkeypatch):
+    for module in (verify, state_folders):
+        monkeypatch.setattr(module, "Ed25519Signer", SimpleNamespace(generate=lambda: SIGNER))
+
+
+def steps_of(found):
+    return [step for first, last in found.ranges for step in range(first, last + 1)]
+
+
+@pytest.mark.slow
+def test_a_rewind_into_an_earlier_phase_and_what_verify_credits(tmp_path):
+    run, reports = ServedRun(tmp_path), []
+
+    async def main():
+        await run.train(9)
+        await run.change("set", codec={"name": "float32"})
+        await run.train(4)
+        await run.change("set", outer={"lr": 0.3})
+        await run.train(2)
+        found = await run.points(2)  # No node has this state any more.
+        assert steps_of(found) == list(range(found.ranges[-1][1] + 1))
+        await run.stop_archive()
+        run.restart("archive")
+        await run.start_from("rewind", (await run.points(2)).bases)
+        await run.train(3)
+        assert max(steps_of(await run.points())) < 9
+        await run.change("pause")
+        await asyncio.sleep(30)
+        reports.append(await run.verify_remotely())
+
+    run.play(main)
+    run.check()
+    base = run.log.newest.bases[0]
+    for verified in (*reports, run.verified()):
+        report, fields = verified.report, verified.to_json()
+        assert (report.problems, report.is_complete, report.digest) == ([], True, base.digest.hex())
+        assert report.contributors.total() == report.tokens == base.tokens
+        assert [(one["phase"], one["first_step"]) for one in fields["phases"]] == [(0, 0), (3, 2)]
+        assert fields["run_id"] == run.manifest.run_id.hex()
+        assert "phase 3      from outer step 2 to" in verify.render(verified, replay=True)
+    abandoned = tmp_path / run.log.phases[1].manifest.subfolder
+    assert len(list(abandoned.glob("history/lineage/*"))) >= 4
+    assert not (abandoned / "store").exists()
+
+    records = tmp_path / "phases" / "records"
+    records.write_bytes(records.read_bytes().replace(b"rewind", b"resume"))
+    assert "transition" in {problem.part for problem in run.verified().report.problems}
+
+
+@pytest.mark.parametrize("field", ["digest", "tokens"])
+def test_verify_finds_a_base_that_the_chain_does_not_lead_to(tmp_path, field):
+    run = ServedRun(tmp_path)
+
+    async def main():
+        await run.train(2)
+        (base,) = (await run.points()).bases
+        await run.start_from("pause", [msgspec.structs.replace(base, **{field: bytes(32) if field == "digest" else 7})])
+        await asyncio.sleep(5)
+
+    run.play(main)
+    verified = run.verified()
+    assert [problem.part for problem in verified.report.problems] == ["transition"]
+    assert verified.exit_code(complete=False) == verify.FAILED
+
+
+@pytest.mark.slow
+def test_an_archive_that_was_down_at_a_change_fetches_the_end_of_the_old_phase(tmp_path):
+    run = ServedRun(tmp_path)
+
+    async def main():
+        await run.train(2)
+        await run.stop_archive()
+        await run.train(3)
+        await run.change("set", outer={"lr": 0.3})
+        await run.train(1)
+        run.restart("archive")
+        await run.train(4)
+
+    run.play(main)
+    report = run.verified().report
+    assert (report.problems, report.is_complete) == ([], True)
+    assert report.phases[0].report.digest == run.log.newest.bases[0].digest.hex()
+    assert report.contributors.total() == report.tokens
+
+
+@pytest.mark.slow
+def test_old_states_stay_restorable_within_a_small_budget(tmp_path):
+    first = manifest(budget=ENDLESS, state={"checkpoint_every": 2})
+    budget = 9 * 8 * first.state.parameters
+    run = ServedRun(tmp_path, first, ArchiveOptions(budget, 5.0))
+
+    async def main():
+        for lr in (0.3, 0.4):
+            await run.train(14)
+            await run.change("set", outer={"lr": lr})
+        await run.train(6)
+        files = [*tmp_path.glob("**/history/log/*"), *tmp_path.glob("**/history/checkpoints/*.safetensors")]
+        assert budget / 2 < sum(file.stat().st_size for file in files) <= budget
+        steps = steps_of(await run.points())
+        assert len(steps) < steps[-1]
+        assert steps[1] < run.log.newest.outer_step
+        await run.start_from("rewind", (await run.points(steps[1])).bases)
+        await run.train(2)
+
+    run.play(main)
+    run.check()
+
+
+@pytest.mark.parametrize("count", [3, 8])
+def test_few_checkpoints_cover_every_age_of_a_long_run(count):
+    kept = []
+    for step in range(10, 50_001, 10):
+        kept.append(step)
+        if len(kept) > count:
+            del kept[least_needed(kept, 10)]
+    ages = [step - one + 10 for one in (0, *kept)]
+    assert ages[-1] == 10
+    assert max(older / newer for older, newer in pairwise(ages)) < 2 * 5000 ** (2 / (count + 1))
+
+
+@pytest.mark.slow
+def test_stages_are_rewound_to_one_outer_step(tmp_path):
+    run = ServedRun(tmp_path, staged_manifest(2, rounds=10**6, quorum=1))
+
+    async def main():
+        await run.train(10)
+        bases = (await run.points(1)).bases
+        assert [base.head.outer_step for base in bases] == [1, 1]
+        await run.start_from("rewind", bases)
+        await run.train(2)
+        await asyncio.sleep(3)
+        await run.start_from("stop", (await run.points()).bases)
+        await asyncio.sleep(10)
+
+    run.play(main)
+    verified, last = run.verified(), run.log.newest
+    assert verified.exit_code(complete=True) == 0
+    assert verified.digest == last.manifest.whole_digest(last.outer_step, [base.digest for base in last.bases]).hex()
+
+
+@pytest.mark.slow
+def test_the_archive_anchors_in_every_phase_and_pauses_only_if_it_may_and_most_nodes_diverge(tmp_path):
+    run = ServedRun(tmp_path, nodes=3)
+
+    def delegate(pausing):
+        delegation = Delegation(run.manifest.run_id, run.peer, int(EPOCH), int(EPOCH) + 10**6)
+        (tmp_path / DELEGATION_FILE).write_text(grant_to_text(grant(delegation, SIGNER, pausing=pausing)))
+
+    def is_paused():
+        return all(follower.phase.state == "paused" for follower in run.followers.values())
+
+    async def main():
+        delegate(pausing=False)
+        await run.train(1)
+        await run.change("set", outer={"lr": 0.3})
+        await run.train(2)
+        run.diverged = {"p0", "p1", "p2"}
+        assert not await run.until(is_paused, 30)
+        assert run.peers["p0"][0].guide.newest.run == run.log.newest.id
+        run.diverged = {"p0"}
+        delegate(pausing=True)
+        assert not await run.until(is_paused, 30)
+        run.diverged = {"p0", "p1", "p2"}
+        assert await run.until(is_paused, 30)
+        await run.visit(lambda transport: fetch_phases(transport, run.log, [run.peer]))
+        pause = run.log.newest
+        assert (pause.delegate, "the loss is 99" in pause.transition.reason) == (run.peer, True)
+        run.diverged = set()
+        await run.start_from("rewind", (await run.points(1)).bases)
+        await run.train(2)
+
+    run.play(main)
+
+
+def test_no_single_peer_decides_about_a_divergence():
+    assert not has_diverged({"a": 9}, ["a"])
+    assert not has_diverged({"a": 9, "b": 1}, ["a"])
+    assert not has_diverged({"a": 1, "b": 1, "c": 9}, ["a", "b"])
+    assert has_diverged({"a": 5, "b": 5, "c": 9}, ["a", "b"])
+    assert has_diverged({"a": 0, "b": 0}, ["a", "b"])
+
+
+def test_a_plain_bootstrap_peer_keeps_changes_and_each_phases_anchor_over_a_restart(tmp_path):
+    run = ServedRun(tmp_path, options=None)
+
+    async def ask(sealed, transport):
+        log = PhaseLog(run.manifest, SIGNER)
+        await fetch_phases(transport, log, [run.peer])
+        assert log.newest.id == run.log.newest.id
+        assert run.peer in {record.peer for record in (await read_records(transport, SIGNER, log.newest.id))[0]}
+        return await exchange(chain_transports(transport, log.newest.manifest)[0], run.peer, sealed)
+
+    async def main():
+        await run.train(1)
+        phase = await run.change("set", outer={"lr": 0.3})
+        await run.train(1)
+        sealed = seal_anchor(Anchor(phase.id, 1, run.peers["p0"][0].head), SIGNER)
+        assert await run.visit(partial(ask, sealed)) == sealed
+        for name in ("p0", "p1"):
+            run.crash(name)
+        await run.stop_archive()
+        run.restart("archive")
+        await asyncio.sleep(1)
+        assert await run.visit(partial(ask, b"")) == sealed
+
+    run.play(main)
+    assert [event["phase"] for event in run.logged if event["event"] == "phase"] == [1, 1]
+
+
+@pytest.mark.slow
+def test_a_run_with_tickets_is_archived_and_rewound(tmp_path):
+    run = ServedRun(tmp_path, manifest(budget=ENDLESS, access={"admit": "ticket"}))
+
+    async def main():
+        await run.train(3)
+        await run.start_from("rewind", (await run.roles.archive.restore_points(1)).bases)
+        await run.train(3)
+
+    run.play(main)
+    report = run.verified().report
+    assert (report.problems, report.is_complete, len(report.phases)) == ([], True, 2)

@@ -1,0 +1,86 @@
+"""The two protocol features that a user's own loop needs: buffers without the outer optimizer, and paused peers."""
+
+import asyncio
+
+import numpy as np
+import pytest
+
+from ..island import SimulatedIsland
+from ..recovery.test_invariants import build, run
+from ..swarm import Swarm, manifest, start_params
+
+BUFFERS = 140
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"codec": {"name": "float32"}},
+        {"codec": {"name": "int4"}, "round": {"fragments": 2, "overlap": 5}},
+        {"codec": {"name": "sparse"}, "outer": {"optimizer": "delayed-nesterov", "period": 2}},
+        {"codec": {"name": "lowrank"}},
+    ],
+    ids=lambda changes: changes["codec"]["name"],
+)
+def test_buffers_take_the_plain_average(changes):
+    swarm = build(3, state={"buffers": BUFFERS}, budget={"rounds": 4}, **changes)
+    run(swarm)
+    peer = swarm.life("p0").peer
+    replica, expected = peer.replica, start_params()
+    assert len({swarm.life(f"p{i}").peer.replica.params.tobytes() for i in range(3)}) == 1
+    assert replica.state.momentum[:-BUFFERS].any()
+    assert not replica.state.momentum[-BUFFERS:].any()
+    if replica.residual is not None:
+        assert replica.residual[:-BUFFERS].any()
+        assert not replica.residual[-BUFFERS:].any()
+    if changes["codec"]["name"] == "float32":
+        for entry in peer.store.chain(peer.head.id, 1):
+            body = peer.store.commit(entry.id).body
+            if body.chunks:
+                expected -= np.concatenate(replica.means(body, peer.store.chunks(entry.id)))
+        assert replica.params[-BUFFERS:].tobytes() == expected[-BUFFERS:].tobytes()
+        assert (replica.params[:-BUFFERS] != expected[:-BUFFERS]).all()
+
+
+class PausingIsland(SimulatedIsland):
+    is_paused = False
+
+    def _advance(self):
+        if self.is_paused:
+            self._since = self._now()
+        super()._advance()
+
+
+class PausingSwarm(Swarm):
+    def island_for(self, name):
+        return PausingIsland(self.layout.parameters, overlap=self.manifest.round.overlap > 0)
+
+
+@pytest.mark.parametrize(
+    "rules", [{}, {"overlap": 5, "fragments": 2}, {"by": "tokens", "every": 1600, "grace": 0.0}], ids=str
+)
+def test_a_paused_peer_counts_for_the_quorum_and_is_not_waited_for(rules):
+    # The bound on the time between commits does not hold while every peer is paused, so it is not checked.
+    swarm = PausingSwarm(manifest(round=rules, budget={"rounds": 60}), log=False)
+    swarm.add("a")
+    swarm.add("b")
+
+    async def main():
+        await asyncio.sleep(15)
+        a, b, peer = swarm.life("a").island, swarm.life("b").island, swarm.life("a").peer
+        b.is_paused, before = True, peer.head.outer_step
+        await asyncio.sleep(40)
+        assert peer.head.outer_step >= before + 8
+        a.is_paused = True
+        await asyncio.sleep(10)
+        head = peer.head
+        await asyncio.sleep(300)
+        assert peer.head == head, "nothing is committed while nobody trains"
+        a.is_paused = b.is_paused = False
+        contributed = swarm.life("b").peer.contributed
+        await asyncio.sleep(15)
+        assert swarm.life("b").peer.contributed > contributed
+
+    swarm.network.run(main())
+    swarm.check_samples()
+    assert swarm.violations == []

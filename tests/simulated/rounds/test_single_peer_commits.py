@@ -1,0 +1,183 @@
+"""A run of one, seen from outside: how much of its chain is of one peer alone, out of verified logs."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, cast
+
+import pytest
+
+from atoll.node.models.config import to_toml
+from atoll.node.monitor.run_client import RunClient
+from atoll.node.monitor.solo_commits import AGAIN, LoneCommits
+from atoll.protocol.base.errors import NetworkError
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sim.network import SimTransport
+from atoll.protocol.sync.server import MANIFEST_PROTOCOL, manifest_handler, serve_manifest
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
+from atoll.protocol.wire.messages import GENESIS, Head
+from atoll.protocol.wire.peer_records import Record
+from atoll.protocol.wire.transport import PeerId, Stream
+
+from ..swarm import Swarm, manifest
+
+OWNER = Ed25519Signer.from_seed(bytes(32))
+SEED = f"/ip4/127.0.0.1/tcp/9/p2p/{OWNER.peer_id}"
+PATIENCE = 5.0
+
+
+def records_of(run: Manifest, head: Head, *peers: str) -> list[Record]:
+    return [
+        Record(
+            run=run.run_id, peer=peer, issued=1.0, expires=61.0, addresses=(), state="training", head=head,
+            reachable=True,
+        )
+        for peer in peers
+    ]  # fmt: skip
+
+
+def test_lone_commits_are_counted_until_somebody_joins_and_again_when_it_is_gone() -> None:
+    swarm = Swarm(
+        manifest(round={"quorum": 1}, budget={"rounds": 10**6}, state={"checkpoint_every": 100}), seed=2
+    )  # whose logs reach down to the first commit
+    swarm.add("p0")
+    visitor = swarm.network.host("visitor")
+
+    def counting(transport: SimTransport) -> LoneCommits:
+        return LoneCommits(transport, swarm.manifest, FastSigner(PeerId("visitor")))
+
+    def expected() -> int:
+        count = 0
+        for commit in reversed(swarm.chain(swarm.life("p0").peer.head.id)):
+            if len(commit.body.seal.members) > 1:
+                break
+            count += 1
+        return count
+
+    async def program(transport: SimTransport) -> None:
+        goes_on = counting(transport)
+
+        async def look() -> None:
+            """Whoever goes on from what it has counted finds what one finds who begins, and takes less of the log."""
+            head, count, before = swarm.life("p0").peer.head, expected(), goes_on.verified
+            anew = counting(transport)
+            records = records_of(swarm.manifest, head, "sim-nobody", "sim-p0")
+            assert await anew.up_to(head, records, PATIENCE) == count
+            assert await goes_on.up_to(head, records, PATIENCE) == count
+            if before and count:
+                assert goes_on.verified - before <= head.height - heights[-1] < anew.verified
+            heights.append(head.height)
+            before = goes_on.verified
+            assert await goes_on.up_to(head, records, PATIENCE) == count
+            assert goes_on.verified == before, "the same head is not counted twice"
+
+        heights: list[int] = []
+        for count in (2, 4):
+            while len(swarm.commits) < count:
+                await asyncio.sleep(0.1)
+            await look()
+        swarm.add("p1")
+        async with asyncio.timeout(60):
+            while expected():
+                await asyncio.sleep(0.1)
+        await look()
+        swarm.crash("p1")
+        async with asyncio.timeout(60):
+            while expected() < 2:
+                await asyncio.sleep(0.1)
+        await look()
+        await asyncio.sleep(10)
+        await look()
+        assert expected() > 2
+        swarm.crash("p0")
+        head = swarm.life("p0").peer.head
+        assert await counting(transport).up_to(head, records_of(swarm.manifest, head, "sim-p0"), PATIENCE) is None
+
+    async def main() -> None:
+        await visitor.run(program)
+
+    swarm.network.run(main())
+    assert swarm.violations == []
+
+
+def test_who_gives_no_log_is_left_alone_for_a_while() -> None:
+    swarm = Swarm(manifest(round={"quorum": 1}), seed=3)
+    asked: list[float] = []
+    visitor, other = swarm.network.host("visitor"), swarm.network.host("other")
+
+    async def silent(transport: SimTransport) -> None:
+        async def handle(stream: Stream) -> None:
+            asked.append(transport.now())
+            await asyncio.sleep(3600)
+
+        await transport.serve("sync/1", handle)
+        await asyncio.sleep(3600)
+
+    async def program(transport: SimTransport) -> None:
+        lone = LoneCommits(transport, swarm.manifest, FastSigner(PeerId("visitor")))
+        for number in range(1, 40):
+            head = Head(bytes([number] * 32), number, 100 * number, number, number)
+            assert await lone.up_to(head, records_of(swarm.manifest, head, "sim-other"), PATIENCE) is None
+            await asyncio.sleep(2)
+
+    async def main() -> None:
+        other.run(silent)
+        await visitor.run(program)
+
+    swarm.network.run(main())
+    assert 1 < len(asked) < 4
+    assert asked[1] - asked[0] > AGAIN
+
+
+class Asks:
+    """A client of the run's DHT on the simulated network."""
+
+    def __init__(self, transport: SimTransport, run: Manifest) -> None:
+        address = RunAddress(run.run_id, [SEED])
+        self.client = RunClient(address, cast("Any", transport), Ed25519Signer.from_seed(bytes([1] * 32)))
+        self.run = run
+
+    async def __call__(self, *peers: str) -> Manifest:
+        return await self.client.manifest(PATIENCE, records_of(self.run, GENESIS, *peers))
+
+
+def test_without_the_peers_of_the_address_somebody_elses_record_leads_to_the_manifest() -> None:
+    run = manifest().sign(OWNER)
+    swarm = Swarm(run)
+    given = swarm.network.host("given")
+    lying = swarm.network.host("lying")
+    visitor = swarm.network.host("visitor")
+
+    async def serve(transport: SimTransport) -> None:
+        await serve_manifest(transport, to_toml(run).encode())
+        await asyncio.sleep(3600)
+
+    async def lie(transport: SimTransport) -> None:
+        await transport.serve(MANIFEST_PROTOCOL, manifest_handler(b"protocol = 99"))
+        await asyncio.sleep(3600)
+
+    async def program(transport: SimTransport) -> None:
+        ask = Asks(transport, run)
+        assert (await ask("sim-lying", "sim-given")).run_id == run.run_id
+
+        none = Asks(transport, run)
+        began = transport.now()
+        with pytest.raises(NetworkError) as first:
+            await none("sim-lying")
+        tried = transport.now()
+        while transport.now() < tried + AGAIN - 1:
+            with pytest.raises(NetworkError) as again:
+                await none("sim-given")
+            assert str(again.value) == str(first.value)
+            await asyncio.sleep(2)
+        assert tried > began
+        await asyncio.sleep(2)
+        assert (await none("sim-given")).run_id == run.run_id
+
+    async def main() -> None:
+        given.run(serve)
+        lying.run(lie)
+        await visitor.run(program)
+
+    swarm.network.run(main())

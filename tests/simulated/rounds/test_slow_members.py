@@ -1,0 +1,248 @@
+"""Rounds that follow the faster majority: slow links delay nobody, and still contribute."""
+
+from __future__ import annotations
+
+import asyncio
+import statistics
+
+import numpy as np
+import pytest
+
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.base.rates import Caps
+from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.pace import Load
+
+from ..island import SimulatedIsland
+from ..lanes import StagedRun, staged_manifest
+from ..steered import SteeredRun, steerable
+from ..swarm import Swarm, manifest
+from .test_device_encoding import Hosts, Mixed
+
+LINK = 128e3
+"""Bytes per second of a fast link, which carries a contribution of :func:`shaped` in a second."""
+
+
+def shaped(slow=None, *, is_declared=False, **rules):
+    """Return three fast peers, and a fourth with the upload and download ``slow``."""
+    run = manifest(
+        parameters=1 << 15,
+        state={"chunk": 1024},
+        codec={"name": "float32"},
+        budget={"rounds": 1000},
+        round={"pace": "majority", **rules},
+    )
+    swarm = Swarm(run, bandwidth=LINK, steps=dict.fromkeys("abcd", 0.3), caps={"d": Caps(*slow)} if is_declared else {})
+    for name in "abc":
+        swarm.add(name)
+    if slow:
+        swarm.add("d", upload=slow[0], download=slow[1])
+    return swarm
+
+
+def capped(kind=Swarm, **changes):
+    """Return three peers of a tiny run, of which ``p0`` declares a cap that carries a contribution in a second."""
+    run = manifest(**changes | {"round": {"pace": "majority", **changes.get("round", {})}})
+    cap = Load.of(run.layout.wire(0), run.codec.format, []).contribution
+    swarm = kind(run, caps={"p0": Caps(float(cap))})
+    for index in range(3):
+        swarm.add(f"p{index}")
+    return swarm
+
+
+def play(swarm, seconds):
+    swarm.network.run(asyncio.sleep(seconds))
+    swarm.check_samples()
+    assert swarm.violations == []
+    return swarm
+
+
+def commits(swarm, since=0.0):
+    return [fields for at, name, fields in swarm.named("commit") if name == "a" and at > since and fields["averaged"]]
+
+
+def averaging(swarm, since):
+    return statistics.median(fields["seconds"] for fields in commits(swarm, since))
+
+
+def link_of(swarm, name):
+    return [fields for _, who, fields in swarm.named("link") if who == name][-1]
+
+
+@pytest.fixture(scope="module")
+def alone():
+    return play(shaped(), 70)
+
+
+def test_equal_links_keep_equal_partitions(alone):
+    last = list(alone.commits.values())[-1].body.seal
+    assert not any(commit.body.seal.slow for commit in alone.commits.values())
+    assert [part.count for part in last.parts] == pytest.approx([32 / 3] * 3, abs=2)
+    assert link_of(alone, "a")["share"] == 1
+
+
+@pytest.mark.parametrize("is_declared", [True, False], ids=["cap", "undeclared"])
+def test_a_slow_uplink_delays_nobody_and_sends_a_rotating_portion(alone, is_declared):
+    swarm = play(shaped((LINK / 8, LINK), is_declared=is_declared), 100)
+    assert averaging(swarm, 40) < averaging(alone, 20) + 0.3
+    peer, sent, credited = swarm.life("d").peer, [], 0
+    for commit_id, commit in swarm.commits.items():
+        body, me = commit.body, [member.peer for member in commit.body.seal.members].index(peer.transport.peer_id)
+        mine = {index for index, entry in enumerate(body.chunks) if me in members_in(entry.contributors, 4)}
+        if swarm.committed_at[commit_id] > 40:
+            assert list(body.seal.slow) == [me]
+            assert body.seal.members[me].steps <= 26
+            sent.append(mine)
+        if body.height <= peer.head.height:
+            credited += body.seal.members[me].weight * len(mine) // 32
+    assert all(2 <= len(mine) <= 8 for mine in sent)
+    assert len(set().union(*sent)) > 0.7 * min(sum(map(len, sent)), 32)
+    assert peer.contributed == credited
+    told = link_of(swarm, "d")
+    assert told["share"] == pytest.approx(statistics.fmean(map(len, sent)) / 32, abs=0.04)
+    assert (told["slow"], told["behind"]) == (True, False)
+    assert LINK / 16 < told["upload"] <= LINK / 8
+    assert LINK / 3 < told["needed_upload"] < LINK
+    assert told["pacer"] is None
+
+
+def test_a_run_at_the_slowest_pace_waits_for_everything(alone):
+    swarm = play(shaped((LINK / 8, LINK), is_declared=True, pace="slowest"), 55)
+    assert averaging(swarm, 0) > 4 * averaging(alone, 20)
+    assert swarm.name_of(link_of(swarm, "a")["pacer"]) == "d"
+
+
+def test_the_vote_does_not_wait_for_a_slow_download_during_which_its_member_trains(alone):
+    swarm = play(shaped((LINK, LINK / 4)), 80)
+    assert averaging(swarm, 40) < averaging(alone, 20) + 0.4
+    last = list(swarm.commits.values())[-1].body.seal
+    (me,) = last.slow
+    assert last.members[me].steps > 14
+    assert link_of(swarm, "d")["share"] == 1
+    assert not link_of(swarm, "d")["behind"]
+
+
+def test_a_peer_that_cannot_download_the_averages_in_time_says_so(alone):
+    swarm = play(shaped((LINK, LINK / 12)), 100)
+    assert averaging(swarm, 50) < averaging(alone, 20) + 0.4
+    told = link_of(swarm, "d")
+    assert told["behind"]
+    assert told["download"] < LINK / 10 < told["needed_download"]
+    assert not link_of(swarm, "a")["behind"]
+
+
+def test_a_link_that_carries_no_chunk_in_a_round_is_waited_for_now_and_then(alone):
+    swarm = play(shaped((LINK / 40, LINK), is_declared=True), 110)
+    assert statistics.fmean(fields["seconds"] for fields in commits(swarm, 20)) < averaging(alone, 20) + 0.4
+    assert swarm.life("d").peer.contributed > 0
+
+
+def test_false_receipts_do_not_choose_the_rates_that_others_state(monkeypatch):
+    swarm, acknowledge = shaped((LINK, LINK)), Round._acknowledge
+
+    def overstate(self, member, size):
+        acknowledge(self, member, 2**62 if swarm.name_of(self.peers[self.me]) == "d" else size)
+
+    monkeypatch.setattr(Round, "_acknowledge", overstate)
+    play(swarm, 45)
+    assert all(link_of(swarm, name)["upload"] < 4 * LINK for name in "abc")
+    assert list(commits(swarm, 30)[-1]["contributors"].values()) == [1] * 4
+    assert swarm.named("refused") == []
+
+
+def test_a_member_is_slow_only_while_its_link_is():
+    swarm = shaped((LINK, LINK))
+
+    async def main():
+        await asyncio.sleep(25)
+        swarm.hosts["d"].bandwidth(upload=LINK / 8)
+        await asyncio.sleep(55)
+        assert commits(swarm)[-1]["slow"] == [swarm.hosts["d"].peer_id]
+        swarm.hosts["d"].bandwidth(upload=LINK)
+        await asyncio.sleep(100)
+
+    swarm.network.run(main())
+    assert swarm.violations == []
+    assert "slow" not in commits(swarm)[-1]
+    assert set(commits(swarm)[-1]["contributors"].values()) == {1}
+
+
+@pytest.mark.parametrize("stale", ["keep", "shorten", "drop"])
+def test_chunks_that_waited_are_about_as_long_as_the_steps_that_they_state(monkeypatch, stale):
+    def train(island, first):
+        island.local -= np.float32(1)
+
+    monkeypatch.setattr(SimulatedIsland, "_train", train)
+    swarm = play(capped(codec={"name": "float32"}, round={"stale": stale}, budget={"rounds": 20}), 40)
+    lengths = []
+    for commit_id, commit in list(swarm.commits.items())[8:]:
+        body, roster = commit.body, swarm.commit_rosters[commit_id].hex()
+        (me,), x = body.seal.slow, swarm.contributions["p0", roster].x
+        mine = [index for index, entry in enumerate(body.chunks) if me in members_in(entry.contributors, 3)]
+        lengths += [x[swarm.layout.span(index)].mean() / body.seal.members[me].steps for index in mine]
+    # A round's own work counts for just over half, so the rest has waited in the local weights.
+    assert 0.8 < statistics.fmean(lengths) <= max(lengths) < 1.4
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        *({"codec": {"name": name}} for name in ("float16", "int4", "sparse", "lowrank")),
+        {"codec": {"name": "lowrank", "window": 2, "kept": 0.8}},
+        {"round": {"robust": True}, "outer": {"group_scaling": True}},
+        {"round": {"average": "radial", "robust": True}},
+        {"round": {"by": "tokens", "every": 2400, "grace": 0.0}},
+        {"round": {"overlap": 2, "merge": "eager"}},
+        {"round": {"overlap": 2, "fragments": 2}},
+        {"round": {"overlap": 12, "fragments": 2}},
+    ],
+    ids=str,
+)
+def test_slow_members_work_with_other_features(changes):
+    swarm = play(capped(**changes), 45)
+    assert len(set(swarm.heads().values())) == 1
+    assert swarm.life("p0").peer.finished
+    partial = [fields for _, _, fields in swarm.named("commit") if fields.get("slow")]
+    assert any(0 < fields["contributors"][fields["slow"][0]] < 1 for fields in partial)
+    assert all(member.steps <= 30 for commit in swarm.commits.values() for member in commit.body.seal.members)
+    assert swarm.named("refused") == swarm.named("void") == []
+
+
+@pytest.mark.parametrize("rules", [{}, {"overlap": 2, "fragments": 2}], ids=str)
+def test_a_slow_member_that_encodes_on_its_device_gives_the_same_bits(rules):
+    hosts, mixed = (play(capped(kind, round=rules, budget={"rounds": 5}), 25) for kind in (Hosts, Mixed))
+    assert mixed.life("p0").island.encoder is not None
+    assert any(commit.body.seal.slow for commit in mixed.commits.values())
+    assert hosts.heads() == mixed.heads()
+
+
+def test_a_stage_has_slow_members_of_its_own():
+    run = StagedRun(staged_manifest(2, pace="majority"))
+    arguments = run._arguments
+
+    def declaring(name, transport, stage):
+        transport.caps = Caps(100.0) if name == "c1" else Caps()
+        return arguments(name, transport, stage)
+
+    run._arguments = declaring
+    run.add_lanes(3)
+    run.network.run(run.until(lambda: len(run.done) == 6, 200))
+    assert (len(run.done), run.violations) == (6, [])
+    assert {event.stage for event in run.events if event.kind == "commit" and "slow" in event.fields} == {1}
+
+
+def test_the_owner_can_change_the_pace_of_a_live_run():
+    run = SteeredRun(steerable(manifest(budget={"rounds": 100}, codec={"name": "float32"})))
+    run.add("a")
+    run.add("b")
+    run.add("c", upload=2500.0)
+
+    async def main():
+        assert await run.until(lambda: not run.stragglers(2), 120)
+        await run.change("set", round={"pace": "majority"})
+        assert await run.until(lambda: not run.stragglers(8), 120)
+        run.check()
+
+    run.network.run(main())
+    assert run.violations == []
+    assert any(kind == "commit" and "slow" in fields for _, _, kind, fields in run.events)

@@ -1,0 +1,1 @@
+"""Small models, mock servers and other helpers that several test packages share."""

@@ -1,0 +1,74 @@
+"""Every module, public name and argument of each release still works under its released import path."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from atoll._moved import MODULES
+
+from ..test_packaging import PACKAGES, imports, sources
+
+RELEASED = {
+    (path.parent.name, name): entries
+    for path in sorted((Path(__file__).parents[2] / "fixtures").glob("*/public_names.json"))
+    for name, entries in json.loads(path.read_text()).items()
+}
+
+
+@pytest.mark.parametrize(("release", "name"), RELEASED)
+def test_released_names_and_arguments_exist(release, name):
+    module = importlib.import_module(f"atoll.{name}")
+    for entry in RELEASED[release, name]:
+        path, is_callable, arguments = entry.removesuffix(")").partition("(")
+        first, _, member = path.partition(".")
+        found = getattr(module, first)
+        if member:
+            if any(member in vars(base).get("__annotations__", {}) for base in found.__mro__):
+                continue
+            found = getattr(found, member)
+        if is_callable:
+            by_position, _, by_keyword = (part.split() for part in arguments.partition("*"))
+            parameters = [p for p in inspect.signature(found).parameters.values() if p.name not in ("self", "cls")]
+            positional = [p.name for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD]
+            assert positional[: len(by_position)] == by_position, entry
+            assert set(by_keyword) <= {p.name for p in parameters}, entry
+            added = [p for p in parameters if p.name not in by_position + by_keyword]
+            named = [p for p in added if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
+            assert all(p.default is not p.empty for p in named), f"{entry} has a new required argument"
+
+
+def test_an_old_path_gives_the_module_object_of_the_new_path():
+    for old, new in MODULES.items():
+        module = importlib.import_module(f"atoll.{old}")
+        assert module is importlib.import_module(f"atoll.{new}")
+        assert module.__spec__.name == f"atoll.{new}"
+
+
+def test_every_form_of_import_works_in_a_new_process():
+    script = (
+        "from atoll.protocol.fragments import Accounts\n"
+        "from atoll.protocol import errors\n"
+        "import atoll.protocol.digest\n"
+        "print(Accounts.__name__, errors.__name__, atoll.protocol.digest.__name__)"
+    )
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert done.stdout.split() == ["Accounts", "atoll.protocol.base.errors", "atoll.protocol.base.digest"]
+
+
+def test_atoll_itself_uses_no_old_path():
+    for package in PACKAGES:
+        for path in sources(package):
+            assert not {name.removeprefix("atoll.") for name in imports(path)} & set(MODULES), path
+
+
+@pytest.mark.slow
+def test_a_moved_program_still_runs():
+    done = subprocess.run([sys.executable, "-m", "atoll.node.runtime.device_survey"], capture_output=True, check=True)
+    assert b'"gpus"' in done.stdout
