@@ -52,7 +52,7 @@ swarm: $(STAMP) ## train a model with four nodes on this machine, which takes ab
 	$(info $(BIN)/atoll swarm --nodes $(NODES) $(ARGS))@trap : INT; \
 	$(BIN)/atoll swarm --nodes $(NODES) $(ARGS) || [ $$? -eq 130 ]
 
-# tests/tiers.txt assigns every test to exactly one of the next three targets.
+# Its markers assign every test to exactly one of the next three targets.
 PYTEST = $(BIN)/python -m pytest --durations=15
 PER_CORE := -n logical --maxprocesses 4
 

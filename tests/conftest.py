@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import zlib
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +14,6 @@ from atoll.protocol.sim.network import SimNetwork
 
 HERE = Path(__file__).parent
 ORDER = ("unit", "simulated", "real")
-TIERS = [
-    line.split() for line in (HERE / "tiers.txt").read_text(encoding="utf-8").splitlines() if line.partition("#")[0]
-]
 
 # A busy machine must not fail a property test, so Hypothesis gets no time limits.
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -63,21 +59,16 @@ def frozen_heap() -> None:
     gc.freeze()
 
 
-def matches(pattern: str, file: str, function: str) -> bool:
-    """Return whether a pattern of tiers.txt matches a test."""
-    return fnmatchcase(f"{file}::{function}" if "::" in pattern else file, pattern)
-
-
-def _tiers(cases: list[pytest.Item]) -> dict[pytest.Item, str]:
-    """Return the tier of each case of one test function."""
-    file, function = _file(cases[0]), cases[0].name.partition("[")[0]
-    # A hash spreads the cases that stay over all parameters, and chooses the same ones on every machine.
-    cases = sorted(cases, key=lambda item: zlib.crc32(item.name.encode()))
-    tiers = {item: "slow" if {"slow", "hub"} & {m.name for m in item.iter_markers()} else "quick" for item in cases}
-    for tier, pattern, *kept in TIERS:
-        if matches(pattern, file, function):
-            tiers |= dict.fromkeys(cases[int(kept[0]) if kept else 0 :], tier)
-    return tiers
+def _tier(item: pytest.Item, position: int) -> str:
+    """Return the tier of a test case, which is at ``position`` among the cases of its function."""
+    marks = {mark.name: mark for mark in item.iter_markers()}
+    if "quick" in marks:
+        return "quick"
+    for tier in ("long", "slow"):
+        after = marks.get(f"{tier}_after")
+        if tier in marks or (after is not None and position >= after.args[0]):
+            return tier
+    return "slow" if "hub" in marks else "quick"
 
 
 @pytest.hookimpl(tryfirst=True)  # the markers must be in place before `-m` selects tests
@@ -88,7 +79,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         functions.setdefault(item.nodeid.partition("[")[0], []).append(item)
     for cases in functions.values():
-        for item, tier in _tiers(cases).items():
-            item.add_marker(tier)
+        # A hash spreads the first cases over all parameters, and chooses the same ones on every machine.
+        for position, item in enumerate(sorted(cases, key=lambda item: zlib.crc32(item.name.encode()))):
+            item.add_marker(_tier(item, position))
             if _folder(item) == "real":
                 item.add_marker("real")

@@ -52,6 +52,7 @@ def shallow(kind, folder, layers=3, **table):
     )
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("precision", CARDS)
 def test_the_self_test_of_the_doctor_passes(precision):
     card.replace(precision)
@@ -61,6 +62,7 @@ def test_the_self_test_of_the_doctor_passes(precision):
     assert f"muon, {precision}" in str(result)
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize("precision", CARDS)
 @pytest.mark.parametrize("kind", ["built-in", "llama", "lora"])
 def test_packed_sequences_train_and_score_as_on_the_cpu(kind, precision, llama):
@@ -115,6 +117,7 @@ def test_a_lane_on_the_card_has_the_gradients_of_the_whole_model(wire):
     np.testing.assert_allclose([loss, last.total_norm(norms + later_norms)], expected, rtol=0.02)
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize(("index", "recompute"), [(0, False), (1, False), (1, True), (2, False)])
 @pytest.mark.parametrize("kind", ["built-in", "qwen", "lora"])
 def test_a_stage_takes_the_memory_that_was_calculated(kind, index, recompute, tmp_path):

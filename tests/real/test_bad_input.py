@@ -124,6 +124,7 @@ IN_THE_NODES_TABLES: list[tuple[str, str, int, list[str]]] = [
 ]
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("command", "old", "new", "code", "words"),
     [
@@ -174,6 +175,7 @@ def test_malformed_address(world: World) -> None:
         assert not (world.folder / "malformed").exists()
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("command", ["node", "status --json", "observe"])
 def test_unreachable_address(world: World, command: str) -> None:
     with socket.socket() as nobody:
@@ -246,6 +248,7 @@ def other_text(folder: Path) -> Path:
     return folder
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("make", "words"),
     [
@@ -334,6 +337,7 @@ def not_there(folder: Path) -> Path:
     return folder
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("make", "words"),
     [
@@ -438,6 +442,7 @@ def can_mount(folder: Path) -> bool:
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("options", "words"),
     [

@@ -12,6 +12,7 @@ import pytest
 pytestmark = pytest.mark.real
 
 
+@pytest.mark.long
 def test_the_reduction_benchmark_reports_correct_rounds(tmp_path: Path) -> None:
     file = tmp_path / "rows.json"
     command = [sys.executable, "-m", "bench.reduction", "--peers", "2", "--params", "300000", "--codec", "int8"]

@@ -94,6 +94,7 @@ def test_two_boxes_without_open_ports_share_an_invitation_and_form_their_lane_ag
     assert read_weights(tmp_path).metadata.outer_step >= 4
 
 
+@pytest.mark.long
 def test_a_box_with_more_processes_than_stages_finishes_a_run_and_holds_the_model(tmp_path):
     with place(tmp_path) as here:
         run = Run(here, {}, stages=2, rounds=3)
@@ -113,6 +114,7 @@ def internet():
         pytest.skip(str(error))
 
 
+@pytest.mark.long
 def test_listed_boxes_behind_nat_outlive_any_process_follow_a_change_and_stop_at_a_ban(tmp_path, internet):
     ids = [load_or_create_identity(tmp_path / name / "identity.key").peer_id for name in "ab"]
     archive = load_or_create_identity(tmp_path / "bootstrap" / "identity.key").peer_id

@@ -50,6 +50,7 @@ def said_by(command: list[str], folder: Path, limit: float) -> str:
     return text
 
 
+@pytest.mark.long
 @pytest.mark.timeout(510)  # 50 s on two idle cores
 def test_a_short_chaos_run_over_relays_has_no_violations(tmp_path: Path) -> None:
     file = tmp_path / "result.json"

@@ -16,7 +16,7 @@ from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from . import leaks
 from .harness import until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.long, pytest.mark.real]
 
 SMALL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 32, "context": 32}
 

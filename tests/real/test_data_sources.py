@@ -47,6 +47,7 @@ def trains(node):
     assert 0 < node.last("progress")["loss"] < 5.5
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     "files", [{"a.txt": TEXT * 9}, {"train.jsonl.gz": gzip.compress(jsonl()), "val.txt": TEXT}], ids=["text", "files"]
 )
@@ -62,6 +63,7 @@ def test_a_node_without_data_trains_on_what_the_bootstrap_peer_shares(here, file
         assert observer.wait_for("evaluation", outer_step=2)["val_loss"] < 5.5
 
 
+@pytest.mark.long
 def test_a_node_outlives_the_bootstrap_peer_and_the_loss_of_its_state_folder(here, monkeypatch):
     monkeypatch.setattr("atoll.node.data.index.SHARD_BYTES", 9000)
     files = {f"{n}.jsonl": b'{"text": "%d%s"}\n' % (n, b" ab" * 3000) for n in range(800)}
@@ -106,6 +108,7 @@ def test_a_node_trains_on_a_hub_data_set(here, monkeypatch):
     assert any("pinned hash" in event["message"] for event in node.all("warning"))
 
 
+@pytest.mark.long
 def test_a_node_trains_on_its_private_files(here):
     node = start(here, "node", serve(here, "private"), "--data", os.fspath(put(here.folder / "mine", {"a.txt": TEXT})))
     trains(node)

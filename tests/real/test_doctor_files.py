@@ -28,6 +28,7 @@ from .network.test_libp2p_transport import until
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
+@pytest.mark.long
 def test_the_doctor_fails_like_a_node_that_cannot_get_the_files(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(doctor, "survey_devices", lambda: Survey(build="CPU"))
     monkeypatch.setattr(doctor, "prepare", lambda state: None)

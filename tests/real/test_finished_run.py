@@ -19,6 +19,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.long
 def test_a_node_that_stays_after_the_run_serves_its_state_without_a_trainer(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         swarm = Swarm(here, small_manifest(text_folder(tmp_path / "text"), budget={"rounds": 2}))

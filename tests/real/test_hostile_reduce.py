@@ -48,7 +48,7 @@ from ..hostile import (
 from ..simulated.swarm import Swarm, manifest
 from ..straggler import Straggler
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.long, pytest.mark.real]
 
 SILENCE = 2.0
 LIMIT = 60.0

@@ -15,7 +15,7 @@ from ..chaos.mortal import KILL, ORDER, PHASES, STOP, Fate, Order, Struck
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.slow,
+    pytest.mark.long,
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
 ]
 

@@ -32,6 +32,7 @@ def test_a_run_that_ends_with_a_loss_worse_than_chance_exits_with_3(tmp_path):
         assert "lower learning rates" in node.last("exit")["reason"]
 
 
+@pytest.mark.long
 def test_gradients_that_are_not_finite_fail_the_health_check_and_show_in_the_status(tmp_path, monkeypatch):
     with place(tmp_path) as here:
         swarm = Swarm(here, diverging(tmp_path, 1000, STEPS, warmup=0.0, weight_decay=1.0))
@@ -47,6 +48,7 @@ def test_gradients_that_are_not_finite_fail_the_health_check_and_show_in_the_sta
         assert json.loads(data.out.read_text())["diverged"] is True
 
 
+@pytest.mark.long
 def test_an_unreachable_address_is_reported_and_a_copied_identity_is_refused(tmp_path):
     with place(tmp_path) as here, socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

@@ -205,6 +205,7 @@ def test_a_killed_node_resumes_on_its_folder(swarm: Swarm) -> None:
     assert len(list(swarm.here.temporary.iterdir())) == running
 
 
+@pytest.mark.long
 def test_a_killed_node_goes_on_with_the_steps_that_it_had_saved(swarm: Swarm) -> None:
     node(swarm, "d").signal(signal.SIGKILL)
     swarm.nodes["d"].ended(5)
@@ -227,6 +228,7 @@ def test_a_killed_node_goes_on_with_the_steps_that_it_had_saved(swarm: Swarm) ->
     agree(swarm)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("daemon", [True, False], ids=["with p2pd", "without p2pd"])
 def test_a_suspended_node_rejoins_when_it_is_resumed(swarm: Swarm, daemon: bool) -> None:
     a, victim = swarm.nodes["a"], node(swarm, "c")
@@ -273,6 +275,7 @@ def test_a_killed_trainer_is_started_again(swarm: Swarm) -> None:
     agree(swarm)
 
 
+@pytest.mark.long
 def test_a_node_whose_trainer_cannot_be_started_again_ends_and_says_so(swarm: Swarm) -> None:
     data = text_folder(swarm.here.folder / "text-of-g")
     victim = swarm.start("g", "--data", str(data))
@@ -353,6 +356,7 @@ def test_sigint_while_training_shuts_the_node_down_cleanly(swarm: Swarm) -> None
     agree(swarm)
 
 
+@pytest.mark.long
 def test_sigterm_while_averaging_shuts_the_node_down_cleanly(swarm: Swarm) -> None:
     victim = node(swarm, "d")
     before = others(swarm, victim)
@@ -391,6 +395,7 @@ def test_repeated_signals_do_not_break_the_shutdown(swarm: Swarm) -> None:
     left(swarm, victim, began, pids, held, before, signal.SIGINT)
 
 
+@pytest.mark.long
 def test_a_node_shuts_down_although_its_trainer_hangs(swarm: Swarm) -> None:
     """It is asked for its parameters once more, and does not answer."""
     victim = node(swarm, "d")
@@ -402,6 +407,7 @@ def test_a_node_shuts_down_although_its_trainer_hangs(swarm: Swarm) -> None:
     assert any("was still busy" in event["message"] for event in victim.all("warning"))
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("when", "number"),
     [("starting", signal.SIGINT), ("looking for the run", signal.SIGTERM)],

@@ -60,6 +60,7 @@ def have_trained(nodes, manifest, phase):
     return len(parts) == len(manifest.chains) * manifest.round.fragments
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("features", RUNS, ids=", ".join)
 def test_a_node_with_two_devices_trains_with_another_through_the_relay(features, tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))

@@ -15,6 +15,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.long
 def test_three_nodes_merge_robustly_and_status_reads_the_record(tmp_path):
     with place(tmp_path) as here:
         manifest = small_manifest(

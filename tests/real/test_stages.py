@@ -161,6 +161,7 @@ def command(here, *arguments):
     return json.loads(process.out.read_text().splitlines()[-1])
 
 
+@pytest.mark.long
 def test_a_swarm_with_stages_learns_and_leaves_the_whole_model(tmp_path):
     with place(tmp_path) as here:
         out, data = tmp_path / "out", text_folder(tmp_path / "text")
@@ -176,6 +177,7 @@ def test_a_swarm_with_stages_learns_and_leaves_the_whole_model(tmp_path):
         read_weights(out / "node-0")
 
 
+@pytest.mark.long
 def test_a_ticket_run_survives_the_loss_of_a_stage_and_its_tools_see_the_whole_model(tmp_path):
     data, key = text_folder(tmp_path / "text"), tmp_path / "owner.key"
     manifest = new_manifest(

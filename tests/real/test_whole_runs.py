@@ -42,6 +42,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.quick
 def test_three_nodes_finish_four_rounds_with_one_state_and_leave_nothing_behind(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         manifest = small_manifest(
@@ -82,6 +83,7 @@ def test_three_nodes_finish_four_rounds_with_one_state_and_leave_nothing_behind(
         assert list(here.temporary.iterdir()) == []
 
 
+@pytest.mark.long
 def test_nodes_agree_with_time_triggered_rounds_and_radial_averaging(tmp_path: Path) -> None:
     """The manifest's other rules with real trainers: the same bits everywhere, and no sample twice."""
     every = 3.0
@@ -179,6 +181,7 @@ def test_ctrl_c_before_a_swarm_has_begun_leaves_its_folder_as_it_was(tmp_path: P
         assert list(process.state.iterdir()) == []
 
 
+@pytest.mark.long
 def test_a_swarm_with_three_fragments_completes_its_planned_outer_steps(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         process = swarm_command(here, "fragments", round={"fragments": 3, "overlap": 10}, budget={"rounds": 3})
@@ -200,6 +203,7 @@ def test_a_swarm_with_three_fragments_completes_its_planned_outer_steps(tmp_path
         assert checkpoint.stat().st_size > 1000
 
 
+@pytest.mark.long
 def test_a_swarm_runs_rounds_of_several_fragments_concurrently(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         # A step from round to round, which is less than a round takes here.

@@ -29,7 +29,6 @@ from packaging.version import Version
 import atoll
 
 from ..check_wheel import faults
-from ..conftest import TIERS, matches
 
 TREE = Path(__file__).resolve().parents[2]
 PACKAGES = ("protocol", "node", "bootstrap")
@@ -120,17 +119,6 @@ def test_a_wheel_holds_all_packages_and_their_data(links: str, tmp_path: Path, m
         missing, stale = faults(zipfile.Path(wheel))
     assert missing.startswith("atoll/node/web/font.woff is missing")
     assert stale == "atoll/node/web/page.html is not in the source tree"
-
-
-def test_every_pattern_of_the_tiers_matches_a_test() -> None:
-    folder = TREE / "tests"
-    tests = [
-        (path.relative_to(folder).as_posix(), function)
-        for path in folder.rglob("test_*.py")
-        for function in re.findall(r"^ *def (test_\w+)", path.read_text(encoding="utf-8"), re.MULTILINE)
-    ]
-    unused = [pattern for _, pattern, *_ in TIERS if not any(matches(pattern, *test) for test in tests)]
-    assert unused == [], "update tests/tiers.txt"
 
 
 def test_nothing_is_imported_by_a_generic_name() -> None:

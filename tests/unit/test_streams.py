@@ -15,6 +15,7 @@ import pytest
 from atoll import streams
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(
     ("arguments", "code", "said"),
     [("--version >&-", 0, ""), ("node nowhere 2>&-", 4, ""), ("node nowhere <&- >&-", 4, "atoll: error: ")],
@@ -56,6 +57,7 @@ streams.flush()
 """
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("read", [True, False])
 @pytest.mark.parametrize("terminal", [True, False])
 @pytest.mark.parametrize("blocking", [True, False])

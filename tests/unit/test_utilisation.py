@@ -14,6 +14,8 @@ from bench import utilisation
 from atoll.node.runtime.daemon import UseOfTime
 from atoll.protocol.engine.peer import Peer
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_trainers_account_is_closed_when_the_run_is_over() -> None:
     fields = {"trained": 8.0, "held": 1.0, "waited": 1.0, "rate": 1.0}

@@ -23,7 +23,7 @@ from atoll.protocol.wire.peer_records import Record, RecordGate, bucket_of, dht_
 
 from ..network.test_libp2p_transport import until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 MANIFEST = Manifest.make("reef", parameters=64, theta0="00" * 32, state={"chunk": 64})
 ANY = "/ip4/127.0.0.1/tcp/0"

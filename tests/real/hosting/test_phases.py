@@ -144,6 +144,7 @@ def test_nodes_follow_every_kind_of_change(tmp_path):
             assert answer(here, "export", source, "-o", tmp_path / f"model-{number}")["digest"] == last["digest"]
 
 
+@pytest.mark.long
 def test_stages_and_an_observer_follow(tmp_path):
     key(tmp_path / "owner.key", OWNER)
     manifest = new_manifest(
@@ -177,6 +178,7 @@ def test_stages_and_an_observer_follow(tmp_path):
         assert [nodes[1].ended(60), observer.ended(60)] == [0, 0]
 
 
+@pytest.mark.long
 def test_a_loop_follows(lab):  # noqa: F811
     settings = EXACT | {"state": {"checkpoint_every": 1000}}
     address = lab.start(counter(), codec="float32", settings=settings, rounds=1000, quorum=1, inner_steps=50)
@@ -217,6 +219,7 @@ def test_a_loop_follows(lab):  # noqa: F811
     assert torch.equal(load_file(lab.folder / "model" / "model.safetensors")["0"], model[0].detach())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_trainer_keeps_its_optimizer_state_unless_the_run_is_rewound(ranks, tmp_path):
     first = small_manifest(text_folder(tmp_path / "text"), budget={"rounds": 10})
@@ -259,6 +262,7 @@ def test_a_trainer_keeps_its_optimizer_state_unless_the_run_is_rewound(ranks, tm
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_new_bootstrap_peer_joins_the_run_and_training_continues(tmp_path):
     key(tmp_path / "owner.key", OWNER)
     with place(tmp_path) as here:

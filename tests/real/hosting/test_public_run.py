@@ -17,6 +17,7 @@ from .test_host import free_port
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
 
 
+@pytest.mark.long
 def test_invited_nodes_without_open_ports_train_and_the_archive_keeps_the_result(tmp_path):
     manifest = small_manifest(
         text_folder(tmp_path / "text"), budget={"rounds": 5}, access={"admit": "ticket", "steerable": True},

@@ -16,6 +16,7 @@ from .test_libp2p_transport import echo, echoes, make, until
 pytestmark = pytest.mark.real
 
 
+@pytest.mark.long
 def test_peers_reconnect_soon_after_one_changes_its_address(tmp_path: Path) -> None:
     """Both took the old connection for a live one until libp2p gave it up, after 40 s."""
 

@@ -14,7 +14,7 @@ from ..harness import Swarm, place, small_manifest, text_folder
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.slow,
+    pytest.mark.long,
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
 ]
 

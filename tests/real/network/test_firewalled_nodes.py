@@ -19,6 +19,7 @@ pytestmark = [
 ROUNDS = 6
 
 
+@pytest.mark.long
 def test_three_firewalled_nodes_join_every_round_through_one_reachable_node(tmp_path: Path) -> None:
     manifest = small_manifest(text_folder(tmp_path / "text"), budget={"rounds": 100_000})
     try:

@@ -47,6 +47,7 @@ async def seen(reader: HivemindTransport) -> set[PeerId]:
     return {peer for key in KEYS for peer in await reader.dht.read(key)}
 
 
+@pytest.mark.long
 def test_a_hostile_dht_peer_cannot_crash_daemons_or_hide_records(tmp_path: Path) -> None:
     async def run() -> None:
         one = await join(tmp_path, "one")

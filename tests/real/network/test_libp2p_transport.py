@@ -52,7 +52,7 @@ from atoll.protocol.wire.transport import PeerId, Stream
 from ...stopping import stop
 from ...unit.protocol.libp2p.test_greeting import hole
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 RUN = bytes(range(32))
 KEYS = ("peers/0", "peers/1")
@@ -298,6 +298,7 @@ def test_the_transport_enforces_limits_and_handles_closing_and_handler_errors(tm
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_closing_a_stream_never_truncates_sent_data(tmp_path: Path) -> None:
     """The daemon may reset a stream whose handler has returned. Without a last word one stream in some hundred lost its
     end where processes wait for processors, so many are tried, beside others that take them."""
@@ -1154,7 +1155,6 @@ def test_a_temporary_directory_unfit_for_sockets_works(tmp_path: Path, monkeypat
         assert not list(home.iterdir())
 
 
-@pytest.mark.slow
 def test_each_dead_address_has_its_own_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(discovery, "DIAL_TIMEOUT", 1.0)
     monkeypatch.setattr(discovery, "PROBE_TIMEOUT", 2.0)

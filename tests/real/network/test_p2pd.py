@@ -27,7 +27,7 @@ from atoll.protocol.wire.transport import PeerId
 from ...stopping import stop
 from ...unit.protocol.libp2p.test_greeting import hole
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 
@@ -323,7 +323,6 @@ def test_without_a_place_for_sockets_each_reason_is_given(tmp_path: Path, monkey
         PrivateFolder()
 
 
-@pytest.mark.slow
 def test_a_failed_dial_names_the_cause_at_each_address(tmp_path: Path) -> None:
     async def run(addresses) -> str:
         folder = PrivateFolder()

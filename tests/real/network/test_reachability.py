@@ -23,7 +23,7 @@ from atoll.protocol.libp2p.transport import HivemindTransport
 
 from .test_libp2p_transport import KEYS, make, until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 def port_of(transport: HivemindTransport) -> int:
@@ -217,7 +217,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("version", [4, 6])
 def test_hosts_with_one_ip_version_work_with_the_default_addresses(tmp_path: Path, version: int) -> None:
     """Two network namespaces that have only IPv6, or only IPv4 with IPv6 switched off."""

@@ -143,6 +143,7 @@ def run(body: Callable[[Bench], Awaitable[None]], device: str, **rules: Any) -> 
     assert not pid or not os.path.exists(f"/proc/{pid}")
 
 
+@pytest.mark.long
 def test_a_round_without_overlap(device: str) -> None:
     async def body(bench: Bench) -> None:
         island, encoder = bench.island, bench.encoder
@@ -177,6 +178,7 @@ def test_a_round_without_overlap(device: str) -> None:
     run(body, device)
 
 
+@pytest.mark.long
 def test_a_round_in_flight_a_void_one_and_one_that_was_committed_late(device: str) -> None:
     async def body(bench: Bench) -> None:
         island, encoder = bench.island, bench.encoder
@@ -216,6 +218,7 @@ def test_a_round_in_flight_a_void_one_and_one_that_was_committed_late(device: st
     run(body, device, overlap=5)
 
 
+@pytest.mark.long
 def test_a_child_that_dies_begins_anew_and_what_it_encoded_stays(device: str) -> None:
     async def body(bench: Bench) -> None:
         island, encoder = bench.island, bench.encoder
@@ -271,6 +274,7 @@ def test_a_child_that_dies_begins_anew_and_what_it_encoded_stays(device: str) ->
     run(body, device)
 
 
+@pytest.mark.long
 def test_a_child_that_hangs_is_ended_in_time(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(encoding, "ENCODE_TIMEOUT", 0.5)
     monkeypatch.setattr(encoding, "READ_TIMEOUT", 0.5)
@@ -293,6 +297,7 @@ def test_a_child_that_hangs_is_ended_in_time(device: str, monkeypatch: pytest.Mo
     run(body, device)
 
 
+@pytest.mark.long
 def test_what_went_with_one_that_hung_is_said(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
     shorten(monkeypatch)
 
@@ -313,6 +318,7 @@ def test_what_went_with_one_that_hung_is_said(device: str, monkeypatch: pytest.M
     run(body, device)
 
 
+@pytest.mark.long
 def test_what_was_saved_is_taken_up(device: str) -> None:
     async def body(bench: Bench) -> None:
         rng = np.random.default_rng(0)
@@ -342,6 +348,7 @@ def test_what_was_saved_is_taken_up(device: str) -> None:
     run(body, device)
 
 
+@pytest.mark.long
 def test_a_child_that_keeps_failing_to_encode_leaves_it_to_the_host(device: str) -> None:
     """Otherwise the peer would never contribute. A single failure costs only one round."""
 
@@ -396,6 +403,7 @@ def sabotage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str) -> No
     monkeypatch.setattr(child_process, "sys", SimpleNamespace(executable=str(child)))
 
 
+@pytest.mark.long
 def test_a_child_without_memory_for_encoding_leaves_it_to_the_host_at_once(
     device: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -413,6 +421,7 @@ def test_a_child_without_memory_for_encoding_leaves_it_to_the_host_at_once(
     run(body, device)
 
 
+@pytest.mark.long
 def test_what_cannot_be_read_is_not_taken_for_what_lies_in_the_window(
     device: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -433,6 +442,7 @@ def test_what_cannot_be_read_is_not_taken_for_what_lies_in_the_window(
     run(body, device)
 
 
+@pytest.mark.long
 def test_with_a_source_that_is_gone_goes_the_limit_of_what_was_to_be_handed_over(device: str) -> None:
     async def body(bench: Bench) -> None:
         island = bench.island
@@ -453,6 +463,7 @@ def test_with_a_source_that_is_gone_goes_the_limit_of_what_was_to_be_handed_over
     run(body, device)
 
 
+@pytest.mark.long
 def test_a_dead_child_s_limit_is_not_the_next_one_s(device: str) -> None:
     """A death loses the uncontributed steps, so the step limit restarts from zero. A limit that only protected the
     pending contribution is lifted."""
@@ -478,6 +489,7 @@ def test_a_dead_child_s_limit_is_not_the_next_one_s(device: str) -> None:
     run(body, device, overlap=5)
 
 
+@pytest.mark.long
 def test_what_a_child_had_that_was_ended_for_hanging_is_gone_before_that_is_told(
     device: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -498,6 +510,7 @@ def test_what_a_child_had_that_was_ended_for_hanging_is_gone_before_that_is_told
     run(body, device)
 
 
+@pytest.mark.long
 def test_a_device_with_other_bits_or_without_room_is_told_at_the_start(
     device: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -550,6 +563,7 @@ def test_a_device_with_other_bits_or_without_room_is_told_at_the_start(
     island._memory.close()
 
 
+@pytest.mark.long
 def test_a_child_that_runs_out_of_memory_while_it_trains_leaves_encoding_to_the_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -593,6 +607,7 @@ def test_a_child_that_runs_out_of_memory_while_it_trains_leaves_encoding_to_the_
     asyncio.run(whole())
 
 
+@pytest.mark.long
 def test_auto_is_the_host_on_a_cpu() -> None:
     async def whole() -> None:
         coding, _ = coding_of(signed(overlap=5), "auto", "auto")

@@ -74,6 +74,7 @@ def test_peers_serve_a_local_model_and_every_source_exports_the_same_weights(tmp
         assert first.ended(10) == 0
 
 
+@pytest.mark.long
 @pytest.mark.hub
 def test_the_readme_swarm_and_export_commands_fine_tune_a_hub_model(tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))

@@ -36,6 +36,7 @@ def together(a: Process, b: Process, since: float) -> list[Event]:
     ]  # fmt: skip
 
 
+@pytest.mark.long
 def test_a_stopped_trainer_is_started_again_and_both_commit(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         manifest = small_manifest(

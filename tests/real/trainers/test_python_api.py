@@ -100,6 +100,7 @@ def steps_in(commits):
     return sum(means) / SAMPLES
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("options", [{}, {"fragments": 2, "overlap": 9}], ids=["plain", "overlapped fragments"])
 def test_a_paused_loop_holds_nobody_up_and_every_step_counts_once(lab, options):
     address = lab.start(counter(), codec="float32", settings=EXACT, rounds=9, **options)
@@ -153,6 +154,7 @@ def test_a_paused_loop_holds_nobody_up_and_every_step_counts_once(lab, options):
     assert torch.cat(list(first)).mean().item() == pytest.approx(steps_in(commits), abs=0.02)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("dtype", "options"),
     [
@@ -257,6 +259,7 @@ with atoll.join(sys.argv[1], model, state=sys.argv[2]) as run:
 """
 
 
+@pytest.mark.long
 def test_a_loop_can_leave_and_rejoin_and_the_commands_work_on_its_run(lab, monkeypatch):
     address = lab.start(Net(), codec="float16", rounds=10_000, batch_size=8)
     with pytest.raises(ConfigError, match=r"embed\.weight is .* \[16, 8\] here and .* \[16, 32\] in the run"):
@@ -355,6 +358,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.long
 def test_a_torchrun_world_is_one_peer(lab, monkeypatch):
     """The world joins with DDP and leaves, and then finishes the run with FSDP2."""
     address = lab.start(Net(), batch_size=8, rounds=7)
@@ -435,5 +439,6 @@ def test_the_integrations_run(lab):
     run_examples(lab, ["trl_sft", "trl_dpo", "trl_grpo", "accelerate_loop"])
 
 
+@pytest.mark.long
 def test_the_examples_run(lab):
     run_examples(lab, ["vision", "trainer", "lightning_module"])

@@ -72,6 +72,7 @@ def test_an_island_and_a_single_process_agree_although_a_rank_is_killed(tmp_path
         wait_until("the end of the ranks", lambda: not any(map(leaks.alive, ranks)), LEAVE)
 
 
+@pytest.mark.long
 def test_two_machines_learn_like_one_process_and_survive_a_hung_rank(tmp_path, monkeypatch):
     model, inner, steps = ModelConfig.from_table(MODEL), InnerConfig.from_table({"batch": 4}), 20
     data = DataConfig(source="text", path=str(text_folder(tmp_path / "text")))

@@ -69,6 +69,7 @@ def test_a_float16_card_and_a_cpu_train_adapters(here):
     assert_one_state(nodes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("settings", [{}, {"codec": "int4", "overlap": 2, "fragments": 2}], ids=["int8", "streaming"])
 def test_a_bfloat16_card_and_a_cpu_train_the_built_in_model(here, settings):
     nodes = train(here, [["bfloat16"], ["float32"]], MODEL, **settings)
@@ -76,6 +77,7 @@ def test_a_bfloat16_card_and_a_cpu_train_the_built_in_model(here, settings):
     assert_one_state(nodes)
 
 
+@pytest.mark.long
 def test_both_cards_and_both_places_of_encoding_in_one_run(here):
     nodes = train(here, [["bfloat16", "--encode", "host"], ["float16"], ["float32"]], MODEL, codec="sparse")
     assert [node.last("trainer")["encode"] for node in nodes] == ["host", "device", "host"]

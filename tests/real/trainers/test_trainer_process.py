@@ -34,7 +34,7 @@ from atoll.protocol.wire.messages import Span
 from ...stopping import stop
 from ..leaks import below
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 MODEL = ModelConfig.from_table({"width": 32, "heads": 2, "kv_heads": 2, "ffn": 64, "layers": 1, "context": 32})
 H = 20
@@ -145,6 +145,7 @@ def test_it_trains_on_its_lease_and_stands_still_when_frozen() -> None:
     run(body, device="cpu")
 
 
+@pytest.mark.long
 def test_a_step_that_takes_long_does_not_hold_up_a_freeze() -> None:
     """A peer that answered only between steps would miss most rounds if its steps took over 10 seconds."""
     slow = ModelConfig.from_table({"width": 128, "heads": 4, "kv_heads": 4, "ffn": 512, "layers": 4, "context": 512})
@@ -182,6 +183,7 @@ def test_a_step_that_takes_long_does_not_hold_up_a_freeze() -> None:
     run(body, model=slow, batch=16, threads=1)
 
 
+@pytest.mark.long
 def test_it_trains_on_from_a_snapshot_and_is_moved_without_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     async def at_limit(island: TrainerProcess, steps: int) -> np.ndarray:
         await until(lambda: island.progress().steps == steps)
@@ -283,6 +285,7 @@ def test_it_trains_on_from_a_snapshot_and_is_moved_without_a_pause(monkeypatch: 
     run(body, device="cpu", overlap=True)
 
 
+@pytest.mark.long
 def test_it_tells_what_its_time_went_into() -> None:
     async def spent(island: TrainerProcess, seconds: float) -> dict[str, float]:
         """Return how much each time counter grows while the trainer is left alone for the given time."""
@@ -322,6 +325,7 @@ def test_it_tells_what_its_time_went_into() -> None:
     run(body, device="cpu", overlap=True)
 
 
+@pytest.mark.long
 def test_what_the_child_counts_meanwhile_is_never_overwritten(monkeypatch: pytest.MonkeyPatch) -> None:
     """A slow parent must not overwrite a new lease generation, or used samples would seem unused."""
 
@@ -353,6 +357,7 @@ def test_what_the_child_counts_meanwhile_is_never_overwritten(monkeypatch: pytes
     run(body, device="cpu")
 
 
+@pytest.mark.long
 def test_a_revoke_between_two_children_is_known_to_the_next() -> None:
     async def body(island: TrainerProcess, events: Events) -> None:
         island.lease([Span(0, 40)])
@@ -370,6 +375,7 @@ def test_a_revoke_between_two_children_is_known_to_the_next() -> None:
     run(body, device="cpu")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("heard", [True, False], ids=["heard", "unheard"])
 def test_what_a_commit_took_is_off_once_though_the_child_dies(heard: bool) -> None:
     async def body(island: TrainerProcess, events: Events) -> None:
@@ -401,6 +407,7 @@ def test_what_a_commit_took_is_off_once_though_the_child_dies(heard: bool) -> No
     run(body, device="cpu")
 
 
+@pytest.mark.long
 def test_what_was_kept_is_taken_up_by_another_process() -> None:
     """A new trainer continues from saved weights, counters and leases without reusing a sample."""
 
@@ -443,6 +450,7 @@ def test_what_was_kept_is_taken_up_by_another_process() -> None:
     asyncio.run(whole())
 
 
+@pytest.mark.long
 def test_two_islands_with_the_same_units_learn_the_same() -> None:
     async def body(island: TrainerProcess, events: Events) -> None:
         other, _ = await start(device="cpu", micro_batch=2)
@@ -494,6 +502,7 @@ def test_a_killed_child_is_replaced_and_loses_nothing() -> None:
     run(body, device="cpu")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("asked", [False, True])
 def test_a_child_that_is_not_needed_ends_until_it_is(asked: bool) -> None:
     async def body(island: TrainerProcess, events: Events) -> None:
@@ -520,6 +529,7 @@ def test_a_child_that_is_not_needed_ends_until_it_is(asked: bool) -> None:
     run(body, device="cpu")
 
 
+@pytest.mark.long
 def test_a_child_that_is_only_starting_ends_too_when_it_is_not_needed() -> None:
     async def body(island: TrainerProcess, events: Events) -> None:
         first = island.pid
@@ -535,6 +545,7 @@ def test_a_child_that_is_only_starting_ends_too_when_it_is_not_needed() -> None:
     run(body, device="cpu")
 
 
+@pytest.mark.long
 def test_a_stopped_child_fails_its_freeze_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "FREEZE_TIMEOUT", 0.5)
 
@@ -554,6 +565,7 @@ def test_a_stopped_child_fails_its_freeze_in_time(monkeypatch: pytest.MonkeyPatc
     run(body, device="cpu")
 
 
+@pytest.mark.long
 def test_a_slow_first_step_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new child's timeout must not depend on the speed of the previous child, which may have had a GPU."""
     monkeypatch.setattr(module, "FREEZE_TIMEOUT", 0.2)
@@ -588,6 +600,7 @@ def shorten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watchdog, "FIRST", 5.0)
 
 
+@pytest.mark.long
 def test_a_child_that_hangs_is_noticed_though_nobody_asks_it_anything(monkeypatch: pytest.MonkeyPatch) -> None:
     shorten(monkeypatch)
 
@@ -628,6 +641,7 @@ def test_a_child_that_hangs_is_noticed_though_nobody_asks_it_anything(monkeypatc
     run(body, device="cpu")
 
 
+@pytest.mark.long
 def test_who_stands_still_for_a_reason_is_not_taken_to_hang(monkeypatch: pytest.MonkeyPatch) -> None:
     """A child may be idle without samples, when frozen, at its step limit, or after the parent has stalled."""
     shorten(monkeypatch)
@@ -660,6 +674,7 @@ def test_who_stands_still_for_a_reason_is_not_taken_to_hang(monkeypatch: pytest.
     run(body, device="cpu", overlap=True)
 
 
+@pytest.mark.long
 def test_it_gives_up_after_too_many_deaths(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restarts, "MAX_RESTARTS", 1)
     monkeypatch.setattr(restarts, "RESTART_DELAY", 0.0)
@@ -681,6 +696,7 @@ def test_it_gives_up_after_too_many_deaths(monkeypatch: pytest.MonkeyPatch) -> N
     run(body, device="cpu")
 
 
+@pytest.mark.long
 def test_a_child_killed_while_it_starts_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     """A kill during start-up, usually by the out-of-memory killer, is no reason to give up."""
     monkeypatch.setattr(restarts, "RESTART_DELAY", 0.0)
@@ -706,6 +722,7 @@ def test_a_child_killed_while_it_starts_is_replaced(monkeypatch: pytest.MonkeyPa
     asyncio.run(body())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", ["MemoryError()", "RuntimeError('DefaultCPUAllocator: can\\'t allocate memory')"])
 def test_a_child_that_runs_out_of_memory_is_followed_by_one_with_half_of_the_micro_batch(
     error: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -732,6 +749,7 @@ def test_a_child_that_runs_out_of_memory_is_followed_by_one_with_half_of_the_mic
     run(body, device="cpu")
 
 
+@pytest.mark.long
 def test_data_that_are_gone_end_it_at_once_with_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restarts, "RESTART_DELAY", 0.0)
     text = tmp_path / "text.txt"
@@ -749,6 +767,7 @@ def test_data_that_are_gone_end_it_at_once_with_the_reason(tmp_path: Path, monke
     run(body, device="cpu", data=DataConfig(source="text", path=str(text)))
 
 
+@pytest.mark.long
 def test_what_cannot_start_says_why(tmp_path: Path) -> None:
     async def refused(kind: type[Exception], match: str, **options: Any) -> None:
         with pytest.raises(kind, match=match):
@@ -761,6 +780,7 @@ def test_what_cannot_start_says_why(tmp_path: Path) -> None:
     asyncio.run(refused(UnicodeEncodeError, "surrogates", data=unheard_of))
 
 
+@pytest.mark.long
 def test_much_text_is_told_of_and_has_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = tmp_path / "text.txt"
     text.write_text("all work and no play makes a dull text\n" * 5000)
@@ -794,6 +814,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stopped", [False, True])
 def test_the_child_ends_when_its_parent_is_killed(stopped: bool) -> None:
     with subprocess.Popen([sys.executable, "-c", textwrap.dedent(PARENT)], stdout=subprocess.PIPE) as parent:

@@ -101,6 +101,7 @@ def with_entries(change):
     return seal
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("allowance", [0, 1])
 def test_two_members_commit_with_an_absent_third_only_without_allowances(allowance, monkeypatch):
     swarm = swarm_of(5, 100, allowance=allowance)
@@ -137,6 +138,7 @@ def slow_listing(calling, own, options):
     return with_entries(lambda place, m: m if place < 3 else None)(calling, own, unguarded(options))
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
@@ -182,6 +184,7 @@ def test_a_coordinator_that_leaves_out_members_leads_only_in_its_turn(monkeypatc
     assert 0 < sum(body.seal in seals for body in averaging(swarm)) <= 9
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("by", [{}, {"by": "tokens", "every": 4000, "grace": 0.0}], ids=["steps", "tokens"])
 def test_a_fast_minority_does_not_start_rounds_and_is_not_clipped(by):
     swarm = swarm_of(5, 4, quorum=2, steps=FAST, **by)
@@ -216,6 +219,7 @@ def test_overstated_tokens_win_no_seats():
     assert max(seats["sim-p0"], seats["sim-p1"]) <= 7
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("overlap", [0, 15])
 def test_a_run_with_fragments_finishes_with_a_bare_quorum(overlap):
     run(swarm_of(3, 2, quorum=3, fragments=3, overlap=overlap, steps={"p0": 0.03}))

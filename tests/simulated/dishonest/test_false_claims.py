@@ -49,6 +49,8 @@ from atoll.protocol.wire.transport import PeerId, Stream
 
 from ..swarm import Swarm, manifest, round_of
 
+pytestmark = pytest.mark.slow
+
 HONEST = ["p0", "p1", "p2"]
 OTHERS = [PeerId(f"sim-{name}") for name in HONEST]
 Lie = Callable[[Swarm, Peer], Any]
@@ -374,6 +376,7 @@ LIES = [
 ]
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("lie", LIES, ids=lambda lie: lie.__name__)
 def test_honest_peers_finish_on_one_head_despite_false_claims(lie: Lie) -> None:
     """With quorum 1 the liar's commits of its own are valid in themselves, so that the deeper checks are reached."""
@@ -423,6 +426,7 @@ def commits_of_short_rounds(lie: Lie | None) -> int:
     return count
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("lie", "share"),
     [
@@ -467,6 +471,7 @@ def test_a_peer_that_starts_rounds_early_cannot_use_up_the_round_budget() -> Non
     assert trained_until_the_end(call_at_any_moment) >= 0.6 * trained_until_the_end(None)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("names", [1, 1000])
 @pytest.mark.parametrize("false", ["", "cursor", "leases", "chunks", "names"])
 def test_unavailable_or_false_commits_of_two_colluding_peers_do_not_stop_the_run(names: int, false: str) -> None:

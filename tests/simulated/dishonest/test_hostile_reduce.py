@@ -46,6 +46,8 @@ from ...hostile import (
 )
 from ..swarm import Swarm, manifest, round_of
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 120.0
 """Virtual seconds in which everything must have happened; without a hostile peer it takes 8."""
 
@@ -111,6 +113,7 @@ def completed_without(case: Case, swarm: Attacked) -> None:
     assert verdict(case, swarm.attack, swarm.ids, refused, commit) == []
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("case", MEMBER, ids=lambda case: case.name)
 def test_a_round_completes_without_a_hostile_member(
     case: Case, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -118,6 +121,7 @@ def test_a_round_completes_without_a_hostile_member(
     completed_without(case, Attacked(tmp_path, monkeypatch))
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("case", REDUCER, ids=lambda case: case.name)
 def test_a_round_completes_without_a_hostile_reducer(
     case: Case, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -164,6 +168,7 @@ def test_a_reducer_that_always_stalls_soon_gets_no_partition(tmp_path: Path, mon
     assert all(any(member.peer == swarm.ids[HOSTILE] for member in seal.members) for seal in seals)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("as_member", [True, False], ids=["member", "reducer"])
 @pytest.mark.parametrize("seed", range(4))
 def test_random_data_on_round_streams_gets_no_honest_peer_blamed(
@@ -230,6 +235,7 @@ def test_a_roster_that_overstates_its_coordinators_weight_is_refused(
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("codec", ["float16", "int8", "int4", "sparse", "lowrank"])
 def test_an_aborted_round_restores_residuals_and_loses_no_samples(codec: str) -> None:
     """Everybody is cut off from everybody in a round: it ends void. Residuals are as before the freeze, no sample is

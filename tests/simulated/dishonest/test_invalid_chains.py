@@ -35,6 +35,8 @@ from ..swarm import Swarm, manifest
 from .test_false_claims import take_no_part
 from .test_malformed_messages import HONEST, _rewrite
 
+pytestmark = pytest.mark.slow
+
 LIARS = [PeerId("sim-p3"), PeerId("sim-accomplice")]
 """Two identities: a quorum."""
 

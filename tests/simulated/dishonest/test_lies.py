@@ -25,6 +25,8 @@ from ..recovery.test_invariants import run as finish
 from ..rounds.test_device_encoding import Hosts, Mixed, swarm_of
 from ..swarm import Swarm
 
+pytestmark = pytest.mark.slow
+
 ANYBODY = FastSigner("anybody")
 KINDS = {
     "int8": {},
@@ -66,6 +68,7 @@ def blame_by_honest(swarm):
     return {(swarm.name_of(fields["peer"]), fields["fault"]) for _, name, fields in events if name not in swarm.conduct}
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize("kind", KINDS)
 def test_honest_reducers_pass_their_checks(kind, thorough):
     swarm = dishonest(4, {}, run_of(**KINDS[kind]), steps={"p0": 0.3}).play(3)
@@ -138,6 +141,7 @@ def test_a_reducer_whose_matrix_products_round_differently_is_no_liar(codec, tho
     finish(swarm)
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_huge_average_is_found_without_sampling_and_averaged_again(kind, unsampled):
     swarm = dishonest(4, {"p1": "huge"}, run_of(**KINDS[kind])).play(3)
@@ -149,6 +153,7 @@ def test_one_huge_average_is_found_without_sampling_and_averaged_again(kind, uns
     assert {name for name, _ in blame_by_honest(swarm)} == {"p1"}
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize("liar", ["p0", "p1", "p2", "p3"])
 @pytest.mark.parametrize("conduct", ["drop", "forge"])
 def test_a_reducer_cannot_get_rid_of_the_honest_contributions(conduct, liar, unsampled):
@@ -224,6 +229,7 @@ def test_a_leader_cannot_propose_an_average_of_a_chunk_that_it_was_not_given(uns
     assert not any(map(swarm.spoiled, swarm.commits.values()))
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize(("peers", "victims"), [(4, ["p3"]), (5, ["p3", "p4"])])
 @pytest.mark.parametrize("after", [0.2, 0.5])
 def test_members_that_crash_midway_make_nobody_look_guilty(peers, victims, after, monkeypatch):
@@ -337,6 +343,7 @@ def test_only_members_get_evidence_and_not_for_ever():
     assert len(shelves) <= 3
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize("codec", ["int8", "int4", "sparse"])
 @pytest.mark.parametrize("conduct", RIDES)
 def test_a_free_rider_is_named_and_the_member_that_it_copies_is_not(conduct, codec):

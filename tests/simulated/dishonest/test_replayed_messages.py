@@ -50,6 +50,8 @@ from ..swarm import Swarm, manifest, round_of
 from .test_false_claims import HONEST, OTHERS, take_no_part
 from .test_hostile_reduce import check_honest_whole, refused_by
 
+pytestmark = pytest.mark.slow
+
 HOSTILE = "p3"
 LIMIT = 30.0
 """Seconds for six commits; undisturbed they take 15. Whoever is waited for costs T = 2 s, and who does not call when it
@@ -170,6 +172,7 @@ async def greet_again(swarm: Haunted, heard: list[Control]) -> None:
     await asyncio.gather(learn(), *(greet(to, turn) for to in OTHERS for turn in range(70)))
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("which", ["this", "another"])
 @pytest.mark.parametrize("replay", [say_again, greet_again])
 def test_replayed_messages_of_earlier_rounds_and_other_runs_do_no_harm(replay: Replay, which: str) -> None:

@@ -31,6 +31,7 @@ def offenders_of(swarm):
     return {swarm.name_of(peer) for peer, standing in found.items() if standing.is_offender}
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("codec", "rules"),
     [("int8", {}), ("sparse", {}), ("lowrank", {}), ("int8", {"average": "radial", "fragments": 2})],
@@ -83,6 +84,7 @@ def test_status_names_an_offender_from_the_commit_log():
     assert "sim-p2: heavily in " in render(snapshot, 0.0).renderables[-1].plain
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("rules", [{}, {"fragments": 2, "overlap": 15}])
 def test_groups_share_the_step_and_a_joiner_and_a_restart_keep_up(rules):

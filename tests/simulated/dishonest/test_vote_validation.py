@@ -175,6 +175,7 @@ def voted(leader: Leader, body: Body) -> Ballot:
     return Ballot(leader.round.roster_id, body, [Vote(leader.round.me, signature)])
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("name", list(FALSE))
 def test_a_member_does_not_vote_for_an_invalid_proposal(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     forge, reason = FALSE[name]
@@ -213,6 +214,7 @@ def test_a_member_votes_only_once_per_roster(monkeypatch: pytest.MonkeyPatch) ->
     assert len(scene.proposed) == 2
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("why", ["", "a better head is known", "it is too late"])
 def test_a_member_does_not_vote_in_an_expired_or_obsolete_round(why: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The true body, with the coordinator's vote: signed, but where the round has no future."""

@@ -25,9 +25,12 @@ from ... import churn
 from ..accounts import Accounts
 from ..sizes import scaled
 
+pytestmark = pytest.mark.slow
+
 SHORT = ["--peers", "3..4", "--rounds", "4", "--step-time", "0.5", "--every", "8", "--back", "4"]
 
 
+@pytest.mark.long
 def test_many_seeds_use_compiled_kernels_and_give_the_same_traces() -> None:
     args = churn.parse(["--peers", "3", "--rounds", "2", "--step-time", "0.5", "--vary"])
     seeds = range(churn.MANY)

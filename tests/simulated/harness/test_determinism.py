@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 RUN = """
 import asyncio, json, sys
 from tests import churn
@@ -46,6 +48,7 @@ RUNS = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 def test_one_seed_gives_one_trace_whatever_the_hash_seed() -> None:
     root = Path(__file__).resolve().parents[3]
     running = []

@@ -31,6 +31,8 @@ from ..island import SimulatedIsland
 from ..recovery.test_invariants import build, run
 from ..swarm import Life, Swarm, manifest
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def swarm() -> Swarm:

@@ -23,6 +23,8 @@ from atoll.protocol.wire.transport import PeerId
 
 from ..swarm import Swarm, manifest
 
+pytestmark = pytest.mark.slow
+
 OWNER = FastSigner(Ed25519Signer.from_seed(bytes(range(32))).peer_id)
 LEFT, RIGHT = ["p0", "p1", "p2"], ["p3", "p4"]
 """Two sides of a partition; the left one is the heavier."""

@@ -43,6 +43,7 @@ def split(then, *, anchors=False):
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("anchors", [False, True])
 def test_the_smaller_side_keeps_its_chain_until_the_sides_meet(anchors):
     split(lambda swarm, cut, theirs: cut.heal(), anchors=anchors)

@@ -27,6 +27,8 @@ from ..hosting.test_anchors import until
 from ..swarm import Swarm, manifest
 from .test_invariants import build
 
+pytestmark = pytest.mark.slow
+
 SILENCE = 2.0
 
 
@@ -463,6 +465,7 @@ def test_a_download_that_fails_late_does_not_start_a_new_chain() -> None:
     assert not lone(swarm, "p1", 60)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("seed", [5, 6, 7])
 def test_newcomers_wait_for_busy_serving_peers_and_start_no_new_chain(seed: int) -> None:
     """A crowd, and donors that take a minute for a state."""

@@ -15,6 +15,8 @@ from atoll.protocol.wire.messages import encode
 
 from ..swarm import Swarm, manifest
 
+pytestmark = pytest.mark.slow
+
 NAMES = ["p0", "p1", "p2"]
 
 
@@ -49,6 +51,7 @@ def warnings(swarm: Swarm, name: str) -> list[str]:
     return [f["message"] for _, who, f in swarm.named("warning") if who == name and "clock" in f["message"]]
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("offset", [-600.0, -120.0, -60.0, -30.0, -15.0, 15.0, 30.0, 60.0, 120.0, 600.0, 1e9])
 def test_a_fresh_joiner_with_a_wrong_clock_takes_part(offset: float) -> None:
     """Without asking for the time one that is off by a minute or more never did."""
@@ -157,6 +160,7 @@ def test_half_of_the_answers_cannot_move_a_clock_further_than_the_rest() -> None
     assert correction([-1e9, -120.0]) == -120.0
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("own", "told", "lonely", "applied"),
     [

@@ -18,6 +18,8 @@ from ..bound import Fault
 from ..dishonest.test_malformed_messages import _rewrite
 from ..swarm import Swarm, manifest
 
+pytestmark = pytest.mark.slow
+
 
 def run(swarm: Swarm, seconds: float) -> None:
     """So many virtual seconds; fails the test when an invariant was broken."""
@@ -30,6 +32,7 @@ def run(swarm: Swarm, seconds: float) -> None:
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(("quorum", "joiners"), [(1, "b"), (2, "b"), (2, "bc")])
 @pytest.mark.parametrize(
     ("at", "fetching"), [(40.0, "_start"), (40.0, "download"), (12.0, "chunks")], ids=["hashes", "state", "replay"]

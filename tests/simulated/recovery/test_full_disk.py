@@ -18,6 +18,8 @@ from atoll.protocol.wire.transport import PeerId
 from ..hosting.test_anchors import build, hand_over, held, sealed, until
 from ..swarm import Swarm, manifest
 
+pytestmark = pytest.mark.slow
+
 REASONS = {
     errno.ENOSPC: "no space left",
     errno.EROFS: "read-only",
@@ -43,6 +45,7 @@ def contributed(swarm: Swarm, name: str, since: float) -> int:
     )  # fmt: skip
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("number", "away"),
     [(errno.ENOSPC, 0.0), (errno.ENOSPC, 12.0), (errno.EROFS, 12.0), (errno.EIO, 12.0), (errno.EACCES, 12.0)],
@@ -88,6 +91,7 @@ async def goes_on(swarm: Swarm, name: str) -> None:
     await until(swarm, lambda: bool(swarm.lives[name]) and swarm.life(name).peer.head.outer_step > step + 2, 40)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("freed", [False, True])
 @pytest.mark.parametrize("other", ["misses a commit", "is replaced"])
 def test_a_peer_with_a_full_disk_serves_commits_that_it_could_not_write(other: str, freed: bool) -> None:
@@ -296,6 +300,7 @@ def test_checkpoint_requests_cannot_fill_the_disk_of_a_serving_peer() -> None:
     assert newest.height >= swarm.life("a").peer.head.height - 3
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("damage", ["flipped", "removed"])
 @pytest.mark.parametrize("files", ["run.json", "head", "log/", "checkpoints/", ""])
 def test_a_peer_restarts_on_a_full_disk_with_damaged_files(files, damage):

@@ -54,6 +54,8 @@ def build(count: int, *, seed: int = 0, steps: dict[str, float] | None = None, *
     return swarm
 
 
+@pytest.mark.slow_after(1)
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("count", [2, 3, 8, 32])
 def test_fault_free_swarms_agree_to_the_last_bit(count: int) -> None:
     rounds = 12 if count < 32 else 3
@@ -70,12 +72,14 @@ def test_fault_free_swarms_agree_to_the_last_bit(count: int) -> None:
     assert all(size == count for number, size in sizes.items() if number >= 3), sizes
 
 
+@pytest.mark.slow
 def test_a_swarm_completes_hundreds_of_rounds() -> None:
     swarm = build(3, budget={"rounds": 200})
     run(swarm, limit=2000)
     assert len(swarm.commits) == 201
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("codec", ["float32", "float16", "int8", "int4", "sparse", "lowrank"])
 def test_the_average_is_the_mean_of_the_contributions(codec: str) -> None:
     swarm = build(3, codec={"name": codec}, budget={"rounds": 6})
@@ -121,6 +125,7 @@ def test_an_invitation_that_arrives_while_its_base_commit_is_applied_is_kept() -
         assert (peer._engagement.take_invitation() is not None) == kept
 
 
+@pytest.mark.slow
 def test_a_peer_without_samples_gets_into_a_roster_within_bounded_rounds() -> None:
     """With a few tokens, and nothing to make more of them with, it comes behind all others who wait for a place."""
     swarm = build(16, round={"max_group": 3, "inner_steps": 4, "first_lease": 32}, budget={"rounds": 40})
@@ -131,6 +136,8 @@ def test_a_peer_without_samples_gets_into_a_roster_within_bounded_rounds() -> No
         assert max(b - a for a, b in pairwise([0, *there, len(chain)])) < 26, peer  # it was up to 38
 
 
+@pytest.mark.slow_after(1)
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("seed", range(5))
 def test_more_peers_than_a_group_holds_take_turns(seed: int) -> None:
     """Who was not in the first round had no samples to bring, and was never called."""
@@ -221,6 +228,7 @@ def bound(swarm: Swarm, voids: int) -> float:
     return (voids + 1) * (deadline + 3 * SILENCE) + 20 * 0.1 * 1.5
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("delay", [0.0, 0.03, 0.07, 0.1, 0.13])
 @pytest.mark.parametrize("victim", ["coordinator", "member"])
 @pytest.mark.parametrize("kind", ["crash", "power", "freeze"])
@@ -292,6 +300,7 @@ def test_a_peer_that_switches_forks_reports_the_lost_commits() -> None:
         assert fields["lost_averaged"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [14, 18])
 def test_a_peer_without_samples_rejoins_a_roster_soon_after_a_partition(seed: int) -> None:
     """Seed 25263: for each side of a partition the other was out of reach, and who went over to the others' chain
@@ -344,6 +353,7 @@ def test_a_peer_reports_a_missing_quorum_while_it_still_has_samples() -> None:
     assert not any("reason" in fields for fields in after)
 
 
+@pytest.mark.slow
 def test_a_peer_that_receives_no_reports_does_not_claim_a_missing_quorum() -> None:
     """Reports go to those who may lead, so most peers hear none; with T of a second they wait for them longest."""
     swarm = build(8, seed=7, budget={"rounds": 10**6}, round={"quorum": 4, "silence": 1.0})
@@ -408,6 +418,8 @@ def test_the_residual_is_kept_with_the_checkpoint_of_its_commit(delay: float) ->
     assert kept == [delay < 1]
 
 
+@pytest.mark.slow
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("seed", range(12))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     """Crashes, power cuts, freezes, cuts and dying trainers at random; an archive keeps the run's end available. Each
@@ -585,6 +597,7 @@ def test_rounds_form_when_a_snapshot_takes_longer_than_the_invitation_timeout(un
     assert all(len(commit.body.seal.members) == 3 for commit in averages)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("slow", ["p0", "p1", "p2"])  # one of them leads
 def test_a_peer_that_stops_waiting_for_the_roster_is_not_listed_in_it(slow: str) -> None:
     swarm = build(3, budget={"rounds": 6}, round={"quorum": 3})
@@ -612,6 +625,7 @@ def test_a_peer_that_stops_waiting_for_the_roster_is_not_listed_in_it(slow: str)
     assert len(swarm.seals) == len(swarm.commits)
 
 
+@pytest.mark.long
 def test_peers_without_a_place_in_a_long_round_wait_for_its_end() -> None:
     """Rounds of 10T, and three times as many peers as a group holds. Those left out took the leader for one that does
     not call, put it off for a while, and called themselves: 2.4 rosters for each commit, all but one in vain."""
@@ -691,6 +705,7 @@ def test_per_peer_tables_stay_within_their_size_limits(monkeypatch: pytest.Monke
     assert swarm.violations == []
 
 
+@pytest.mark.slow
 def test_peers_that_all_act_as_coordinator_still_commit() -> None:
     """Seed 2 of ``churn --peers 8..12 --rounds 100 --step-time 0.5 --vary``: all orders and counts of void rosters
     differed, everybody called at the moment a quorum was ready, found others busy with calls that came before its own

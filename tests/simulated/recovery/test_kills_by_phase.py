@@ -15,6 +15,8 @@ def _calm(setting: Setting) -> Calm:
     return kills.calm(setting)
 
 
+@pytest.mark.slow
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("at", [0.2, 0.6])
 @pytest.mark.parametrize("phase", kills.PHASES)
 @pytest.mark.parametrize("kind", kills.KINDS)

@@ -17,6 +17,8 @@ from atoll.protocol.wire.transport import PeerId
 from ..dishonest.test_malformed_messages import _rewrite
 from ..swarm import Swarm, manifest
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("seed", [3, 4, 6])
 def test_a_coordinator_that_learns_of_the_run_from_a_refusal_starts_no_new_chain(seed: int) -> None:

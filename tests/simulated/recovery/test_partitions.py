@@ -11,6 +11,8 @@ from atoll.protocol.wire.messages import hash_of
 from ..hosting.test_anchors import until
 from ..swarm import Swarm, manifest
 
+pytestmark = pytest.mark.slow
+
 SILENCE, STEPS, STEP, GRACE = 2.0, 20, 0.1, 0.25
 GIVEN_UP = 30.0
 """Seconds without an answer after which a connection of the simulated network is given up."""
@@ -25,6 +27,7 @@ def bound(away: float, latency: float, slower: float) -> float:
     return connected + 2 * slowest + 5 * SILENCE + 2 * ROUND_TRIPS * 2 * latency
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("sides", "quorum", "seed", "away", "slower", "latency"),
     [

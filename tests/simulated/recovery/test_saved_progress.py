@@ -10,6 +10,8 @@ import pytest
 
 from ..swarm import Life, Swarm, manifest
 
+pytestmark = pytest.mark.slow
+
 H, STEP = 200, 0.1
 KEEP = 2.0
 

@@ -17,11 +17,14 @@ from ..faults import KINDS, NAMED
 from ..island import START
 from ..swarm import Swarm, manifest
 
+pytestmark = pytest.mark.slow
+
 SILENCE, STEP, H = 2.0, 0.1, 20
 NOTICED = SLACK + STEPS * STEP
 """Seconds until a hang is noticed by the steps that are not made; an order that is not answered takes less."""
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("overlap", [0, 6])
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_a_hung_trainer_in_a_quorum_of_two_delays_the_run_for_a_bounded_time(fragments: int, overlap: int) -> None:

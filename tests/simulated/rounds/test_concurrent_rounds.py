@@ -41,6 +41,8 @@ from ..swarm import Swarm, manifest, start_params
 from .test_fragments import trained_steps
 from .test_overlap import ALL, PLAIN, island_of, trained
 
+pytestmark = pytest.mark.slow
+
 
 def several(**changes: Any) -> dict[str, Any]:
     """Sections of a manifest of three fragments with a round every 7 steps, each for up to 21."""
@@ -48,6 +50,7 @@ def several(**changes: Any) -> dict[str, Any]:
     return changes
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(("merge", "tau"), [("carry", 14), ("carry", 21), ("eager", 14), ("delay", 14)])
 @pytest.mark.parametrize("aborted", [0.0, 0.4])
 def test_one_trainer_with_a_plain_outer_step_equals_local_training(
@@ -103,6 +106,7 @@ def test_rounds_overlap_and_commits_keep_their_order() -> None:
     assert swarm.loss("p0") < 0.4 * float(np.mean((start_params() - 1.0) ** 2))
 
 
+@pytest.mark.long
 def test_concurrent_rounds_remove_idle_time_when_rounds_outlast_their_interval() -> None:
     """Seven steps of 0.1 s from round to round, messages of 0.15 s one way: a round takes ten or eleven steps, and
     three more from its freeze to its seal. On links without a limit, and on links that are filled to a good part."""
@@ -116,6 +120,7 @@ def test_concurrent_rounds_remove_idle_time_when_rounds_outlast_their_interval()
         assert several_of_them.link <= 1
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("merge", ALL)
 def test_peers_agree_and_learn_with_every_merge_rule(merge: str) -> None:
     sections = several(round={"overlap": 20, "merge": merge}, budget={"rounds": 8})
@@ -374,6 +379,7 @@ def test_the_run_finishes_when_peers_restart_during_its_final_rounds(left: int) 
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("seed", range(6))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     merge = [*ALL, "carry"][seed]

@@ -14,6 +14,8 @@ from ..dishonest.test_malformed_messages import _rewrite
 from ..hosting.test_anchors import until
 from ..swarm import Swarm, manifest
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_message_waiting_for_a_dial_uses_an_incoming_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Seed 81675: a call was dropped with a dial of a peer behind NAT, which had got through itself by then."""

@@ -29,6 +29,8 @@ from ..recovery.test_invariants import run
 from ..swarm import Life, Swarm, manifest
 from .test_overlap import PLAIN, trained
 
+pytestmark = pytest.mark.slow
+
 Floats = NDArray[np.float32]
 ON_DEVICE = ("p0", "p2")
 
@@ -245,6 +247,7 @@ CASES = [
 ]  # fmt: skip
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(("codec", "rules"), CASES)
 def test_device_and_host_encoding_give_bit_identical_runs(codec: str, rules: dict[str, Any]) -> None:
     for seed in range(6):
@@ -354,6 +357,7 @@ def both_ways_with_a_void_round(
     return found, steps
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("overlap", [0, 5])
 @pytest.mark.parametrize("for_good", [False, True], ids=["again", "for-good"])
 @pytest.mark.parametrize("fragments", [1, 3])
@@ -435,6 +439,7 @@ def test_a_trainer_that_dies_applying_a_commit_restarts_and_contributes() -> Non
     assert all(fields["contributors"].get("sim-p2") == 1 for fields in late)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("value", [np.nan, 1e30])
 @pytest.mark.parametrize("who", ["p1", "p2"], ids=["host", "device"])
 @pytest.mark.parametrize("overlap", [0, 8])
@@ -468,6 +473,7 @@ def test_non_finite_weights_are_detected_before_anything_is_sent(who: str, value
     assert np.isfinite(island().local).all()
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("beta", [0.0, 1.0])
 @pytest.mark.parametrize("codec", ["float16", "int8", "int4"])  # a manifest refuses sparse without error feedback
 def test_without_error_feedback_there_is_no_residual(codec: str, beta: float) -> None:
@@ -527,6 +533,7 @@ def test_the_residual_is_saved_and_restored_with_its_commit() -> None:
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("kind", [Hosts, Mixed])
 @pytest.mark.parametrize("killed", [True, False])
 @pytest.mark.parametrize("back", [0.25, 7.0])
@@ -652,6 +659,7 @@ def test_a_failed_device_read_skips_saving_and_the_peer_continues() -> None:
     assert all(fields["contributors"].get("sim-p2") == 1 for fields in late)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("seed", range(4))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     swarm = swarm_of(Mixed, 4, seed=seed, round={"overlap": 4 * (seed % 2), "quorum": 2}, budget={"rounds": 10})

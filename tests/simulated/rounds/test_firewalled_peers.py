@@ -10,6 +10,8 @@ import pytest
 
 from ..swarm import Swarm, manifest
 
+pytestmark = pytest.mark.slow
+
 SILENCE = 2.0
 
 

@@ -21,6 +21,8 @@ from ..recovery.test_invariants import build, run
 from ..swarm import Swarm, manifest, start_params
 from .test_overlap import ALL, PLAIN, island_of, trained
 
+pytestmark = pytest.mark.slow
+
 THREE = {"fragments": 3}
 
 
@@ -30,6 +32,7 @@ def three(**changes: Any) -> dict[str, Any]:
     return changes
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("packing", ["balanced", "strided"])
 @pytest.mark.parametrize(
     ("merge", "tau"),
@@ -153,6 +156,7 @@ def test_the_peak_of_the_traffic_falls_by_the_number_of_fragments(tau: int) -> N
     assert 1.0 < total[3] / total[1] < (4 + 2 / 3) / 4 * 1.1
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("merge", ALL)
 def test_peers_agree_and_learn_with_every_merge_rule(merge: str) -> None:
     swarm = build(3, **three(round={"overlap": 5, "merge": merge}, budget={"rounds": 5}))
@@ -250,6 +254,7 @@ def test_messages_for_a_fragment_out_of_turn_are_refused() -> None:
             check_body(msgspec.structs.replace(body, fragment=fragment), rules, layout)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("left", [0, 1, 2])
 def test_the_run_finishes_when_peers_restart_during_its_final_rounds(left: int) -> None:
     """Peers that come back then have nothing to hand over, and no fragment has a round without anything: they train."""
@@ -268,6 +273,7 @@ def test_the_run_finishes_when_peers_restart_during_its_final_rounds(left: int) 
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("seed", range(6))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     merge = [*ALL, "carry"][seed]

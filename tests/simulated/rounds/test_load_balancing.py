@@ -17,6 +17,8 @@ from atoll.protocol.wire.messages import Body
 from .. import island
 from ..swarm import Swarm, manifest, round_of
 
+pytestmark = pytest.mark.slow
+
 PARAMETERS = 1_150_000
 """With ``int8`` 1.17 MB: enough for a round to tell something of a link."""
 SIZE = PARAMETERS * (1 + 2 / 128)
@@ -134,6 +136,7 @@ def test_equal_links_get_equal_partitions() -> None:
     assert len(swarm.named("probe")) == 4
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("peers", [2, 4, 8])
 @pytest.mark.parametrize("times", [0.9, 1.2, 3.0])
 def test_no_member_is_dropped_when_a_chunk_takes_longer_than_the_failure_timeout(peers: int, times: float) -> None:
@@ -208,6 +211,7 @@ def test_partitions_adapt_when_a_link_slows_down(whose: str) -> None:
     assert swarm.named("reassign") == []
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_newcomers_do_not_abort_a_long_round_by_starting_their_own(seed: int) -> None:
     """Two peers average for a minute over their slow links; two others come meanwhile, are enough for a round, and hear

@@ -38,6 +38,8 @@ def island_of(swarm: Swarm, name: str) -> SimulatedIsland:
     return island
 
 
+@pytest.mark.slow_after(1)
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("aborts", [False, True])
 @pytest.mark.parametrize(("merge", "tau"), [("carry", 5), ("carry", 20), ("eager", 5)])
 def test_one_trainer_with_a_plain_outer_step_equals_local_training(merge: str, tau: int, aborts: bool) -> None:
@@ -65,6 +67,8 @@ def test_one_trainer_with_a_plain_outer_step_equals_local_training(merge: str, t
         assert np.abs(theta - trained(island)).max() < 1e-5
 
 
+@pytest.mark.slow_after(1)
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("merge", ALL)
 def test_training_goes_on_while_rounds_are_in_flight(merge: str) -> None:
     seconds: dict[int, float] = {}
@@ -99,6 +103,8 @@ def test_a_peer_stops_training_at_the_overlap_limit() -> None:
     assert min(stopped[1:]) > 0.5
 
 
+@pytest.mark.slow_after(1)
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("merge", ["carry", "eager"])
 @pytest.mark.parametrize("victim", ["coordinator", "member"])
 def test_a_crash_during_overlap_delays_commits_within_the_usual_bound(victim: str, merge: str) -> None:
@@ -130,6 +136,7 @@ def test_a_crash_during_overlap_delays_commits_within_the_usual_bound(victim: st
     assert max(b - a for a, b in pairwise(times)) <= (voids + 1) * (deadline + 6.0) + 3.0
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("merge", ["carry", "delay"])
 def test_a_trainer_that_dies_applying_a_commit_resumes_from_the_global_weights(merge: str) -> None:
     swarm = build(3, round={"overlap": 5, "merge": merge}, budget={"rounds": 8})
@@ -187,6 +194,8 @@ def test_a_joiner_takes_part_in_a_run_with_overlap() -> None:
     assert [f for _, _, f in swarm.named("commit") if f["contributors"].get("sim-late", 0) > 0]
 
 
+@pytest.mark.slow
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(("seed", "merge"), list(enumerate([*ALL, "carry"])))
 def test_invariants_hold_under_random_faults(seed: int, merge: str) -> None:
     swarm = build(4 + seed % 3, seed=seed, round={"overlap": 2 + 4 * (seed % 4), "merge": merge}, budget={"rounds": 10})

@@ -17,6 +17,8 @@ from ..faults import Chaos
 from ..recovery.test_invariants import build, run
 from ..swarm import Swarm
 
+pytestmark = pytest.mark.slow
+
 STEP_TOKENS = 40
 """Of the simulated islands: four units of ten."""
 SPEEDS = {"p2": 0.4, "p3": 0.05}
@@ -36,6 +38,7 @@ def outer_steps(swarm: Swarm) -> list[tuple[float, int, list[int]]]:
     return found
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("rule", ["tokens", "tokens2/steps", "equal"])
 def test_contributions_are_weighted_by_the_manifests_rule(rule: str) -> None:
     """Two of four train at a quarter of the others' pace. The swarm's judge computes every mean anew, by the rule."""
@@ -82,6 +85,7 @@ def test_time_triggered_rounds_keep_their_interval(fragments: int) -> None:
         assert max(steps) > 4 * min(steps) > 0
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     "rule", [{"by": "tokens", "every": 3200}, {"by": "time", "every": 5.0}], ids=["tokens", "time"]
 )
@@ -151,6 +155,7 @@ def test_overstated_token_reports_speed_up_rounds_only_up_to_the_weight_cap(by: 
 RADIAL: dict[str, dict[str, object]] = {"round": {"average": "radial"}, "state": {"embeddings": [0, 5]}}
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("fragments", [1, 3])
 @pytest.mark.parametrize("codec", ["float32", "int8", "int4"])
 def test_peers_agree_with_radial_averaging(codec: str, fragments: int) -> None:
@@ -200,6 +205,7 @@ def test_a_contribution_with_a_huge_norm_is_attributed_to_its_peer() -> None:
     assert all(f["fault"] == "hostile" and f["peer"] == "sim-p3" for _, _, f in swarm.named("refused"))
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("seed", range(4))
 def test_radial_averaging_keeps_the_invariants_under_random_faults(seed: int) -> None:
     """Slow links, crashes of reducers, frozen peers: all that come through stay at one state, and the judge computes
@@ -222,6 +228,7 @@ def test_radial_averaging_keeps_the_invariants_under_random_faults(seed: int) ->
     assert len(outer_steps(swarm)) == 14
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("factor", [1e-3, float("nan"), -1.0, 1e30])
 def test_a_member_that_states_false_norms_is_left_out(factor: float) -> None:
     """It is named, and the round goes on without it."""

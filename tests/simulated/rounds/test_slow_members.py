@@ -19,6 +19,8 @@ from ..steered import SteeredRun, steerable
 from ..swarm import Swarm, manifest
 from .test_device_encoding import Hosts, Mixed
 
+pytestmark = pytest.mark.slow
+
 LINK = 128e3
 """Bytes per second of a fast link, which carries a contribution of :func:`shaped` in a second."""
 
@@ -167,6 +169,7 @@ def test_a_member_is_slow_only_while_its_link_is():
     assert set(commits(swarm)[-1]["contributors"].values()) == {1}
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("stale", ["keep", "shorten", "drop"])
 def test_chunks_that_waited_are_about_as_long_as_the_steps_that_they_state(monkeypatch, stale):
     def train(island, first):
@@ -184,6 +187,7 @@ def test_chunks_that_waited_are_about_as_long_as_the_steps_that_they_state(monke
     assert 0.8 < statistics.fmean(lengths) <= max(lengths) < 1.4
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     "changes",
     [

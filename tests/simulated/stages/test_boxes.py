@@ -127,6 +127,7 @@ def test_a_lane_of_two_boxes_forms_again_after_any_node_restarts_and_credits_the
         assert list(map(box_of_member, peer.store.commit(peer.head.id).body.seal.members)) == [run.boxes[name].peers[0]]
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("pace", ["slowest", "majority"])
 def test_the_rounds_of_a_box_share_its_link_and_meet_their_deadlines(pace):

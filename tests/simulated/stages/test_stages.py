@@ -53,6 +53,7 @@ def test_volunteers_that_start_together_spread_over_the_stages_and_finish_in_ste
         assert last.fields["tokens"] == len(run.applied[stage]) * SHAPE.batch * SHAPE.context
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     "rules",
     [{"overlap": 2}, {"fragments": 2}, {"fragments": 2, "overlap": 3}, {"by": "tokens", "every": 64, "grace": 0}],
@@ -71,6 +72,7 @@ def test_other_kinds_of_rounds_finish(rules):
 MOMENTS = list(itertools.product(range(3), ("forward", "backward"), range(SHAPE.count), ("crash", "freeze")))
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("stage", "kind", "index", "fault"),
     [pytest.param(*moment, marks=[pytest.mark.slow] * (number % 7 > 0)) for number, moment in enumerate(MOMENTS)],
@@ -225,6 +227,7 @@ def test_a_stage_that_is_behind_catches_up_and_the_finished_ones_wait_for_it():
     assert [peer.head.outer_step for peer in run.peers.values()] == [6, 6]
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("hidden", [{0}, {1}, {0, 2}])
 def test_one_reachable_side_of_each_link_is_enough(hidden):
     run = StagedRun(staged_manifest(**ONE_LANE))
@@ -303,6 +306,7 @@ def test_a_blocked_link_between_reachable_neighbours_is_named():
     play(run, scenario)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("stage", range(3))
 def test_all_stages_skip_a_step_whose_values_are_not_finite(stage):
     run = StagedRun(staged_manifest(**ONE_LANE))
@@ -336,6 +340,7 @@ INVALID = {
 }
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("reason", INVALID)
 def test_an_invalid_frame_ends_the_link_and_changes_nothing(reason):
     run = StagedRun(staged_manifest(2, **ONE_LANE))
@@ -363,6 +368,7 @@ def test_an_invalid_frame_ends_the_link_and_changes_nothing(reason):
     play(run, scenario)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed > 0)) for seed in range(40)])
 def test_no_invariant_breaks_under_churn(seed):
     rules = [{}, {}, {"overlap": 2}, {"fragments": 2, "overlap": 3}][seed % 4]

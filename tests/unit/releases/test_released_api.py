@@ -55,6 +55,7 @@ def test_the_supported_classes_keep_their_attributes(released):
         assert set(attributes) <= {*assigned, *dir(kind)}, name
 
 
+@pytest.mark.slow
 def test_every_event_is_still_written_with_its_fields(released, events, words):
     assert released["events"].keys() - events.keys() == set()
     for name, fields in released["events"].items():

@@ -79,6 +79,7 @@ def test_help_imports_nothing_heavy() -> None:
     assert elapsed < 5
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("command", COMMANDS)
 def test_every_command_has_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert command_line.run([command, "--help"]) == 0
@@ -127,6 +128,7 @@ def test_module_runs_as_a_program() -> None:
     assert (done.returncode, done.stdout.strip()) == (0, f"atoll {__version__}")
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -153,6 +155,7 @@ def test_usage_errors(arguments: list[str], words: str, capsys: pytest.CaptureFi
     assert words in message
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("command", ["node", "observe", "status"])
 @pytest.mark.parametrize("address", ["nonsense", "/ip4/1.2.3.4/tcp/1", "atoll:ab@/ip4/1.2.3.4/tcp/1", ADDRESS[:-9]])
 def test_malformed_addresses(command: str, address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -324,6 +327,7 @@ def test_swarm_refuses_before_it_starts_anything(tmp_path: Path, capsys: pytest.
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     "error", [DataError("no text"), OSError(errno.ENOSPC, "no space left"), MemoryError(), Interrupted()]
 )
@@ -557,6 +561,7 @@ def test_a_state_folder_that_is_named_wins_over_a_containers_address(
     assert (code, "address" in message) == (4, True), "an address that is named wins over a container's folder"
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
@@ -660,6 +665,7 @@ def test_a_name_that_no_record_can_have_is_refused_at_once(name: str, capsys: py
     assert "choose" in message
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("name", ["gpu", "cuda:", "cuda:x", "mps:1", "", "GPU"])
 def test_a_device_that_no_machine_has_is_refused_at_once(name: str, capfd: pytest.CaptureFixture[str]) -> None:
     assert command_line.run(["node", "atoll:00@/ip4/127.0.0.1/tcp/1/p2p/x", "--device", name]) == 2

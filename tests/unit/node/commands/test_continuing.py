@@ -16,6 +16,8 @@ from tests.support import tiny_models
 
 from .test_model_options import finish, initial, sign
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["sign"]
 
 

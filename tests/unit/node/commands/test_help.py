@@ -25,6 +25,7 @@ def show(capsys, monkeypatch):
     return show
 
 
+@pytest.mark.slow_after(5)
 @pytest.mark.parametrize("name", COMMANDS)
 def test_short_help_is_one_screen_and_long_help_is_complete(name, show):
     short, long = show(name, "-h"), show(name, "--help")

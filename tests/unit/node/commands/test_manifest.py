@@ -208,6 +208,7 @@ def test_new_sign_check_show(
     assert "signature BAD" in capsys.readouterr().out
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("edits", "options"),
     [
@@ -296,6 +297,7 @@ def test_what_follows_from_a_change_after_signing(hand: Path, corpus: Path, caps
     assert 'To use the defaults, write weight_cap = "auto", first_lease = "auto"' in capsys.readouterr().err
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("old", "new", "remedy"),
     [
@@ -369,6 +371,7 @@ def test_signing_a_short_manifest_keeps_its_text(hand: Path, capsys: pytest.Capt
     assert run(["manifest", "check", str(hand)]) == 0
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
@@ -398,6 +401,7 @@ def test_signing_refuses_and_keeps(
     assert not hand.with_name("k").exists()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("edits", "expected"),
     [
@@ -428,6 +432,7 @@ def test_check_tells_what_signing_would_say(
     assert run(["manifest", "check", str(path)]) == found[1][0]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("columns", [[0] * 12, [16] * 11 + [0], [-1] * 12, ["x"] * 12])
 def test_columns_that_are_none_are_refused(corpus: Path, columns: list[Any]) -> None:
     raw = new_manifest(data=corpus, model=SMALL, codec="lowrank").model_dump()

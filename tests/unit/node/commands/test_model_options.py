@@ -51,6 +51,7 @@ def test_only_a_manifest_with_a_newer_feature_needs_protocol_2(sign, llama, tmp_
     assert with_tokenizer.model["vocab"] > 256
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("options", "rate"), [((), 5e-5), (("--lora", "4"), 2e-4), (("--from-scratch",), 6e-4), (("--lr", "1e-3"), 1e-3)]
 )
@@ -60,6 +61,7 @@ def test_a_hugging_face_model_gets_adamw_and_a_rate_for_its_task(sign, llama, op
     assert manifest.model["context"] == 64
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "options", [("--fragments", "2"), ("--codec", "lowrank", "--rank", "2"), ("--average", "radial")]
 )
@@ -79,6 +81,7 @@ def test_the_files_folder_is_enough_on_another_machine(sign, llama, tmp_path, mo
     assert ".files folder" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["built-in", "full", "lora"])
 def test_a_run_continues_from_a_checkpoint(sign, llama, kind, tmp_path, capsys):
     options = {"built-in": (), "full": ("--model", llama), "lora": ("--model", llama, "--lora", "2")}[kind]
@@ -94,6 +97,7 @@ def test_a_run_continues_from_a_checkpoint(sign, llama, kind, tmp_path, capsys):
     assert capsys.readouterr().out.startswith("the reef")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--lora", "2")])
 def test_a_run_continues_from_an_export(sign, llama, options, tmp_path, capsys):
     first = sign("--model", llama, *options)
@@ -117,6 +121,7 @@ def test_a_token_budget_does_not_depend_on_the_number_of_nodes(sign):
     assert manifest.protocol == 1
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [

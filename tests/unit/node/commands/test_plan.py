@@ -217,6 +217,7 @@ def test_a_node_far_above_the_median_counts_only_within_the_allowance(plan, tmp_
     assert trusted["warnings"] == []
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     ("line", "quorum"),
     [
@@ -251,6 +252,7 @@ def test_a_model_is_planned_from_its_configuration_alone(plan, tmp_path):
     assert run(["plan", "--model", ".", "--tokens", "1B", "--up", "1Gbit", "--stages", "2"]) == 2  # It is no Llama.
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     ("line", "words"),
     [
@@ -325,6 +327,7 @@ def test_longer_runs_get_larger_batches_and_lower_rates(new):
     assert new("--preset 10m --peers 16 --tokens 30B").inner["batch"] < long["batch"]
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("preset", ["10m", "60m", "150m", "400m", "1b"])
 def test_the_default_batch_is_large_enough_for_muon(new, preset):
     manifest = new(f"--preset {preset} --peers 16")

@@ -55,6 +55,7 @@ def swarm(monkeypatch):
     return started
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     ("line", "value"),
     [
@@ -89,6 +90,7 @@ def test_every_field_takes_its_own_value_or_is_computed():
             assert read_settings([f"{key}={toml_value(value)}"])[key] == ([] if value == () else value)
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     ("line", "message"),
     [
@@ -119,6 +121,7 @@ def test_a_bad_setting_is_explained(line, message):
         read_settings(line.split())
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     ("flags", "settings"),
     [
@@ -148,6 +151,7 @@ def test_the_released_enums_still_work_as_arguments():
     assert (manifest.codec.name, manifest.round.weights) == ("int4", "tokens2/steps")
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     "line",
     [
@@ -169,6 +173,7 @@ def test_signing_keeps_what_was_set(line):
         assert (tables[table] if table else tables)[name] == value
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     ("line", "code", "message"),
     [
@@ -195,6 +200,7 @@ def test_a_conflict_is_refused(line, code, message, capsys):
     assert [path.name for path in Path().iterdir()] == ["text"]
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     ("line", "message"),
     [

@@ -99,6 +99,7 @@ def test_drafts_and_studies():
         assert (found.tokens, found.rows[1].margin, found.rows[1].manifest.codec.name) == (10**6, 2, "int4")
 
 
+@pytest.mark.slow_after(6)
 @pytest.mark.parametrize("form", ['"{}"', "'{}'", "`{}`", "<{}>", "{}.", "`{}`."])
 @pytest.mark.parametrize("command", ["node", "observe", "status", "anchor --key k", "export -o out"])
 def test_pasted_addresses_reach_every_command(form, command, monkeypatch):
@@ -148,6 +149,7 @@ def test_generated_defaults_get_no_warning(capsys):
     assert "warning" not in capsys.readouterr().err
 
 
+@pytest.mark.slow_after(6)
 @pytest.mark.parametrize(
     ("words", "option"),
     [
@@ -208,6 +210,7 @@ def test_signing_hashes_once_and_reports_it(monkeypatch, capsys):
     assert Manifest.load("run.toml").state.theta0 == expected
 
 
+@pytest.mark.slow_after(6)
 @pytest.mark.parametrize(
     ("command", "words", "value"),
     [
@@ -237,6 +240,7 @@ def test_variables_take_units(monkeypatch):
     assert parsed("status", ADDRESS)["timeout"] == 20
 
 
+@pytest.mark.slow_after(6)
 @pytest.mark.parametrize("option", ["--timeout", "--keep-every", "--rdzv-timeout", "--data-cache", "--device-memory"])
 @pytest.mark.parametrize("value", ["-1", "-inf", "nan", "1e30y", "5 parsecs", ""])
 def test_bad_quantities_are_refused(option, value, capsys):

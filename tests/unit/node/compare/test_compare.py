@@ -887,6 +887,7 @@ def unhashed(modules: str, sources: tuple[str, ...]) -> set[str]:
     return {"/".join(path.parts[-2:]) for path in imported - hashed if path.name not in ("__init__.py", "_moved.py")}
 
 
+@pytest.mark.slow
 def test_what_runs_real_nodes_is_part_of_their_key() -> None:
     """Everything that the run's process imports is hashed, except the scenario, whose values are in the key."""
     found = unhashed(
@@ -895,6 +896,7 @@ def test_what_runs_real_nodes_is_part_of_their_key() -> None:
     assert found <= {"compare/scenario.py"}
 
 
+@pytest.mark.slow
 def test_what_simulates_peers_is_part_of_the_key() -> None:
     """Everything that the simulation imports is hashed, except code that cannot change a loss: utilities, message
     types, manifest drafts (the manifest is in the key), the scenario, and the models of time and links."""

@@ -22,6 +22,8 @@ from atoll.node.compare.timetable import _rounds_made, rounds_made, rounds_withi
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.protocol.rules.manifest import Manifest
 
+pytestmark = pytest.mark.slow
+
 MODEL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 32, "context": 32}
 STEPS, ROUNDS = 6, 4
 
@@ -81,6 +83,7 @@ def plain(text: str) -> NDArray[np.float32]:
     return final(manifest(text, **LONE), Scenario(method="data-parallel", peers=1))
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(("void", "fragments"), [(0.0, 1), (0.4, 1), (0.4, 3)])
 @pytest.mark.parametrize("overlap", OVERLAPS, ids=str)
 def test_one_peer_at_rate_one_is_plain_training(
@@ -91,6 +94,7 @@ def test_one_peer_at_rate_one_is_plain_training(
     assert np.abs(found - plain).max() < 1e-6
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("packing", ["balanced", "strided"])
 @pytest.mark.parametrize("overlap", [{}, {"overlap": 1}, {"overlap": 2, "merge": "eager", "eager": 1.0}], ids=str)
 def test_one_peer_with_the_manifest_s_fragments_is_plain_training(
@@ -101,6 +105,7 @@ def test_one_peer_with_the_manifest_s_fragments_is_plain_training(
     assert np.abs(found - plain).max() < 1e-6
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("stale", ["shorten", "discount", "drop"])
 def test_a_void_round_makes_nothing_old(text: str, plain: NDArray[np.float32], stale: str) -> None:
     """Only commits do; and of one peer none misses anything."""
@@ -118,6 +123,7 @@ def test_what_missed_a_round_is_dropped_where_the_manifest_says_so(text: str) ->
     assert all(peer.tokens == [0] for peer in dropping.peers)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("more", [{}, {"overlap": 2}, {"fragments": 3}], ids=str)
 def test_nothing_is_shortened_where_nobody_is_late(text: str, more: dict[str, int]) -> None:
     found = [
@@ -264,6 +270,7 @@ def test_nobody_waits_for_the_slow_unless_told_to(text: str) -> None:
     assert result["tokens"] == ROUNDS * 2 * STEPS * 2 * 32
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("speeds", "quorum"), [((1, 1, 2, 4), 4), ((1, 1, 2, 4), 2), ((2, 2, 2, 2), 4), ((0.7, 1, 3, 4), 3)]
 )
@@ -276,6 +283,7 @@ def test_who_waits_has_the_tokens_that_were_asked_for(text: str, speeds: tuple[f
     assert wanted.tokens == pytest.approx(result["tokens"], rel=0.03)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     "rules", [{"overlap": 3}, {"overlap": STEPS, "merge": "eager"}, {"fragments": 2, "overlap": 2}]
 )
@@ -374,6 +382,7 @@ def test_rounds_by_time(text: str) -> None:
     assert round_ticks(nobody, manifest(text, round=rules).round, 64) == 10, "somebody has something"
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("sections", "circumstances"),
     [
@@ -403,6 +412,7 @@ def test_how_long_a_run_takes_is_known_before_it(
     assert rounds_within(found, scenario, 7, link, took - 0.01) < ROUNDS
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("rules", "circumstances"),
     [
@@ -436,6 +446,7 @@ def test_schedules_span_the_run(text: str, rules: dict[str, Any], circumstances:
     assert sum(progress == 1 for progress in found) <= len(found) / run.schedule
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("overlap", [0, 1, STEPS // 2, STEPS])
 @pytest.mark.parametrize(("rules", "circumstances"), [({}, {}), ({"fragments": 3}, {}), ({}, {"fragments": 3})])
 def test_rounds_that_need_not_be_counted(

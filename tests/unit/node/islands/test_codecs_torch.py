@@ -18,6 +18,8 @@ from atoll.node.islands.encoding import codecs_torch
 from atoll.protocol.codecs import DENSER, get_codec
 from tests.unit.protocol.codecs.test_codecs import SPECIAL, Floats, long_vector, vectors
 
+pytestmark = pytest.mark.slow
+
 DEVICES = ["cpu", *(["cuda"] if torch.cuda.is_available() else [])]
 NAMES = (*codecs_torch.SUPPORTED, *DENSER)
 

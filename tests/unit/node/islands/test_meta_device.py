@@ -16,6 +16,8 @@ from atoll.protocol.diloco.overlap import Overlap
 
 from ..training.test_fitting import MASK, MODEL, TOKENS, make, pinned, train
 
+pytestmark = pytest.mark.slow
+
 META = torch.device("meta")
 aten = torch.ops.aten
 

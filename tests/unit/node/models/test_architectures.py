@@ -23,6 +23,8 @@ from tests.support import tiny_models
 
 from .test_hf import TOKENS, checkpoint, edit, pinned, trained
 
+pytestmark = pytest.mark.slow
+
 TEXT = {"vocab_size": 300, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "head_dim": 16}
 TEXT |= {"num_attention_heads": 2, "num_key_value_heads": 2, "bos_token_id": 0, "eos_token_id": 0, "pad_token_id": None}
 VISION = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}

@@ -54,6 +54,7 @@ def logits_of(folder, loader="AutoModelForCausalLM"):
     return model.eval()(input_ids=TOKENS).logits
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("tied", [True, False])
 @pytest.mark.parametrize("family", ["gpt2", "llama", "qwen2", "qwen3_moe"])
 def test_a_pretrained_model_starts_at_its_weights_learns_and_is_exported(family, tied, tmp_path):
@@ -70,6 +71,7 @@ def test_a_pretrained_model_starts_at_its_weights_learns_and_is_exported(family,
     torch.testing.assert_close(logits_of(tmp_path / "out"), network(TOKENS), rtol=0, atol=1e-5)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("family", ["gpt2", "llama", "qwen2"])
 def test_lora_averages_only_adapters_and_exports_them_alone_or_merged(family, tmp_path):
     folder = tiny_models.write_model(tmp_path / "model", family, dtype=torch.bfloat16)
@@ -89,6 +91,7 @@ def test_lora_averages_only_adapters_and_exports_them_alone_or_merged(family, tm
     torch.testing.assert_close(adapter(input_ids=TOKENS).logits, network(TOKENS), rtol=0, atol=1e-4)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("base", "dtype"), [("bfloat16", torch.bfloat16), ("nf4", torch.uint8)])
 def test_the_frozen_base_is_held_in_fewer_bits(base, dtype, llama):
     config = pinned(llama, lora_rank=2, base_dtype=base)
@@ -103,6 +106,7 @@ def test_muon_trains_a_hugging_face_model_without_its_embeddings(llama):
     assert list(network.embeddings) == ["model.embed_tokens.weight"]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("table", [{}, {"lora_rank": 2}])
 def test_every_tensor_follows_the_flat_vector_to_its_device(llama, table):
     spec = spec_of(pinned(llama, **table))
@@ -123,6 +127,7 @@ def test_sharded_weights_give_the_same_start(llama, tmp_path):
     assert np.array_equal(spec_of(config).initial(), spec_of(pinned(llama)).initial())
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("table", [{}, {"tied": True, "heads": 4, "kv_heads": 2}, {"tokenizer": True}])
 def test_the_built_in_model_is_exported_as_a_llama(table, llama, tmp_path):
     from transformers import AutoTokenizer
@@ -173,6 +178,7 @@ def edit(folder, name, **values):
     (folder / name).write_text(json.dumps(json.loads((folder / name).read_text()) | values))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("damage", "table", "words"),
     [
@@ -224,6 +230,7 @@ def test_settings_that_name_code_or_paths_never_reach_transformers(llama, tmp_pa
         assert not any(word in text for word in ("own.Model", "some/kernel", "private.json"))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("name", ["../model.safetensors", "pytorch_model.bin", "adapter_config.json"])
 def test_a_listing_cannot_name_other_files(name, llama):
     digest = files.add_part({name: llama / "config.json"})

@@ -23,6 +23,8 @@ from tests.support import tiny_models
 
 from .test_hub import COMMIT, NAME, hub, move_to  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 TOKENS = torch.arange(1, 25).reshape(2, 12) * 7 % 250
 ADAPTERS = {
     "lora": lambda: peft.LoraConfig(task_type="CAUSAL_LM", r=2, target_modules="all-linear"),
@@ -89,6 +91,7 @@ def load(folder):
     return transformers.AutoModelForCausalLM.from_pretrained(folder)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("family", ["llama", "gpt2", "gpt_neox", "qwen3_moe"])
 def test_a_transformers_model_loads_with_its_tokenizer_and_as_a_state_dict(made, tmp_path, family):
     folder = tiny_models.write_model(tmp_path / "model", family, tied=family != "gpt_neox")
@@ -112,6 +115,7 @@ def test_frozen_layers_that_the_run_does_not_share_come_from_the_base(made, llam
     made.check("--base", llama)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
 @pytest.mark.parametrize("kind", ADAPTERS)
 @pytest.mark.parametrize("is_shared", [True, False])

@@ -188,7 +188,7 @@ def test_observe_refuses_a_bad_command_before_it_reads_the_address(capsys):
     assert "no program './nothing'" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_example_reports_the_accuracy_of_the_exported_model(manifest, tmp_path, monkeypatch):
     pytest.importorskip("lm_eval")
     from transformers import AutoModelForCausalLM

@@ -63,6 +63,7 @@ def test_a_cpu_keeps_the_plain_settings():
     assert (str(learner.settings), learner.model.logits_at_once) == ("float32, micro-batch 4", None)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("kind", ["built-in", "gpt2", "lora"])
 def test_checkpointing_keeps_less_and_gives_the_same_bits(kind, llama, tmp_path):
     model = MODEL if kind == "built-in" else pinned(llama, lora_rank=2)
@@ -83,6 +84,7 @@ def assert_chunks_change_nothing(network):
     torch.testing.assert_close(found[2], found[0])
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("family", ["built-in", "llama", "lora", "gemma2", "cohere"])
 def test_the_chunked_loss_is_the_same_and_keeps_no_logits(family, llama, tmp_path):
     if family in ("gemma2", "cohere"):
@@ -95,6 +97,7 @@ def test_the_chunked_loss_is_the_same_and_keeps_no_logits(family, llama, tmp_pat
     assert (32, vocab) not in [tensor.shape for tensor in kept_for_backward(network)]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("reduction", ["mean", "sum", "none"])
 def test_the_cross_entropy_is_that_of_torch(reduction, dtype):
@@ -138,6 +141,7 @@ def test_8_bit_state_is_within_half_a_level_and_trains_alike():
     assert small == pytest.approx(exact, rel=0.01)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("error", [torch.OutOfMemoryError("CUDA full"), RuntimeError("MPS backend out of memory (")])
 def test_running_out_of_memory_leads_through_every_measure(error):
     learner, tried = make(options=DeviceOptions(memory=10**9)), []
@@ -197,6 +201,7 @@ def test_the_loss_scale_grows_after_steps_without_overflow():
     assert scale.value == 2 * loss_scale.INITIAL
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("table", [{}, {"base_dtype": "nf4"}])
 def test_a_model_beyond_the_range_of_float16_continues_in_float32(llama, table):
     learner = make(pinned(llama, lora_rank=2, **table), precision="float16")

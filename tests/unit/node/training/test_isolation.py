@@ -39,6 +39,8 @@ from tests.support.packed import PackedSamples, examples_of
 
 from .test_fitting import CPU, MODEL, compile_with, make, pinned, train
 
+pytestmark = pytest.mark.slow
+
 SAMPLES = PackedSamples(16)
 BATCH = SAMPLES.batch(np.arange(4))
 QUICK = ("gpt2", "gemma2", "mixtral")
@@ -160,7 +162,6 @@ def signed(folder, *options):
     return Manifest.load(folder / "run.toml")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("family", "packing"), [("mixtral", "best-fit"), ("bloom", "single")])
 def test_the_validation_loss_of_a_new_run_on_conversations_is_that_of_transformers(tmp_path, family, packing):
     model, folder = model_of(family), tiny_models.write_tokenizer(tmp_path / "model")
@@ -211,7 +212,7 @@ def test_a_lane_of_a_hugging_face_model_isolates_examples(tmp_path):
         assert lane.step([0, 1, 2], step) == pytest.approx(learner.step(np.arange(3), 0, step))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("family", ["built-in", "gemma2", "mixtral"])
 def test_masks_are_compiled_before_the_first_step(monkeypatch, tmp_path, family):
     runs, config = [], MODEL

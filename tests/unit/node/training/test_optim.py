@@ -239,6 +239,7 @@ def test_a_missing_bitsandbytes_is_an_error_that_says_what_to_do(monkeypatch: py
         AdamW8bit([nn.Parameter(torch.zeros(4, 4))], InnerConfig(), 0.0)
 
 
+@pytest.mark.slow
 def test_training_does_not_import_the_compiler() -> None:
     """Importing the compiler would add seconds to every start of the trainer."""
     code = """if True:

@@ -90,6 +90,7 @@ def reference_step(model, batch, is_mixture):
     return total
 
 
+@pytest.mark.long_after(8)
 @pytest.mark.parametrize(
     ("family", "has_adapters"),
     [

@@ -41,6 +41,8 @@ class Whole(ArraySamples):
         return Batch(super().batch(units).tokens, None, np.tile(np.arange(17), (len(units), 1)))
 
 
+@pytest.mark.slow_after(1)
+@pytest.mark.long_after(4)
 @pytest.mark.parametrize("samples", [ArraySamples, Masked, Whole, lambda *_: PackedSamples(16)])
 @pytest.mark.parametrize(("optimizer", "recompute"), [("muon", False), ("adamw", False), ("muon", True)])
 def test_a_lane_computes_the_bits_of_the_whole_model(optimizer, recompute, samples):
@@ -88,6 +90,7 @@ def run_out(calls, failing, *_):
         raise torch.OutOfMemoryError("CUDA out of memory")
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("stage", range(3))
 @pytest.mark.parametrize("where", ["forward", "backward"])
 def test_a_stage_that_runs_out_of_memory_within_a_step_keeps_its_bits(stage, where):
@@ -116,6 +119,7 @@ def test_recomputing_frees_the_micro_batches_in_flight():
     assert short.summarise() == plain.summarise()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("how", ["load", "move"])
 def test_a_backward_pass_after_a_commit_uses_the_new_weights(how):
     early, late = (lane_of().stages[0] for _ in range(2))
@@ -193,6 +197,7 @@ def test_a_stage_is_compiled_before_its_first_step(monkeypatch):
     assert (said, len(graphs), len(runs)) == ([], compiled, 2 * 3 * 4)  # Steps, micro-batches and blocks.
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("name", "error"), [("int8", 0.005), ("bfloat16", 0.004), ("float32", 0)])
 def test_activations_pass_the_checks_of_the_protocol_and_keep_their_values(name, error):
     codec, values = ActivationCodec(name), torch.randn(2, 5, 9, generator=torch.Generator().manual_seed(0))

@@ -210,6 +210,7 @@ rounds = st.lists(
 )
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("codec", ["float32", *LOSSY])
 @settings(max_examples=20, deadline=None)
 @given(rounds, st.integers(0, 2**32 - 1))
@@ -250,6 +251,7 @@ def test_nothing_is_lost_and_nothing_counts_twice(
         np.testing.assert_allclose(peer.handed + peer.owed(), -peer.trained, atol=2e-5 * scale)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("codec", LOSSY)
 def test_a_residual_fades_by_beta_and_only_with_a_commit(codec: str) -> None:
     rng = np.random.default_rng(3)
@@ -277,6 +279,7 @@ def test_a_residual_fades_by_beta_and_only_with_a_commit(codec: str) -> None:
     np.testing.assert_array_equal(residual[group.layout.span(0)], kept)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("codec", ["float32", *LOSSY])
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf, 3.0 * MAX_MAGNITUDE])
 def test_what_has_diverged_is_not_sent(codec: str, value: float) -> None:
@@ -289,6 +292,7 @@ def test_what_has_diverged_is_not_sent(codec: str, value: float) -> None:
     peer.replica.encode(1, peer.theta)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("codec", LOSSY)
 def test_another_head_voids_the_residual(codec: str) -> None:
     group = Group(codec, 1.0)

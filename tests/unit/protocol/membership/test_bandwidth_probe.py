@@ -107,6 +107,7 @@ class World:
         return rates.upload / MBIT, rates.download / MBIT, ended - began
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("latency", [0.001, 0.02, 0.15])
 @pytest.mark.parametrize(
     ("links", "up", "down"),
@@ -157,6 +158,7 @@ def test_nobody_is_disturbed_in_or_before_a_round() -> None:
     assert world.refused == []
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("whose", ["me", "a"])
 def test_a_round_that_begins_ends_the_probe(whose: str) -> None:
     world = World({"me": MBIT, "a": MBIT, "b": MBIT})
@@ -238,6 +240,7 @@ async def trickles(stream: Stream) -> None:
         await stream.send(bytes([ACK]))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("partner", "fault"),
     [
@@ -301,6 +304,7 @@ async def _says_nothing(stream: Stream) -> None:
     await asyncio.Event().wait()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("act", [_floods, _small, _takes_and_stays, _says_nothing])
 def test_a_hostile_asker_costs_its_quota(act: Callable[[Stream], Awaitable[None]]) -> None:
     """Once a minute at most, and then no more than the bounds of one probe."""

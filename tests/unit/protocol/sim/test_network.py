@@ -1024,6 +1024,7 @@ def gossip_trace(seed: int) -> str:
     return network.trace.hexdigest()
 
 
+@pytest.mark.slow
 def test_one_seed_one_trace_under_any_hash_seed() -> None:
     program = (
         "junk = [object() for _ in range(hash('anything') % 5000)]\n"
