@@ -16,6 +16,7 @@ from atoll.protocol.wire.transport import Dht, PeerId, Standing, Stream, Transpo
 from .dht import Record, RecordStore, Validator
 from .links import Downlink, Link, Uplink
 from .loop import DEAD, FROZEN, RUNNING, SimLoop
+from .relay import SimRelay
 from .stream import Nic, SimStream, Wire
 from .trace import Trace
 
@@ -39,6 +40,7 @@ class Network(Protocol):
     trace: Trace
     hosts: dict[str, SimHost]
     records: RecordStore
+    relay: SimRelay | None
     validator: Validator | None
     dht_delay: float
     offload_seconds: Callable[[Callable[..., Any], tuple[Any, ...], dict[str, Any]], float] | None
@@ -254,7 +256,9 @@ class SimTransport(Transport):
         return result
 
     def addresses(self) -> list[str]:
-        return [f"/dns4/{self.host.name}/tcp/31337"] if self.host.reachable else []
+        if self.host.reachable:
+            return [f"/dns4/{self.host.name}/tcp/31337"]
+        return [] if (relay := self.host.network.relay) is None else [relay.address]
 
     def guard(self, standing: Callable[[PeerId], Standing]) -> None:
         self._quota.standing = standing
@@ -341,7 +345,7 @@ class SimHost:
 
     @property
     def reachable(self) -> bool:
-        """False if the host is behind NAT. Others can then open a stream to it only while they already share one."""
+        """False if the host is behind NAT. Others then need a relay, or a stream that they already share with it."""
         return self._reachable
 
     @reachable.setter

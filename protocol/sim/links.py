@@ -87,24 +87,30 @@ class Link:
             self.loop.kernel_at(max(now, since + RETRANSMIT * (2**tries - 1)) + self.latency, release)
 
 
-class Flow(Protocol):
-    """One direction of a stream, as the uplink and the downlink see it. ``stream.Pipe`` implements it."""
+class Inflow(Protocol):
+    """One direction of a stream, as a downlink sees it."""
+
+    arriving: deque[Piece]
+
+    def deliver(self, piece: Piece) -> None: ...
+
+
+class Flow(Inflow, Protocol):
+    """One direction of a stream, as the uplink sees it. ``stream.Pipe`` implements it."""
 
     accepted: int
     transmitted: int
     waits_up: bool
-    arriving: deque[Piece]
 
     def sendable(self) -> bool: ...
     def take(self) -> Piece: ...
     def travel(self, piece: Piece, start: float, end: float) -> None: ...
-    def deliver(self, piece: Piece) -> None: ...
 
 
 class Piece(msgspec.Struct, eq=False):
     """A run of bytes from one pipe, with the frames that end in it."""
 
-    pipe: Flow
+    pipe: Inflow
     size: int = 0
     frames: list[bytes] = msgspec.field(default_factory=list)
     head: int | None = None
@@ -188,8 +194,8 @@ class Downlink:
         self.rate = rate
         self.free_at = 0.0
         self._current: Piece | None = None
-        self._small: deque[Flow] = deque()
-        self._bulk: deque[Flow] = deque()
+        self._small: deque[Inflow] = deque()
+        self._bulk: deque[Inflow] = deque()
         self._turn = False
 
     def offer(self, piece: Piece) -> None:
@@ -221,3 +227,22 @@ class Downlink:
             self.loop.kernel_at(self.free_at, self._done)
         assert piece is not None
         piece.pipe.deliver(piece)
+
+
+class Detour:
+    """Passes the pieces of one pipe through a relay's queue, and then over ``link`` again to the reader's downlink."""
+
+    def __init__(self, relay: Downlink, link: Link, downlink: Downlink) -> None:
+        self.arriving: deque[Piece] = deque()
+        self._relay, self._link, self._downlink = relay, link, downlink
+        self._pieces: deque[Piece] = deque()
+
+    def offer(self, piece: Piece) -> None:
+        self._pieces.append(piece)
+        self._relay.offer(Piece(self, piece.size, earliest=piece.earliest))
+
+    def deliver(self, piece: Piece) -> None:
+        forwarded, loop = self._pieces.popleft(), self._relay.loop
+        when = loop.clock + self._link.latency
+        forwarded.earliest = when - piece.size / self._downlink.rate
+        loop.kernel_at(when, self._downlink.offer, forwarded)

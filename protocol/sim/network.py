@@ -17,8 +17,9 @@ healed in one or both directions::
     network.run(main())
     print(network.trace.hexdigest())
 
-The simulation does not model congestion control (loss only adds delay), relays or hole punching. Computation takes no
-time unless ``offload_seconds`` is given. There is no global state, so a process may hold several networks.
+:mod:`.relay` adds a relay and hole punching. The simulation does not model congestion control (loss only adds delay).
+Computation takes no time unless ``offload_seconds`` is given. There is no global state, so a process may hold several
+networks.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from .host import EPOCH, Dial, Program, SimHost, SimTransport
 from .links import Downlink, Link, Uplink
 from .loop import SimLoop
 from .loop import run as run_loop
+from .relay import SimRelay
 from .stream import SimStream, Wire, WireObserver
 from .trace import Trace
 
@@ -115,6 +117,7 @@ class SimNetwork(WireObserver):
         self.offload_seconds = offload_seconds
         self.dht_delay = dht_delay
         self.records = RecordStore()
+        self.relay: SimRelay | None = None
         self._latency = latency
         self._jitter = jitter
         self._loss = loss
@@ -335,6 +338,8 @@ class SimNetwork(WireObserver):
     def left(self, host: SimHost) -> None:
         """Drop the DHT records stored on a host that has crashed or closed its transport."""
         self.records.forget(host.name)
+        if self.relay is not None and host is self.relay.host:
+            self.relay.stop(self.hosts.values())
         self.changed()
 
     def store_record(self, key: str, peer: PeerId, record: Record) -> None:
@@ -376,8 +381,16 @@ class SimNetwork(WireObserver):
         there.carry(when, lambda: self._dialled(dial, target))
 
     def _dialled(self, dial: Dial, target: SimHost) -> None:
+        caller, relay = dial.transport.host, self.relay
         behind_nat = not target.reachable and not dial.transport.nic.connected(target.transport.nic)
-        if target.powered and (not behind_nat or _share_a_box(dial.transport.host, target)):
+        if not target.powered:
+            return
+        if relay is not None and relay.introduces(caller, target):
+            if relay.reserve(caller, target):
+                target.transport.accept(dial)
+            else:
+                dial.tell("the relay refuses the circuit (full)")
+        elif not behind_nat or _share_a_box(caller, target):
             target.transport.accept(dial)
 
     def connect(self, near: SimTransport, far: SimTransport, protocol: str) -> Wire:
@@ -394,6 +407,7 @@ class SimNetwork(WireObserver):
             piece=self._piece,
             timeout=self._silence,
             observe=self,
+            relay=self.relay.queue if self.relay is not None and self.relay.carries(near.host, far.host) else None,
         )
         self.trace.add("stream", wire.serial, near.host.name, far.host.name, protocol)
         wire.check_silence()

@@ -16,7 +16,7 @@ from typing import Protocol
 from atoll.protocol.base.errors import FrameTooLarge, StreamClosed
 from atoll.protocol.wire.transport import DEFAULT_FRAME_LIMIT, PeerId, Stream
 
-from .links import HEADER, PACKET, PIECE_TIME, Downlink, Link, Piece, Uplink
+from .links import HEADER, PACKET, PIECE_TIME, Detour, Downlink, Link, Piece, Uplink
 from .loop import DEAD, FROZEN, RUNNING, SimHandle, SimLoop, SimProcess
 
 
@@ -61,6 +61,7 @@ class Pipe:
         "_deliver_at",
         "_downlink",
         "_ended",
+        "_entrance",
         "_held",
         "_last_arrival",
         "_loop",
@@ -93,6 +94,8 @@ class Pipe:
         self.back = back
         self._uplink = writer.nic.towards(reader.nic)[0]
         self._downlink = reader.nic.towards(writer.nic)[1]
+        relay = writer.wire.relay
+        self._entrance = self._downlink if relay is None else Detour(relay, link, self._downlink)
         rate = min(self._uplink.rate, self._downlink.rate, link.bandwidth)
         fill = 2 * rate * (link.latency + back.latency)
         self.window = max(window, int(fill)) if math.isfinite(fill) else window
@@ -252,7 +255,7 @@ class Pipe:
         elif self.reader.nic.process.state == DEAD:
             self._refuse()
         else:
-            self._downlink.offer(piece)
+            self._entrance.offer(piece)
 
     def _release(self) -> None:
         if self.link.cut:
@@ -267,7 +270,7 @@ class Pipe:
         if self.reader.nic.process.state == DEAD:
             self._refuse()
         else:
-            self._downlink.offer(piece)
+            self._entrance.offer(piece)
 
     def _refuse(self) -> None:
         """Answer data for a closed or dead reader with a reset, provided that its machine has power."""
@@ -576,7 +579,10 @@ class Wire:
         piece: int,
         timeout: float,
         observe: WireObserver,
+        relay: Downlink | None = None,
     ) -> None:
+        self.relay = relay
+        """The queue of the relay that carries this stream, if one does."""
         self.serial = serial
         self.protocol = protocol
         self.piece = piece

@@ -1,0 +1,98 @@
+"""The simulated relay, which connects hosts behind NAT (docs/spec/relay.md).
+
+A reachable caller is dialled back, and two hosts behind NAT either punch a hole or get a circuit. All circuits share
+the relay's rate, and each takes two of its streams until it has been idle for :data:`IDLE` seconds. The rate is shared
+among busy streams rather than circuits, and the seconds that a real caller spends on a failed punch are left out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from blake3 import blake3
+
+from .links import Downlink
+
+if TYPE_CHECKING:
+    from .host import SimHost
+    from .stream import Nic
+
+IDLE = 120.0
+"""Seconds without a stream after which a circuit is closed."""
+
+
+class SimRelay:
+    """A relay on ``host``, at which every host behind NAT holds a reservation. Assign it to ``SimNetwork.relay``.
+
+    Args:
+        host: The relay's machine. Its circuits break when it crashes.
+        rate: The most bytes per second that are forwarded, over all circuits and both directions.
+        punches: The share of the pairs of hosts behind NAT that can punch a hole. The network's seed chooses them.
+        max_streams: The most streams in all. A reservation takes one, and a circuit takes one of each of its hosts.
+        max_per_peer: The most streams of one host.
+    """
+
+    def __init__(
+        self, host: SimHost, rate: float, *, punches: float = 0.0, max_streams: int = 4096, max_per_peer: int = 256
+    ) -> None:
+        self.host = host
+        self.queue = Downlink(host.network.loop, rate)
+        self.punches = punches
+        self.max_streams = max_streams
+        self.max_per_peer = max_per_peer
+        self.most_streams = 0
+        """The most streams that were held at once."""
+        self.refusals = 0
+        """The number of circuits that were refused because the relay was full."""
+        self._circuits: dict[frozenset[Nic], float] = {}
+        """When each circuit was last seen with a stream."""
+
+    @property
+    def address(self) -> str:
+        """The address that a host with a reservation announces."""
+        return f"/dns4/{self.host.name}/tcp/31337/p2p/{self.host.peer_id}/p2p-circuit"
+
+    def carries(self, one: SimHost, other: SimHost) -> bool:
+        """Return whether the traffic between two hosts needs a circuit."""
+        if one.reachable or other.reachable or (one.box is not None and one.box is other.box):
+            return False
+        pair = f"{self.host.network.seed}/punch/{sorted([one.name, other.name])}"
+        return int.from_bytes(blake3(pair.encode()).digest(4)) >= self.punches * 2**32
+
+    def introduces(self, caller: SimHost, target: SimHost) -> bool:
+        """Return whether both hosts are in contact with the relay."""
+        return all(self.host.name in self.host.network.reach(host) for host in (caller, target))
+
+    def reserve(self, caller: SimHost, target: SimHost) -> bool:
+        """Open or renew the circuit between two hosts, if they need one. Return False if the relay is full."""
+        if not self.carries(caller, target):
+            return True
+        network, pair = self.host.network, frozenset([caller.transport.nic, target.transport.nic])
+        if pair not in self._circuits:
+            self._expire()
+            reservations = sum(not (host.reachable or host.dead) for host in network.hosts.values())
+            streams = reservations + 2 * len(self._circuits) + 2
+            held = max(sum(nic in circuit for circuit in self._circuits) for nic in pair) + 2
+            if streams > self.max_streams or held > self.max_per_peer:
+                self.refusals += 1
+                return False
+            self.most_streams = max(self.most_streams, streams)
+        self._circuits[pair] = network.loop.clock
+        return True
+
+    def stop(self, hosts: Collection[SimHost]) -> None:
+        """Close all circuits, and break the streams that ``hosts`` have on them."""
+        self._circuits.clear()
+        for wire in [wire for host in hosts for wire in host.transport.nic.wires.values() if wire.relay is not None]:
+            wire.reset("its relay has stopped")
+
+    def _expire(self) -> None:
+        now, network = self.host.network.loop.clock, self.host.network
+        alive = {host.transport.nic for host in network.hosts.values() if not host.dead}
+        for pair, used in list(self._circuits.items()):
+            one, other = pair
+            if pair <= alive and one.connected(other):
+                self._circuits[pair] = now
+            elif not pair <= alive or now - used >= IDLE:
+                del self._circuits[pair]
