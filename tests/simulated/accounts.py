@@ -298,6 +298,7 @@ class Accounts:
         def needs(group: Collection[str], begin: float, until: float) -> float:
             return self.inner * max(self.makers / len(group) - 1, 0.0) + self.replaying(group, begin, until)
 
+        has_relay = swarm.network.relay is not None
         return stalls(
             [
                 Made(swarm.committed_at[i], frozenset(swarm.name_of(m.peer) for m in commit.body.seal.members))
@@ -307,7 +308,7 @@ class Accounts:
             [name for name, lives in swarm.lives.items() if lives and lives[-1].island and name not in swarm.ignored],
             end=end, quorum=rules.quorum, recovers=RECOVERS * rules.silence, allowed=allowed,
             founding=LOOKING * rules.silence + MEETING, needs=needs,
-            able=lambda group: len(group) == 1 or any(swarm.hosts[name].reachable for name in group),
+            able=lambda group: len(group) == 1 or has_relay or any(swarm.hosts[name].reachable for name in group),
         )  # fmt: skip
 
     def averaging(self) -> float:

@@ -63,6 +63,11 @@ class Sizes:
         )  # fmt: skip
 
 
+def control_bytes(members: int, chunks: int) -> float:
+    """Return the bytes of control messages that a member sends in a round."""
+    return SENT * (members - 1) * (members * (MEMBER + VOTE) + chunks * ENTRY)
+
+
 def draw(
     seed: int, codec: str, *, parameters: int, chunk: int, peers: int, length: float, percent: tuple[int, int]
 ) -> Sizes:
@@ -71,8 +76,7 @@ def draw(
     share = rng.uniform(*percent) / 100
     count = -(-parameters // chunk)
     average = count * max(get_codec(codec).encoded_size(chunk), averages_codec(codec).average_size(chunk, peers))
-    words = SENT * (peers - 1) * (peers * (MEMBER + VOTE) + count * ENTRY)
-    slowest = (average + words) / (share * length)
+    slowest = (average + control_bytes(peers, count)) / (share * length)
     slow = rng.sample(range(peers), max(int(SLOW * peers), 1))
     rates = tuple(slowest * (1.0 if i in slow else FASTER) for i in range(peers))
     return Sizes(codec, share, rates, 8 * parameters / slowest / (length * (1 + share)))

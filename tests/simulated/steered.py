@@ -10,6 +10,7 @@ from functools import partial
 from types import SimpleNamespace
 
 from atoll.protocol.base.disk import MemoryDisk
+from atoll.protocol.codecs.sparse import KEPT
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.phases.disks import Disks, store_folder
 from atoll.protocol.phases.follower import PhaseFollower
@@ -29,6 +30,7 @@ from atoll.protocol.wire.messages import NO_DIGEST
 from atoll.protocol.wire.transition import seal
 
 from . import lanes
+from .accounts import RECOVERS
 from .swarm import Swarm, start_params
 from .tickets import OWNER, TicketSwarm
 
@@ -100,6 +102,8 @@ class SteeredRun:
         self._islands, self._stages = {}, {}
         self.log = PhaseLog(manifest, SIGNER)
         """Everything that the owner has signed."""
+        self.changes = [(-math.inf, self.log.newest)]
+        """When the owner published each transition, and the newest phase then."""
         self._owner = self.network.host("owner")
 
     # --- peers
@@ -274,9 +278,11 @@ class SteeredRun:
             while not await fetch_phases(transport, log, peers, 2.0):
                 await asyncio.sleep(1.0)
 
+        began = self.network.loop.time()
         log.add(sealed)
         await self._owner.run(send)
         self.log.add(sealed)
+        self.changes.append((began, self.log.newest))
 
     async def change(self, kind, **arguments):
         await self.publish(*await self.sign(kind, **arguments))
@@ -298,6 +304,15 @@ class SteeredRun:
         phase = phase or self.log.newest
         peers = [self.running(phase, chain.index) for chain in phase.manifest.chains]
         return min(max((peer.head.outer_step for _, peer in found), default=0) for found in peers)
+
+    def rules_at(self, now):
+        """Return the ``[round]`` table at a virtual second, or None if the run is changing, paused or at its end."""
+        since, phase = next(change for change in reversed(self.changes) if change[0] <= now)
+        rules, judge = phase.manifest.round, self.judges.get(phase.id)
+        commits = judge.commits.items() if judge is not None else ()
+        last = phase.manifest.outer_steps
+        has_ended = any(commit.body.outer_step >= last and judge.committed_at[key] <= now for key, commit in commits)
+        return None if phase.state != "running" or has_ended or now < since + RECOVERS * rules.silence else rules
 
     def stragglers(self, outer_step):
         """Return the peers that have not reached ``outer_step`` in the newest phase."""
@@ -348,9 +363,10 @@ rewind: from an older commit. extend: the run is shortened, ends, and is extende
 
 
 class Organiser:
-    """Makes seeded changes to a run. ``length`` is the seconds of a round."""
+    """Makes seeded changes to a run. ``length`` is the seconds of a round, and ``codecs`` are those that it may set."""
 
-    def __init__(self, run, seed, length):
+    def __init__(self, run, seed, length, codecs=("float32", "int8")):
+        self.codecs = codecs
         self.run, self.length, self.random = run, length, random.Random(f"organiser {seed}")
         self.patience = 60 * length + 60 * run.manifest.round.silence
 
@@ -363,7 +379,7 @@ class Organiser:
             {"data": {"files": str(self.random.random())}},
         ]
         if manifest.codec.name != "lowrank" and manifest.round.average == "mean":
-            choices.append({"codec": {"name": choose(["float32", "int8"])}})
+            choices.append({"codec": {"name": choose(self.codecs), "density": KEPT}})
         if not manifest.round.overlap:
             choices.append({"round": {"inner_steps": max(manifest.round.inner_steps - 1, manifest.round.fragments)}})
         return choose(choices)

@@ -10,7 +10,6 @@ from blake3 import blake3
 from atoll.protocol.base.errors import TicketRefused
 from atoll.protocol.membership.admission import EVERY, TicketAdmission
 from atoll.protocol.membership.ticket_file import TicketFile
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.host import EPOCH
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import decode
@@ -26,8 +25,7 @@ SPREADS_IN = 3 * EVERY
 
 def with_tickets(manifest):
     """Return the manifest of the same run with admission by ticket, signed by ``OWNER``."""
-    changes = {"protocol": 3, "access": {"admit": "ticket", "peers": []}}
-    return Manifest.from_dict(manifest.written() | changes).sign(OWNER)
+    return manifest.replace(access={"admit": "ticket", "peers": []}).sign(OWNER)
 
 
 class MemoryFile(TicketFile):
