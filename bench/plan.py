@@ -71,7 +71,7 @@ def churn(folder: Path, seeds: int) -> Iterator[Row]:
         options = {
             "peers": peers, "inner-steps": steps, "params": parameters, "bandwidth": rate, "latency": latency,
             "overlap": overlap, "every": every, "back": back, "keep": 0, "faults": "power", "hours": 0.5,
-            "seeds": f"1..{seeds}", "json": results,
+            "seeds": f"1..{seeds}", "json": results, "protocol": 1,
         }  # fmt: skip
         command = [sys.executable, "-m", "tests.churn", *(f"--{name}={value}" for name, value in options.items())]
         subprocess.run(command, stdout=sys.stderr, check=True)

@@ -115,7 +115,7 @@ def makers(peers: int) -> int:
 def round_seconds(settings: dict[str, Any]) -> float:
     """Return the seconds of training in a round without faults."""
     seconds = settings["inner_steps"] * settings["step_time"]
-    if settings["by"] == "tokens":
+    if settings["by"] == "tokens" and "planned" not in settings:
         seconds *= makers(settings["peers"]) / settings["peers"] * (1 + settings["uneven"]) / 2
     return float(seconds)
 

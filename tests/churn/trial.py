@@ -199,8 +199,9 @@ class FixedTrial(Trial):
                 self.chaos.stop()
             if not lacks_quorum:
                 swarm.violations += await calm(accounts, seconds, look, quiet)
-                if self.is_home and (self.args.faults or self.args.tickets):
-                    await asyncio.sleep(max(seconds + self.calm_period(rules) - swarm.network.loop.time(), 0))
+                if self.is_home:
+                    ends = self.calm_period(rules) + (seconds if self.args.faults or self.args.tickets else 0)
+                    await asyncio.sleep(max(ends - swarm.network.loop.time(), 0))
                 self.check_training(throughput.averaged(swarm), lambda _: rules, swarm.network.loop.time())
                 if archived is not None:
                     swarm.violations += await archived.judge()

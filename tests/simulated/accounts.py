@@ -377,6 +377,8 @@ class Accounts:
             for lease in commit.body.leases:
                 member = seal.members[lease.member]
                 name = swarm.name_of(member.peer)
+                if name in swarm.ignored:
+                    continue  # The swarm does not track which commits a dishonest peer has applied.
                 number = numbers[name, member.nonce]
                 life = swarm.lives[name][number]
                 assert life.island is not None

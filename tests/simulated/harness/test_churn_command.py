@@ -22,23 +22,25 @@ from atoll.protocol.rules import load_balancing as parts
 from atoll.protocol.sync import server as transfer
 
 from ... import churn
+from ...churn import command as batch
+from ...churn.settings import draw
 from ..accounts import Accounts
 from ..sizes import scaled
 
 pytestmark = pytest.mark.slow
 
-SHORT = ["--peers", "3..4", "--rounds", "4", "--step-time", "0.5", "--every", "8", "--back", "4"]
+SHORT = ["--protocol", "3", "--peers", "3..4", "--rounds", "4", "--step-time", "0.5", "--every", "8", "--back", "4"]
 
 
 @pytest.mark.long
 def test_many_seeds_use_compiled_kernels_and_give_the_same_traces() -> None:
-    args = churn.parse(["--peers", "3", "--rounds", "2", "--step-time", "0.5", "--vary"])
-    seeds = range(churn.MANY)
+    args = churn.parse(["--protocol", "3", "--peers", "3", "--rounds", "2", "--step-time", "0.5", "--vary"])
+    seeds = range(batch.MANY)
     with kernels.using(kernels.NUMPY):
         plain = [churn.simulate(args, seed).trace for seed in seeds]
     kernels.configure()
     try:
-        assert [result.trace for result in churn.results(args, seeds)] == plain
+        assert [result.trace for result in batch.results(args, seeds)] == plain
         assert kernels.backend() == "numba"
     finally:
         kernels.configure()
@@ -65,7 +67,7 @@ def test_each_seed_gets_one_line_and_recorded_seeds_are_skipped(
         assert abs(row["goodput"] + sum(row["loss"].values()) - 1) < 0.02
     ran: list[int] = []
     simulate = churn.simulate
-    monkeypatch.setattr(churn, "simulate", lambda args, seed: ran.append(seed) or simulate(args, seed))
+    monkeypatch.setattr(batch, "simulate", lambda args, seed: ran.append(seed) or simulate(args, seed))
     assert churn.main([*SHORT, "--seeds", "1..3", "--json", str(file)]) == 0
     assert ran == [3]
     assert "2 of 3 seeds are in" in capsys.readouterr().out
@@ -73,8 +75,8 @@ def test_each_seed_gets_one_line_and_recorded_seeds_are_skipped(
     rows = [json.loads(line) for line in file.read_text().splitlines()]
     del rows[2]["code"]
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    monkeypatch.setattr(churn, "code", lambda: rows[0]["code"][::-1])
-    rows[1]["code"] = churn.code()
+    monkeypatch.setattr(batch, "code", lambda: rows[0]["code"][::-1])
+    rows[1]["code"] = batch.code()
     other = {**rows[0], "replay": "python -m tests.churn --peers 9 --seed 1"}
     file.write_text("".join(json.dumps(row) + "\n" for row in [*rows, other]))
     ran.clear()
@@ -94,19 +96,24 @@ def test_each_seed_gets_one_line_and_recorded_seeds_are_skipped(
 def test_the_code_hash_covers_the_protocol_and_the_simulator_but_no_tests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("protocol/__init__.py", "protocol/parts/round.py", "tests/churn.py", "tests/simulated/swarm.py"):
+    for name in (
+        "protocol/__init__.py",
+        "protocol/parts/round.py",
+        "tests/churn/command.py",
+        "tests/simulated/swarm.py",
+    ):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("ROUNDS = 1\n")
     monkeypatch.setattr(protocol, "__file__", str(tmp_path / "protocol" / "__init__.py"))
-    monkeypatch.setattr(churn, "__file__", str(tmp_path / "tests" / "churn.py"))
-    seen = {churn.code()}
+    monkeypatch.setattr(batch, "__file__", str(tmp_path / "tests" / "churn" / "command.py"))
+    seen = {batch.code()}
     (tmp_path / "tests" / "simulated" / "notes.txt").write_text("no code")
     tests = tmp_path / "tests" / "simulated" / "test_round.py"
     tests.write_text("no part of what is simulated")
-    assert {churn.code()} == seen
+    assert {batch.code()} == seen
     for count, path in enumerate(sorted(set(tmp_path.rglob("*.py")) - {tests}), 2):
         path.write_text("ROUNDS = 2\n")
-        seen.add(churn.code())
+        seen.add(batch.code())
         assert len(seen) == count, f"{path} counts for nothing"
 
 
@@ -134,7 +141,7 @@ def test_seeds_of_a_killed_worker_are_reported_and_run_on_the_next_call(
     file = tmp_path / "seeds.jsonl"
     command = [*SHORT, "--seeds", "1..3", "--jobs", "2", "--json", str(file)]
     with monkeypatch.context() as patch:
-        patch.setattr(churn, "simulate", dies)
+        patch.setattr(batch, "simulate", dies)
         assert churn.main(command) == 1
     there = {json.loads(line)["seed"] for line in file.read_text().splitlines()}
     assert 2 not in there
@@ -174,6 +181,12 @@ def test_a_violation_exits_with_1_and_prints_the_replay_command(
     assert f"replay: python -m tests.churn {' '.join(SHORT)} --faults crash --seed 1" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(("found", "code"), [(["another fork"], 0), ([], 1), (["another fork", "a stall"], 1)])
+def test_an_expected_violation_must_occur_and_hides_no_other(found, code, monkeypatch):
+    monkeypatch.setattr(Accounts, "check_progress", lambda self, end: found)
+    assert churn.main([*SHORT, "--seed", "1", "--expect", "1:fork"]) == code
+
+
 def test_the_replay_command_preserves_empty_and_joined_arguments(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,9 +215,11 @@ def test_the_replay_command_preserves_empty_and_joined_arguments(
         ("--hours 0", "more than 0"),
         ("--rounds 0", "1 is the least"),
         ("--peers 2..9 --quorum 3", "no round could be made"),
-        ("--vary --silence 1", "--vary draws --silence"),
+        ("--protocol 3 --vary --silence 1", "--vary draws --silence"),
         ("--seed 5 --seeds 1", "not allowed with"),
         ("--overlap 100", "make no run"),
+        ("--protocol 3 --check", "need --protocol 4"),
+        ("--expect 3:stall", "a seed that is not run"),
         ("--json .", "is a folder"),
     ],
 )
@@ -217,9 +232,9 @@ def test_a_usage_error_exits_with_2(given: str, word: str, capsys: pytest.Captur
 
 @pytest.mark.parametrize("given", ["--peers 1", "--peers 8 --max-group 2"])
 def test_a_random_quorum_never_exceeds_the_peer_count_or_group_size(given: str) -> None:
-    args = churn.parse([*given.split(), "--vary", "--seeds", "1..20,5"])
+    args = churn.parse([*given.split(), "--protocol", "3", "--vary", "--seeds", "1..20,5"])
     assert len(args.seeds) == 20
-    assert max(churn.draw(args, seed)["quorum"] for seed in args.seeds) == min(args.peers[0], args.max_group)
+    assert max(draw(args, seed)["quorum"] for seed in args.seeds) == min(args.peers[0], args.max_group)
 
 
 def test_the_seed_of_a_truncated_line_is_run_again(tmp_path: Path) -> None:
@@ -229,7 +244,7 @@ def test_the_seed_of_a_truncated_line_is_run_again(tmp_path: Path) -> None:
     first, second = file.read_text().splitlines(keepends=True)
     for length in range(len(second) - 1):
         file.write_text(first + second[:length])
-        assert churn.read_rows(file) == [json.loads(first)]
+        assert batch.read_rows(file) == [json.loads(first)]
     assert churn.main(command) == 0
     assert [json.loads(line)["seed"] for line in file.read_text().splitlines()] == [1, 2]
 
@@ -250,7 +265,19 @@ def test_an_unrelated_output_file_is_not_overwritten(
 def test_a_signal_ends_the_command_without_waiting_for_running_seeds(jobs: str, number: int, tmp_path: Path) -> None:
     """Seed 0 has one peer, and is done at once; the others have hundreds, and would take many minutes."""
     file = tmp_path / "seeds.jsonl"
-    given = ["--peers", "1..500", "--hours", "1", "--faults", "", "--seeds", "0,200..203", "--jobs", jobs]
+    given = [
+        "--protocol=3",
+        "--peers",
+        "1..500",
+        "--hours",
+        "1",
+        "--faults",
+        "",
+        "--seeds",
+        "0,200..203",
+        "--jobs",
+        jobs,
+    ]
     with subprocess.Popen(
         [sys.executable, "-m", "tests.churn", *given, "--json", str(file)], cwd=Path(__file__).parents[3], text=True,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
@@ -263,11 +290,23 @@ def test_a_signal_ends_the_command_without_waiting_for_running_seeds(jobs: str, 
             process.kill()
     assert process.returncode == 130
     assert "interrupted after 1 of 5 seeds" in said
-    assert [row["seed"] for row in churn.read_rows(file)] == [0]
+    assert [row["seed"] for row in batch.read_rows(file)] == [0]
 
 
 def test_averaging_takes_the_requested_share_of_time_and_wiped_peers_rejoin() -> None:
-    sized = ["--peers", "5", "--params", "16384", "--averaging", "30", "--inner-steps", "10", "--rounds", "7"]
+    sized = [
+        "--protocol=3",
+        "--peers",
+        "5",
+        "--params",
+        "16384",
+        "--averaging",
+        "30",
+        "--inner-steps",
+        "10",
+        "--rounds",
+        "7",
+    ]
     args = churn.parse([*sized, "--faults", "lost-disk", "--every", "25", "--back", "5", "--latency", "0.01"])
     result = churn.simulate(args, 5)
     print(churn.describe(result))
@@ -294,6 +333,6 @@ def test_scaled_links_reduce_the_protocols_rate_constants_and_restore_them() -> 
 
 def test_the_averaging_option_is_refused_for_too_small_a_model(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as end:
-        churn.main(["--averaging", "30"])
+        churn.main(["--averaging", "30", "--params", "128"])
     assert end.value.code == 2
     assert "16384 --params or more" in capsys.readouterr().err

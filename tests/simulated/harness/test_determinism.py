@@ -37,14 +37,15 @@ kinds = [strike.kind for strike in chaos.log]
 told["tokens"] = [swarm.network.trace.hexdigest(), len(swarm.commits), kinds, {}, swarm.violations]
 print(json.dumps(told))
 """
-SHORT = ["--peers", "4..5", "--inner-steps", "8", "--step-time", "0.5", "--vary"]
+SHORT = ["--protocol", "3", "--peers", "4..5", "--inner-steps", "8", "--step-time", "0.5", "--vary"]
 RUNS = {
     "several rounds in flight": [*SHORT, "--rounds", "4", "--overlap", "8", "--fragments", "4", "--seed", "52"],
     "factors": [*SHORT, "--rounds", "5", "--seed", "27"],
     "transfers": [
-        "--peers", "5", "--inner-steps", "10", "--rounds", "6", "--params", "16384", "--averaging", "30",
+        "--protocol", "3", "--peers", "5", "--inner-steps", "10", "--rounds", "6", "--params", "16384", "--averaging", "30",
         "--faults", "lost-disk,split,one-way,hang", "--every", "5", "--back", "5", "--seed", "1",
     ],
+    "new run": ["--peers", "3", "--planned", "2", "--rounds", "2", "--step-time", "0.5", "--every", "4"],
 }  # fmt: skip
 
 
@@ -67,11 +68,12 @@ def test_one_seed_gives_one_trace_whatever_the_hash_seed() -> None:
         assert faults
         assert violations == []
     # They are of the kinds that they are here for.
-    flights, factors, transfers = (first[name][3] for name in RUNS)
+    flights, factors, transfers, new = (first[name][3] for name in RUNS)
     assert flights["codec"] == "sparse"
     assert flights["hidden"]
     assert flights["overlap"] * flights["fragments"] > flights["inner_steps"]
     assert factors["codec"] == "lowrank"
     assert factors["hidden"]
+    assert new["relay"]
     assert transfers["sizes"]["share"] == 0.3
     assert {"lost-disk", "split"} <= set(first["transfers"][2])

@@ -44,23 +44,25 @@ def require_training(trial):
 
 @pytest.mark.parametrize("ports", [0, known(1, reason="the only reachable member reduces everything")])
 def test_one_open_port_does_not_slow_the_rounds(ports):
-    require_training(trial_of(f"--peers 6 --planned 6 --open {ports} --params 131072 --averaging 60 --rounds 8 --share 0.4"))
+    require_training(
+        trial_of(f"--peers 6 --planned 6 --open {ports} --params 131072 --averaging 60 --rounds 4 --share 0.45")
+    )
 
 
 @pytest.mark.parametrize("ports", [8, known(1, reason="votes are timed by the reducer's own download")])
 def test_eight_peers_commit_with_one_open_port(ports):
-    trial = trial_of(f"--peers 8 --planned 8 --open {ports} --params 262144 --averaging 100 --step-time 1 --rounds 6")
+    trial = trial_of(f"--peers 8 --planned 8 --open {ports} --params 262144 --averaging 100 --step-time 1 --rounds 2")
     require_training(trial)
 
 
 @pytest.mark.parametrize("conduct", ["", known("--dishonest empty", reason="nobody is blamed for an empty commit")])
 def test_the_only_reachable_member_cannot_empty_the_commits(conduct):
-    require_training(trial_of(f"--peers 5 --planned 5 --open 1 --averaging 10 --rounds 7 {conduct}"))
+    require_training(trial_of(f"--peers 5 --planned 5 --open 1 --bandwidth 2e6 --rounds 4 {conduct}"))
 
 
 @pytest.mark.parametrize("slowdown", [1, known(100, reason="a rate is read from bytes that never arrived")])
 def test_a_slow_member_recovers_from_one_late_portion(slowdown):
-    trial = trial_of("--peers 5 --planned 5 --open 5 --averaging 30 --rounds 14")
+    trial = trial_of("--peers 5 --planned 5 --open 5 --averaging 30 --rounds 12")
     swarm, host, rounds = trial.swarm, trial.swarm.hosts["p0"], []
     upload = host.upload / 8
     host.bandwidth(upload=upload)

@@ -349,4 +349,4 @@ def test_a_roster_needs_a_genuine_seat_for_every_member():
 
 @pytest.mark.slow
 def test_tickets_end_under_churn():
-    assert churn.main(["--tickets", "--peers", "5", "--rounds", "20", "--seeds", "1..2"]) == 0
+    assert churn.main(["--protocol", "3", "--tickets", "--peers", "5", "--rounds", "20", "--seeds", "1..2"]) == 0

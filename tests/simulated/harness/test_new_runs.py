@@ -1,0 +1,84 @@
+"""The harness runs what ``atoll host`` plans on realistic swarms, and notices a run that does not train."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from atoll.protocol.rules.manifest import Manifest
+
+from ...churn import homes, parse, simulate
+from ...churn.manifests import host_options
+from ...churn.trial import prepare
+from .. import throughput
+from ..bound import Fault
+from ..liars import Dishonest
+from ..steered import _Judge
+from ..swarm import manifest
+
+RULES = manifest(round={"grace": 0.0, "inner_steps": 10}).round
+STEPS = dict.fromkeys(["p0", "p1", "p2"], 1.0)
+
+
+@pytest.mark.slow
+def test_the_manifest_is_that_of_atoll_host_apart_from_the_initial_weights(tmp_path):
+    args = parse(["--planned", "8", "--tickets", "--bandwidth", "20000"])
+    trial = prepare(args, 0)
+    options = host_options(args, trial.settings)
+    words = [f"--set={word}" for word in options.pop("settings")] + [f"--data={options.pop('data')[0]}"]
+    words += [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
+    words += ["--state", str(tmp_path / "host"), "--public-name", "127.0.0.1", "--skip-check", "--service", "systemd"]
+    subprocess.run([sys.executable, "-m", "atoll", "host", *words], check=True, cwd=tmp_path, timeout=200)
+    (path,) = (tmp_path / "host").glob("*.toml")
+    hosted = Manifest.load(path)
+    assert hosted.replace(state={"theta0": trial.manifest.state.theta0}).written() == trial.manifest.written()
+    assert hosted.round.is_checked
+    assert hosted.round.quorum == 5
+
+
+@pytest.mark.slow
+def test_default_swarms_look_like_real_ones():
+    args, crowds = parse(["--peers", "8"]), []
+    for seed in range(20):
+        trial = prepare(args, seed)
+        hosts, steps = trial.swarm.hosts.values(), trial.swarm.steps.values()
+        assert sum(host.reachable for host in hosts) <= 2
+        assert all(host.download == 5 * host.upload < float("inf") for host in hosts)
+        assert max(steps) / min(steps) == pytest.approx(10)
+        assert trial.swarm.network.relay is not None
+        crowds.append(8 / trial.settings["planned"])
+        trial.swarm.network.run(trial.swarm.shut_down(1.0))
+    assert homes.FEWEST <= min(crowds) < 0.5
+    assert 2 < max(crowds) <= homes.MOST
+
+
+def worst(commits, faults=()):
+    return throughput.worst_period(commits, STEPS, faults, lambda _: RULES, 200)
+
+
+def test_empty_commits_do_not_count_and_early_tokens_do_not_excuse_a_later_stall():
+    assert worst([(at, 1200) for at in range(10, 201, 10)]).share == 1
+    assert worst([(at, 12_000 if at < 100 else 0) for at in range(10, 201, 10)]).share == 0
+
+
+def test_only_the_loss_of_the_quorum_excuses_a_stall():
+    commits = [(at, 1200) for at in range(10, 201, 10) if not 60 < at < 140]
+    assert worst(commits, [Fault(60, 130, frozenset(["p0", "p1"]))]).share > 0.8
+    assert worst(commits, [Fault(60, 130, frozenset(["p0"]))]).share == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_a_steered_run_must_train_too(is_empty, monkeypatch):
+    class EmptyJudge(Dishonest, _Judge):
+        def __init__(self, run, **conditions):
+            super().__init__(run, conduct={"p3": "empty"}, **conditions)
+
+    if is_empty:
+        monkeypatch.setattr("tests.simulated.steered._Judge", EmptyJudge)
+    options = "--changes 1 --peers 4 --planned 4 --open 1 --bandwidth 2e6 --speeds 1 --step-time 0.5 --faults="
+    result = simulate(parse(options.split()), 3)
+    assert any("does not train" in violation for violation in result.violations) == is_empty, result.violations
+    assert is_empty or result.violations == []
