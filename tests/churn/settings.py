@@ -24,7 +24,8 @@ def draw(args: argparse.Namespace, seed: int) -> dict[str, Any]:
     """Return the settings of a seed. A new run takes its rules from the planner, and ignores those drawn here."""
     settings = {
         "peers": args.peers[0] + seed % (args.peers[1] - args.peers[0] + 1), "quorum": args.quorum or 2,
-        "silence": args.silence or 5.0, "latency": args.latency, "inner_steps": args.inner_steps, "step_time": args.step_time,
+        "silence": args.silence or 5.0, "latency": args.latency, "inner_steps": args.inner_steps,
+        "step_time": args.step_time,
         "uneven": 1.0, "grace": 0.25, "jitter": 0.0, "hidden": 0, "bandwidth": args.bandwidth, "every": args.every,
         "back": args.back, "codec": "int8", "overlap": args.overlap or 0,
         "merge": args.merge or "carry", "fragments": args.fragments or 1,

@@ -119,11 +119,14 @@ class Trial:
         steps = self.machines.steps.values()
         return RECOVERS * rules.silence + throughput.PERIOD * throughput.round_length(rules, steps) + 2
 
-    def check_training(self, commits, rules_at, end):
-        """Check the averaged tokens. The arguments are those of :func:`.throughput.worst_period`."""
+    def worst_period(self, commits, rules_at):
+        """Return the period so far with the lowest share of tokens. See :func:`.throughput.worst_period`."""
         steps = {name: step for name, step in self.machines.steps.items() if name != self.liar}
         faults = throughput.faults_of(self.swarm.network, self.chaos)
-        if (worst := throughput.worst_period(commits, steps, faults, rules_at, end)) is not None:
+        return throughput.worst_period(commits, steps, faults, rules_at, self.swarm.network.loop.time())
+
+    def check_training(self, worst):
+        if worst is not None:
             self.result.delivered = round(worst.share, 3)
             if worst.share < self.args.share:
                 self.swarm.violations.append(f"the run does not train: {worst}; the least is {self.args.share:.0%}")
@@ -152,7 +155,7 @@ class FixedTrial(Trial):
         kind = TicketSwarm if args.tickets else Swarm
         if args.dishonest:
             kind = DishonestTicketSwarm if args.tickets else Dishonest
-            conditions["conduct"] = {self.liar: args.dishonest}
+            conditions |= {"conduct": {self.liar: args.dishonest}, "hides_rate": args.dishonest == "empty"}
         swarm = self.swarm = kind(run, log=False, **conditions)
         if self.is_home:
             homes.add_relay(swarm.network, settings)
@@ -180,6 +183,12 @@ class FixedTrial(Trial):
         archived = Archived.under_churn(swarm, self.seed, seconds, self.length) if self.args.archive else None
         used, pending, dead, trained = 0, 0, 0.0, {}
 
+        def worst():
+            return self.worst_period(throughput.averaged(swarm), lambda _: rules)
+
+        def trains():
+            return (period := worst()) is None or period.share >= self.args.share
+
         async def main():
             nonlocal used, pending, dead, trained
             if self.args.tickets:
@@ -198,11 +207,11 @@ class FixedTrial(Trial):
             if self.chaos is not None:
                 self.chaos.stop()
             if not lacks_quorum:
-                swarm.violations += await calm(accounts, seconds, look, quiet)
-                if self.is_home:
+                swarm.violations += await calm(accounts, seconds, look, quiet, lambda: self.is_home and not trains())
+                if self.is_home and trains():
                     ends = self.calm_period(rules) + (seconds if self.args.faults or self.args.tickets else 0)
                     await asyncio.sleep(max(ends - swarm.network.loop.time(), 0))
-                self.check_training(throughput.averaged(swarm), lambda _: rules, swarm.network.loop.time())
+                self.check_training(worst())
                 if archived is not None:
                     swarm.violations += await archived.judge()
                     swarm.violations += await archived.exodus(quiet)
@@ -273,7 +282,7 @@ class SteeredTrial(Trial):
             steered.check()
             if "stages" not in self.settings:
                 commits = [commit for judge in steered.judges.values() for commit in throughput.averaged(judge)]
-                self.check_training(commits, steered.rules_at, loop.time())
+                self.check_training(self.worst_period(commits, steered.rules_at))
             self.result.outer_steps, self.result.seconds = steered.outer_step(), loop.time()
 
         steered.network.run(main())
@@ -307,10 +316,10 @@ def check_refusals(swarm):
         swarm.violations.append(f"the ticket of p0 expired and that of p1 was revoked; refused were {swarm.refusals}")
 
 
-async def calm(accounts, since, look, limit):
+async def calm(accounts, since, look, limit, has_failed):
     """Wait until all peers are together and have contributed after ``since``, at two checks ``look`` seconds apart.
 
-    Returns what is still missing after ``limit`` seconds, as sentences.
+    Returns what is still missing after ``limit`` seconds, as sentences. It stops early once ``has_failed()``.
     """
     loop = asyncio.get_running_loop()
     ends, good = loop.time() + limit, 0
@@ -318,5 +327,7 @@ async def calm(accounts, since, look, limit):
         await asyncio.sleep(min(look, max(ends - loop.time(), 0)))
         missing = accounts.check_together(since + 1) + accounts.check_everyone_contributes(since)
         good = 0 if missing else good + 1
+        if has_failed():
+            return []
         if good == 2 or loop.time() >= ends:
             return missing

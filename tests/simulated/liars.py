@@ -58,6 +58,8 @@ class Dishonest(Swarm):
     conduct: dict[str, str] = field(default_factory=dict)
     frozen: int = 0
     """The number of leading weights that nobody trains."""
+    hides_rate: bool = False
+    """Whether they state no rate. One that sends empty averages would otherwise measure its own link as slow."""
 
     def __post_init__(self):
         super().__post_init__()
@@ -89,6 +91,8 @@ class Dishonest(Swarm):
     def _life(self, name, *args, **more):
         life = super()._life(name, *args, **more)
         launch = life.peer._rounds._launch
+        if self.hides_rate and name in self.conduct:
+            life.peer._core.rates.round = lambda *_: None
 
         def launched(sealed, snapshot):
             flight = launch(sealed, snapshot)

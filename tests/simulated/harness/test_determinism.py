@@ -42,7 +42,8 @@ RUNS = {
     "several rounds in flight": [*SHORT, "--rounds", "4", "--overlap", "8", "--fragments", "4", "--seed", "52"],
     "factors": [*SHORT, "--rounds", "5", "--seed", "27"],
     "transfers": [
-        "--protocol", "3", "--peers", "5", "--inner-steps", "10", "--rounds", "6", "--params", "16384", "--averaging", "30",
+        "--protocol", "3", "--peers", "5", "--inner-steps", "10", "--rounds", "6",
+        "--params", "16384", "--averaging", "30",
         "--faults", "lost-disk,split,one-way,hang", "--every", "5", "--back", "5", "--seed", "1",
     ],
     "new run": ["--peers", "3", "--planned", "2", "--rounds", "2", "--step-time", "0.5", "--every", "4"],

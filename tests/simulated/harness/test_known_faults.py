@@ -57,11 +57,11 @@ def test_eight_peers_commit_with_one_open_port(ports):
 
 @pytest.mark.parametrize("conduct", ["", known("--dishonest empty", reason="nobody is blamed for an empty commit")])
 def test_the_only_reachable_member_cannot_empty_the_commits(conduct):
-    require_training(trial_of(f"--peers 5 --planned 5 --open 1 --bandwidth 2e6 --rounds 4 {conduct}"))
+    require_training(trial_of(f"--peers 5 --planned 5 --open 1 --bandwidth 2e6 --latency 0.15 --rounds 4 {conduct}"))
 
 
-@pytest.mark.parametrize("slowdown", [1, known(100, reason="a rate is read from bytes that never arrived")])
-def test_a_slow_member_recovers_from_one_late_portion(slowdown):
+@pytest.mark.parametrize("is_late", [False, known(True, reason="a rate is read from bytes that never arrived")])
+def test_a_slow_member_recovers_from_one_late_portion(is_late):
     trial = trial_of("--peers 5 --planned 5 --open 5 --averaging 30 --rounds 12")
     swarm, host, rounds = trial.swarm, trial.swarm.hosts["p0"], []
     upload = host.upload / 8
@@ -70,9 +70,9 @@ def test_a_slow_member_recovers_from_one_late_portion(slowdown):
     def delay_one_portion(name, event, fields):
         if name == "p0" and event == "seal" and 0 in swarm.seals[fields["roster"]].slow:
             rounds.append(swarm.seals[fields["roster"]].members[0].upload)
-            host.bandwidth(upload=upload / (slowdown if len(rounds) == 2 else 1))
-        elif name == "p0" and event == "commit":
-            host.bandwidth(upload=upload)
+            if len(rounds) == 2 and is_late:
+                host.bandwidth(upload=upload / 4)
+                swarm.network.at(swarm.network.loop.time() + 3, lambda: host.bandwidth(upload=upload))
 
     swarm.hooks.append(delay_one_portion)
     trial.run()

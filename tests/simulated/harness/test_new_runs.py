@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 
@@ -10,7 +11,8 @@ import pytest
 from atoll.protocol.rules.manifest import Manifest
 
 from ...churn import homes, parse, simulate
-from ...churn.manifests import host_options
+from ...churn.manifests import host_options, manifest_of
+from ...churn.settings import draw
 from ...churn.trial import prepare
 from .. import throughput
 from ..bound import Fault
@@ -25,15 +27,15 @@ STEPS = dict.fromkeys(["p0", "p1", "p2"], 1.0)
 @pytest.mark.slow
 def test_the_manifest_is_that_of_atoll_host_apart_from_the_initial_weights(tmp_path):
     args = parse(["--planned", "8", "--tickets", "--bandwidth", "20000"])
-    trial = prepare(args, 0)
-    options = host_options(args, trial.settings)
+    settings = draw(args, 0)
+    options, simulated = host_options(args, settings), manifest_of(args, settings, 0)
     words = [f"--set={word}" for word in options.pop("settings")] + [f"--data={options.pop('data')[0]}"]
     words += [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
     words += ["--state", str(tmp_path / "host"), "--public-name", "127.0.0.1", "--skip-check", "--service", "systemd"]
     subprocess.run([sys.executable, "-m", "atoll", "host", *words], check=True, cwd=tmp_path, timeout=200)
     (path,) = (tmp_path / "host").glob("*.toml")
     hosted = Manifest.load(path)
-    assert hosted.replace(state={"theta0": trial.manifest.state.theta0}).written() == trial.manifest.written()
+    assert hosted.replace(state={"theta0": simulated.state.theta0}).written() == simulated.written()
     assert hosted.round.is_checked
     assert hosted.round.quorum == 5
 
@@ -49,7 +51,7 @@ def test_default_swarms_look_like_real_ones():
         assert max(steps) / min(steps) == pytest.approx(10)
         assert trial.swarm.network.relay is not None
         crowds.append(8 / trial.settings["planned"])
-        trial.swarm.network.run(trial.swarm.shut_down(1.0))
+        trial.swarm.network.run(asyncio.sleep(0.1))
     assert homes.FEWEST <= min(crowds) < 0.5
     assert 2 < max(crowds) <= homes.MOST
 
@@ -74,11 +76,11 @@ def test_only_the_loss_of_the_quorum_excuses_a_stall():
 def test_a_steered_run_must_train_too(is_empty, monkeypatch):
     class EmptyJudge(Dishonest, _Judge):
         def __init__(self, run, **conditions):
-            super().__init__(run, conduct={"p3": "empty"}, **conditions)
+            super().__init__(run, conduct={"p3": "empty"}, hides_rate=True, **conditions)
 
     if is_empty:
         monkeypatch.setattr("tests.simulated.steered._Judge", EmptyJudge)
     options = "--changes 1 --peers 4 --planned 4 --open 1 --bandwidth 2e6 --speeds 1 --step-time 0.5 --faults="
-    result = simulate(parse(options.split()), 3)
+    result = simulate(parse([*options.split(), "--latency=0.2"]), 3)
     assert any("does not train" in violation for violation in result.violations) == is_empty, result.violations
     assert is_empty or result.violations == []
