@@ -230,7 +230,7 @@ def test_a_usage_error_exits_with_2(given: str, word: str, capsys: pytest.Captur
     assert word in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("given", ["--peers 1", "--peers 8 --max-group 2"])
+@pytest.mark.parametrize("given", ["--peers 1 --max-group 64", "--peers 8 --max-group 2"])
 def test_a_random_quorum_never_exceeds_the_peer_count_or_group_size(given: str) -> None:
     args = churn.parse([*given.split(), "--protocol", "3", "--vary", "--seeds", "1..20,5"])
     assert len(args.seeds) == 20
