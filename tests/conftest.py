@@ -12,6 +12,9 @@ from hypothesis import HealthCheck, settings
 
 from atoll.protocol.sim.network import SimNetwork
 
+# Shared helpers explain their failed assertions as tests do.
+pytest.register_assert_rewrite("tests.simulated.support")
+
 HERE = Path(__file__).parent
 ORDER = ("unit", "simulated", "real")
 

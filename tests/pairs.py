@@ -152,7 +152,7 @@ class Organiser:
         if (folder := self.folder / family).exists():
             return folder
         if family == "gemma3":
-            from .unit.node.models.test_architectures import write
+            from .unit.node.models.families import write
 
             return write(folder, family)
         return tiny_models.write_model(folder, family)

@@ -11,7 +11,7 @@ from atoll.node.models.config import InnerConfig, ModelConfig
 from atoll.node.training import loss_scale
 from tests.support.local_lane import LocalLane
 
-from ..unit.node.training.test_pretrained_stages import cut, write
+from ..unit.node.training.staged_models import cut, write
 from .card import card
 from .steps import TEXT
 

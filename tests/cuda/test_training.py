@@ -22,7 +22,7 @@ from atoll.node.training.options import DeviceOptions
 from tests.support import tiny_models
 from tests.support.packed import PackedSamples
 
-from ..unit.node.training.test_fitting import MODEL, TOKENS, pinned, train
+from ..unit.node.training.learners import MODEL, TOKENS, pinned, train
 from . import steps
 from .card import card
 from .steps import CUDA, QWEN, counted, learner_step, new_learner, predicted, sized_model

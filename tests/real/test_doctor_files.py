@@ -21,9 +21,9 @@ from atoll.node.runtime.options import NodeOptions
 from atoll.protocol.wire.address import RunAddress
 from tests.support.tiny_models import write_model
 
+from ..support.hosting import corpus
 from .harness import LOOPBACK
-from .hosting.test_host import corpus
-from .network.test_libp2p_transport import until
+from .network.transports import until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from .harness import Swarm, disagreements, place, small_manifest, text_folder
-from .hosting.test_anchor import atoll
+from .hosting.owner_commands import atoll
 
 pytestmark = [
     pytest.mark.real,

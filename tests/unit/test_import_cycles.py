@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import graphlib
 
-from .test_packaging import INSTALLED, PACKAGES, imports, sources
+from ..support.source_tree import INSTALLED, PACKAGES, imports, sources
 
 
 def test_the_files_have_no_import_cycle():

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from .test_packaging import INSTALLED, imports, sources
+from ..support.source_tree import INSTALLED, imports, sources
 
 # A package may import only the packages listed before it.
 ORDER = {

@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 
-from .test_streams import ASCII_LOCALE
+from ..support.locales import ASCII_LOCALE
 
 
 def test_a_manifest_keeps_its_name_in_an_ascii_locale(tmp_path):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import importlib
 import importlib.metadata
 import json
@@ -14,7 +13,6 @@ import subprocess
 import sys
 import tomllib
 import zipfile
-from collections.abc import Iterator
 from importlib import resources
 from importlib.util import find_spec
 from pathlib import Path
@@ -29,10 +27,9 @@ from packaging.version import Version
 import atoll
 
 from ..check_wheel import faults
+from ..support.source_tree import PACKAGES, imports, sources
 
 TREE = Path(__file__).resolve().parents[2]
-PACKAGES = ("protocol", "node", "bootstrap")
-INSTALLED = Path(atoll.__file__).resolve().parent
 
 checkout = pytest.mark.skipif(not (TREE / "Makefile").exists(), reason="needs the whole source tree, not a wheel")
 
@@ -44,26 +41,6 @@ def project() -> dict[str, Any]:
     with (TREE / "pyproject.toml").open("rb") as file:
         table: dict[str, Any] = tomllib.load(file)["project"]
         return table
-
-
-def sources(package: str) -> Iterator[Path]:
-    yield from sorted((INSTALLED / package).rglob("*.py"))
-
-
-def imports(path: Path) -> Iterator[str]:
-    """Yield the absolute names of the modules that a file imports, including imports inside functions."""
-    # The path may or may not go through the symlink, so the module name starts at the package's own folder.
-    parts = path.with_suffix("").parts
-    first = max(i for i, part in enumerate(parts) if part in PACKAGES and i > 0)
-    package = ("atoll", *parts[first:-1])
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"), str(path))):
-        if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            base = package[: len(package) - node.level + 1] if node.level else ()
-            name = ".".join((*base, *((node.module,) if node.module else ())))
-            yield name
-            yield from (f"{name}.{alias.name}" for alias in node.names)
 
 
 def test_packages_are_typed_and_installed_under_one_name() -> None:

@@ -17,7 +17,6 @@ from atoll.protocol.averaging.all_reduce import CONTRIBUTION, Hello
 from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
-from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack, unpack
 from atoll.protocol.rules.commits import START, Position, bitmap, make_body, position_of, verify_commit
 from atoll.protocol.rules.manifest import Manifest
@@ -39,28 +38,13 @@ from atoll.protocol.wire.messages import (
     vote_bytes,
 )
 
+from .spec_example import LAYOUT, PARAMETERS, A, B, manifest
+
 SPECIFICATION = Path(__file__).parents[2] / "docs/spec/protocol.md"
-A = Ed25519Signer.from_seed(bytes(range(32)))
-B = Ed25519Signer.from_seed(bytes(range(32, 64)))
-PARAMETERS, CHUNK = 70, 64
-LAYOUT = ChunkLayout(PARAMETERS, CHUNK)
 CODEC = get_codec("int8")
 PEERS = sorted([A, B], key=lambda signer: signer.peer_id)
 NONCES = {A.peer_id: bytes([0xAA]) * 16, B.peer_id: bytes([0xBB]) * 16}
 WEIGHTS = {A.peer_id: 200, B.peer_id: 100}
-
-
-def manifest() -> Manifest:
-    state = GlobalState.fresh(LAYOUT, np.zeros(PARAMETERS, np.float32))
-    return Manifest.make(
-        "example", parameters=PARAMETERS, theta0=state.digest().hex(), state={"chunk": CHUNK},
-        round={
-            "inner_steps": 50, "quorum": 2, "max_group": 16, "silence": 5.0, "grace": 0.25, "overlap": 0,
-            "merge": "carry", "mix": 0.5, "weight_cap": 25600, "first_lease": 100, "max_lease": 400,
-        },
-        outer={"optimizer": "nesterov", "lr": 0.7, "momentum": 0.6}, codec={"name": "int8", "error_feedback": 1.0},
-        budget={"rounds": 60},
-    ).sign(A)  # fmt: skip
 
 
 def contribution(signer: Ed25519Signer) -> NDArray[np.float32]:

@@ -14,6 +14,8 @@ import pytest
 
 from atoll import streams
 
+from ..support.locales import ASCII_LOCALE
+
 
 @pytest.mark.slow_after(2)
 @pytest.mark.parametrize(
@@ -89,9 +91,6 @@ def test_letters_that_the_encoding_lacks(monkeypatch: pytest.MonkeyPatch) -> Non
     streams.be_lenient()
     print("caf\xe9 … \udce9", flush=True)
     assert raw.getvalue() == b"caf\xe9 ? ?\n"
-
-
-ASCII_LOCALE = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "PYTHONIOENCODING": ""}
 
 
 @pytest.mark.parametrize("unhurried", [False, True])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 
@@ -14,7 +13,8 @@ from atoll.protocol.wire.address import Multiaddr, RunAddress
 from atoll.protocol.wire.anchor import open_anchor
 from atoll.protocol.wire.identity import Ed25519Signer
 
-from ..harness import OWNER, Place, Swarm, place, small_manifest, text_folder, until
+from ..harness import OWNER, Swarm, place, small_manifest, text_folder, until
+from .owner_commands import atoll, key
 
 pytestmark = [
     pytest.mark.real,
@@ -23,19 +23,6 @@ pytestmark = [
 ]
 
 STRANGER = Ed25519Signer.from_seed(bytes([9]) * 32)
-
-
-def atoll(here: Place, *arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "atoll", *arguments], env=here.environment(), capture_output=True, text=True,
-        stdin=subprocess.DEVNULL, timeout=180,
-    )  # fmt: skip
-
-
-def key(path: Path, signer: Ed25519Signer) -> str:
-    path.write_bytes(signer.marshal())
-    path.chmod(0o600)
-    return str(path)
 
 
 def test_the_owner_anchors_a_commit_and_everybody_keeps_it(tmp_path: Path) -> None:

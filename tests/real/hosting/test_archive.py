@@ -14,7 +14,7 @@ import pytest
 from atoll.node.organiser.exports.saved_weights import read_weights
 
 from ..harness import LEAVE, LOOPBACK, OWNER, Process, Swarm, place, small_manifest, text_folder
-from .test_anchor import atoll, key
+from .owner_commands import atoll, key
 
 pytestmark = [
     pytest.mark.real,

@@ -21,7 +21,7 @@ from atoll.protocol.wire.identity import load_or_create_identity
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import Record, RecordGate, bucket_of, dht_key, seal_record
 
-from ..network.test_libp2p_transport import until
+from ..network.transports import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 

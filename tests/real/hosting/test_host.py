@@ -1,13 +1,10 @@
 """The README's commands on servers and volunteers in network namespaces, and the loss of either server."""
 
-import contextlib
-import itertools
 import json
 import os
 import re
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -16,7 +13,9 @@ from functools import partial
 import pytest
 from bench.support.network import Unavailable, enter
 
-from ..harness import LEAVE, MODEL, START, Process, disagreements, place
+from tests.support.hosting import SMALL, corpus
+
+from ..harness import LEAVE, START, Process, disagreements, place
 from ..namespaces import Internet
 
 pytestmark = [
@@ -25,28 +24,7 @@ pytestmark = [
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs network namespaces"),
 ]
 
-SMALL = [
-    *("--preset", "demo", "--gpu", "cpu", "--nodes", "3", "--batch", "2", "--inner-steps", "60", "--overlap", "0"),
-    *("--codec", "int8", "--tokens", "500M", "--set", "round.silence=2", "--set", "round.by=steps"),
-    *(f"--set=model.{name}={value}" for name, value in MODEL.items()),
-]
-"""The options of `atoll host` for a run whose rounds take a second or two."""
 FETCH = "import sys, urllib.request as r; print(r.build_opener(r.ProxyHandler({})).open(sys.argv[1]).read().decode())"
-PORTS = itertools.count(20000 + os.getpid() % 100 * 100)
-
-
-def free_port():
-    """Return a free port below the range from which the kernel serves requests for port 0."""
-    while True:
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", next(PORTS))) as server:
-            return server.getsockname()[1]
-
-
-def corpus(folder):
-    folder.mkdir()
-    rows = (json.dumps({"text": f"line {i}: {i * 7919 % 1009} and {i * 104729 % 8191}"}) for i in range(20_000))
-    (folder / "rows.jsonl").write_text("\n".join(rows))
-    return str(folder)
 
 
 def printed(process, beginning):

@@ -38,9 +38,9 @@ from ..harness import (
     text_folder,
 )
 from ..harness import until as wait_until
-from ..trainers.test_python_api import EXACT, lab  # noqa: F401
-from ..trainers.test_trainer_process import until
-from .test_anchor import atoll, key
+from ..trainers.api_lab import EXACT, lab  # noqa: F401
+from ..trainers.processes import until
+from .owner_commands import atoll, key
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
 STEERABLE = {"access": {"steerable": True}, "budget": {"rounds": 100_000}}

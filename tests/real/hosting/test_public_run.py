@@ -9,10 +9,10 @@ import pytest
 from atoll.node.data.pinning import publish
 from atoll.node.models.config import DataConfig
 from atoll.protocol.wire.identity import load_identity
+from tests.support.hosting import free_port
 
 from ..harness import LEAVE, LOOPBACK, OWNER, START, Process, place, small_manifest, text_folder
-from .test_anchor import atoll, key
-from .test_host import free_port
+from .owner_commands import atoll, key
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
 

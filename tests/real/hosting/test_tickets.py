@@ -25,7 +25,7 @@ from tests.simulated.tickets import OWNER as SIMULATED_OWNER
 from tests.simulated.tickets import with_tickets
 
 from ..harness import OWNER, Process, lies_at, place, small_manifest, text_folder, until
-from .test_anchor import atoll, key
+from .owner_commands import atoll, key
 
 pytestmark = [
     pytest.mark.real,

@@ -11,7 +11,7 @@ from bench.support.network import Network, Unavailable, _run, enter
 
 from atoll.protocol.libp2p.transport import HivemindTransport
 
-from .test_libp2p_transport import echo, echoes, make, until
+from .transports import echo, echoes, make, until
 
 pytestmark = pytest.mark.real
 

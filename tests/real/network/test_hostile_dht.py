@@ -18,7 +18,7 @@ from atoll.protocol.wire.identity import load_or_create_identity
 from atoll.protocol.wire.messages import GENESIS, encode
 from atoll.protocol.wire.peer_records import BUCKETS, Record, RecordGate, bucket_of, dht_key, seal_record
 from atoll.protocol.wire.transport import PeerId
-from tests.unit.protocol.libp2p.dht.test_messages import as_dictionary, nested
+from tests.unit.protocol.libp2p.dht.encodings import as_dictionary, nested
 
 pytestmark = pytest.mark.real
 

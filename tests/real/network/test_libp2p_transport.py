@@ -50,60 +50,15 @@ from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from ...stopping import stop
-from ...unit.protocol.libp2p.test_greeting import hole
+from ...unit.protocol.libp2p.silent_port import hole
+from .transports import KEYS, RUN, echo, echoes, full, make, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
-
-RUN = bytes(range(32))
-KEYS = ("peers/0", "peers/1")
-
-
-def signed_by_its_peer(key: bytes, peer: PeerId, value: bytes, expires: float) -> bool:
-    return value.startswith(peer.encode())
-
-
-async def make(
-    tmp_path: Path, name: str, known: list[HivemindTransport] | None = None, **options: Any
-) -> HivemindTransport:
-    defaults: dict[str, Any] = {"run_id": RUN, "keys": KEYS, "seeds": [full(transport) for transport in known or []]}
-    return await HivemindTransport.create(
-        identity_path=tmp_path / name, validator=signed_by_its_peer, **defaults | options
-    )
-
-
-def full(transport: HivemindTransport) -> str:
-    return f"{transport.addresses()[0]}/p2p/{transport.peer_id}"
-
-
-async def echo(stream: Stream) -> None:
-    while True:
-        await stream.send(await stream.receive(8 << 20))
-
-
-async def echoes(client: HivemindTransport, server: HivemindTransport, protocol: str) -> bool:
-    """Whether a peer can be reached under a protocol for which it serves :func:`echo`."""
-    try:
-        stream = await client.open(server.peer_id, protocol, timeout=3)
-        await stream.send(b"y")
-        answer = await stream.receive()
-        await stream.close()
-    except (NetworkDown, PeerUnreachable, StreamClosed):
-        return False
-    return answer == b"y"
 
 
 async def send_for_ever(stream: Stream) -> None:
     while True:
         await stream.send(bytes(4 << 20))
-
-
-async def until(condition: Callable[[], Awaitable[bool]] | Callable[[], bool], seconds: float) -> None:
-    async with asyncio.timeout(seconds):
-        while True:
-            result = condition()
-            if result is True or (not isinstance(result, bool) and await result):
-                return
-            await asyncio.sleep(0.05)
 
 
 def alive(pid: int) -> bool:

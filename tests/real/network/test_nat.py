@@ -18,8 +18,7 @@ from atoll.protocol.wire.connection import has_relay
 
 from ..harness import Process, disagreements, lies_at, place, small_manifest, text_folder
 from ..namespaces import Internet
-from .test_libp2p_transport import echo, make, until
-from .test_relay import round_trip
+from .transports import echo, make, round_trip, until
 
 pytestmark = [
     pytest.mark.real,

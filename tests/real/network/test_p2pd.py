@@ -25,7 +25,7 @@ from atoll.protocol.wire.identity import load_or_create_identity
 from atoll.protocol.wire.transport import PeerId
 
 from ...stopping import stop
-from ...unit.protocol.libp2p.test_greeting import hole
+from ...unit.protocol.libp2p.silent_port import hole
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 

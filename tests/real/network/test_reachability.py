@@ -21,7 +21,7 @@ from atoll.protocol.libp2p.nat.dialback import who_answers
 from atoll.protocol.libp2p.nat.reachability import Finding, ReachabilityWatch
 from atoll.protocol.libp2p.transport import HivemindTransport
 
-from .test_libp2p_transport import KEYS, make, until
+from .transports import KEYS, make, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from contextlib import AsyncExitStack, closing
 
 import pytest
@@ -17,7 +16,7 @@ from atoll.protocol.libp2p.nat import relay as client
 from atoll.protocol.wire.connection import has_relay, is_circuit
 from atoll.protocol.wire.messages import decode, encode
 
-from .test_libp2p_transport import echo, make, until
+from .transports import echo, make, round_trip, until
 
 pytestmark = pytest.mark.real
 
@@ -56,12 +55,6 @@ class Run(AsyncExitStack):
 async def call(caller, callee, protocol="echo"):
     caller.learn(callee.peer_id, list(filter(is_circuit, callee.addresses())))
     return await caller.open(callee.peer_id, protocol, timeout=20)
-
-
-async def round_trip(stream, size):
-    data = os.urandom(size)
-    await stream.send(data)
-    assert await stream.receive(8 << 20) == data
 
 
 @pytest.mark.slow

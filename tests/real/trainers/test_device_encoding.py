@@ -44,7 +44,7 @@ from atoll.protocol.wire.messages import Span
 
 from ...stopping import stop
 from ..harness import MODEL, Process, Swarm, disagreements, place, small_manifest, text_folder
-from .test_trainer_process import Events, shorten, until
+from .processes import Events, shorten, until
 
 pytestmark = pytest.mark.real
 

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from atoll.node.islands.trainer.watchdog import LOOK
-from atoll.node.monitor.events import Event
 
 from ...stopping import stop
 from .. import leaks
-from ..harness import Process, Swarm, disagreements, place, small_manifest, text_folder, until
+from ..harness import Swarm, disagreements, place, small_manifest, text_folder, until
+from .processes import together
 
 pytestmark = [
     pytest.mark.real,
@@ -25,15 +25,6 @@ pytestmark = [
 
 LEAVE = 10.0
 """Seconds within which a process must have ended after SIGTERM."""
-
-
-def together(a: Process, b: Process, since: float) -> list[Event]:
-    """Return the commits after ``since`` to which both nodes contributed."""
-    peers = {a.peer, b.peer}
-    return [
-        event for event in a.all("commit")
-        if event["t"] > since and all(event["contributors"].get(peer, 0) > 0 for peer in peers)
-    ]  # fmt: skip
 
 
 @pytest.mark.long

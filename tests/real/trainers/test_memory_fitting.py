@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import sys
-from types import SimpleNamespace
 
 import pytest
 
@@ -17,23 +15,12 @@ from atoll.node.monitor.console import describe
 from atoll.node.sizing.device import Settings, device_memory
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.options import DeviceOptions
-from atoll.protocol.base import child_process
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.wire.messages import Span
 
-from .test_trainer_process import run, start, until
+from .processes import child_with, run, start, until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
-
-
-def child_with(code, tmp_path, monkeypatch):
-    """Run ``code`` at the start of every child."""
-    script = tmp_path / "python"
-    script.write_text(
-        f"#!{sys.executable}\nimport os, sys, torch\nfrom atoll.node.islands import child\n{code}\nchild.main()\n"
-    )
-    script.chmod(0o700)
-    monkeypatch.setattr(child_process, "sys", SimpleNamespace(executable=str(script)))
 
 
 def test_a_trainer_says_what_it_chose_and_why_it_did_not_compile(tmp_path, monkeypatch):

@@ -10,8 +10,6 @@ import subprocess
 import sys
 import threading
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import torch
@@ -22,75 +20,14 @@ from atoll.protocol.base.errors import ConfigError, NetworkError, ResourceError,
 
 from ...support.api_models import SAMPLES, Net, WithCopy, count_up, counter, floats, learn, loss_of
 from .. import leaks
-from ..harness import LOOPBACK, SILENCE, START, Process, place, until
+from ..harness import START, until
+from .api_lab import (
+    EXACT,
+    ROOT,
+    lab,  # noqa: F401
+)
 
 pytestmark = pytest.mark.slow
-ROOT = Path(__file__).resolve().parents[3]
-EXACT = {"round": {"weights": "equal", "stale": "keep"}, "outer": {"optimizer": "sgd", "lr": 1.0}}
-"""Settings with which an outer step is the plain mean of the contributions."""
-
-
-class Lab:
-    """Creates runs in a test's folder, and runs loops against them."""
-
-    def __init__(self, here):
-        self.here, self.folder = here, here.folder
-
-    def start(self, model, name="run", settings=None, flags=(), **options):
-        """Create a run, start its bootstrap peer, and return the ``@FILE`` form of its address."""
-        settings = dict(settings or {})
-        settings["round"] = {"silence": SILENCE, **settings.get("round", {})}
-        manifest, address = self.folder / f"{name}.toml", self.folder / f"{name}.address"
-        with pytest.MonkeyPatch.context() as patch:
-            # Peers have to download the weights from the bootstrap peer.
-            patch.setenv("ATOLL_CACHE", str(self.folder / "organiser-cache"))
-            options = {"inner_steps": 12, "rounds": 5} | options
-            atoll.create_run(model, manifest, key=self.folder / "owner.key", settings=settings, **options)
-        peer = self.bootstrap = self.command(
-            f"{name}-bootstrap", "bootstrap", "--manifest", manifest, "--listen", LOOPBACK, "--address-file", address,
-            "--state", self.folder / f"{name}-bootstrap", *flags,
-        )  # fmt: skip
-        peer.wait("the address", address.exists)
-        return f"@{address}"
-
-    def command(self, name, *arguments, module=("atoll",)):
-        return Process(self.here, name, map(str, arguments), module=module)
-
-    def join(self, address, model, name, **options):
-        return atoll.join(address, model, state=self.folder / name, name=name, log="quiet", **options)
-
-    def together(self, *loops):
-        """Run functions in threads and return their results. If one fails, end the peers so that the others do too."""
-
-        def guarded(loop):
-            try:
-                return loop()
-            except BaseException as error:
-                failures.append(error)
-                leaks.kill(self.here.mark)
-
-        failures = []
-        with ThreadPoolExecutor(len(loops)) as pool:
-            results = list(pool.map(guarded, loops))
-        if failures:
-            raise failures[0]
-        return results
-
-    def peer_processes(self):
-        return [pid for pid, command in leaks.marked(self.here.mark).items() if "loop_peer" in command]
-
-
-@pytest.fixture
-def lab(tmp_path, monkeypatch):
-    with place(tmp_path) as here:
-        for name, value in here.environment().items():
-            monkeypatch.setenv(name, value)
-        monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
-        monkeypatch.setattr(here, "environment", lambda: os.environ | {"GLOO_SOCKET_IFNAME": "lo"})
-        monkeypatch.chdir(ROOT)
-        made = Lab(here)
-        yield made
-        assert made.peer_processes() == []
 
 
 def steps_in(commits):
@@ -102,7 +39,7 @@ def steps_in(commits):
 
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize("options", [{}, {"fragments": 2, "overlap": 9}], ids=["plain", "overlapped fragments"])
-def test_a_paused_loop_holds_nobody_up_and_every_step_counts_once(lab, options):
+def test_a_paused_loop_holds_nobody_up_and_every_step_counts_once(lab, options):  # noqa: F811
     address = lab.start(counter(), codec="float32", settings=EXACT, rounds=9, **options)
     may_go_on, has_finished = threading.Event(), threading.Event()
     fragments = options.get("fragments", 1)
@@ -164,7 +101,7 @@ def test_a_paused_loop_holds_nobody_up_and_every_step_counts_once(lab, options):
     ],
     ids=["int4 radial bfloat16", "sparse", "lowrank eager"],
 )
-def test_peers_learn_and_end_with_the_same_weights(lab, dtype, options):
+def test_peers_learn_and_end_with_the_same_weights(lab, dtype, options):  # noqa: F811
     address = lab.start(Net(), batch_size=8, **options)
 
     async def in_a_notebook(name):
@@ -186,7 +123,7 @@ def test_peers_learn_and_end_with_the_same_weights(lab, dtype, options):
     assert len(set(seen)) == len(seen) > 500
 
 
-def test_ordinary_mistakes_are_reported_and_the_page_shows_the_loop(lab):
+def test_ordinary_mistakes_are_reported_and_the_page_shows_the_loop(lab):  # noqa: F811
     base, loaded = WithCopy(), {}
     marks = {"averaged": "ema", "local": "own", "share_frozen": False}
     address = lab.start(base, rounds=1000, inner_steps=40, flags=("--http", "0", "--json"), **marks)
@@ -260,7 +197,7 @@ with atoll.join(sys.argv[1], model, state=sys.argv[2]) as run:
 
 
 @pytest.mark.long
-def test_a_loop_can_leave_and_rejoin_and_the_commands_work_on_its_run(lab, monkeypatch):
+def test_a_loop_can_leave_and_rejoin_and_the_commands_work_on_its_run(lab, monkeypatch):  # noqa: F811
     address = lab.start(Net(), codec="float16", rounds=10_000, batch_size=8)
     with pytest.raises(ConfigError, match=r"embed\.weight is .* \[16, 8\] here and .* \[16, 32\] in the run"):
         lab.join(address, Net(8), "narrow")
@@ -359,7 +296,7 @@ dist.destroy_process_group()
 
 
 @pytest.mark.long
-def test_a_torchrun_world_is_one_peer(lab, monkeypatch):
+def test_a_torchrun_world_is_one_peer(lab, monkeypatch):  # noqa: F811
     """The world joins with DDP and leaves, and then finishes the run with FSDP2."""
     address = lab.start(Net(), batch_size=8, rounds=7)
     (lab.folder / "ranks.py").write_text(TORCHRUN)
@@ -422,7 +359,7 @@ RESULTS = {
 """For each example, the range of its final figure. An untrained model is outside it."""
 
 
-def run_examples(lab, names):
+def run_examples(lab, names):  # noqa: F811
     """Run examples in pairs, as forks of one process that has imported their libraries."""
     command = [sys.executable, "-c", EXAMPLES, ROOT / "examples", *names]
     done = subprocess.run(command, cwd=lab.folder, capture_output=True, text=True, timeout=600)
@@ -435,10 +372,10 @@ def run_examples(lab, names):
         assert "RuntimeWarning: atoll" not in outputs[name]
 
 
-def test_the_integrations_run(lab):
+def test_the_integrations_run(lab):  # noqa: F811
     run_examples(lab, ["trl_sft", "trl_dpo", "trl_grpo", "accelerate_loop"])
 
 
 @pytest.mark.long
-def test_the_examples_run(lab):
+def test_the_examples_run(lab):  # noqa: F811
     run_examples(lab, ["vision", "trainer", "lightning_module"])

@@ -38,8 +38,7 @@ from ..harness import (
     text_folder,
 )
 from ..harness import until as wait_until
-from .test_hung_trainer import together
-from .test_trainer_process import Events, until
+from .processes import Events, together, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
 

@@ -11,8 +11,8 @@ from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.options import DeviceOptions
 
-from ...unit.node.islands.test_stage_process import Stage, staged_manifest
-from .test_memory_fitting import child_with
+from ...unit.node.islands.stage_trainers import Stage, staged_manifest
+from .processes import child_with
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

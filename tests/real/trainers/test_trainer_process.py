@@ -10,7 +10,6 @@ import subprocess
 import sys
 import textwrap
 import time
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -23,7 +22,7 @@ from atoll.node.islands.trainer import base_supervisor, restarts, watchdog
 from atoll.node.islands.trainer import supervisor as module
 from atoll.node.islands.trainer.base_worker import NICENESS
 from atoll.node.islands.trainer.child import DIES_FIRST
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.config import DataConfig, ModelConfig
 from atoll.node.models.tensor_specs import tensor_specs
 from atoll.protocol.averaging.island import Run
 from atoll.protocol.base import child_process
@@ -33,51 +32,9 @@ from atoll.protocol.wire.messages import Span
 
 from ...stopping import stop
 from ..leaks import below
+from .processes import MODEL, Events, run, shorten, start, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
-
-MODEL = ModelConfig.from_table({"width": 32, "heads": 2, "kv_heads": 2, "ffn": 64, "layers": 1, "context": 32})
-H = 20
-
-
-class Events(list[tuple[str, dict[str, Any]]]):
-    def __call__(self, event: str, fields: dict[str, Any]) -> None:
-        self.append((event, fields))
-
-    def named(self, event: str) -> list[dict[str, Any]]:
-        return [fields for name, fields in self if name == event]
-
-
-async def start(**options: Any) -> tuple[TrainerProcess, Events]:
-    events = Events()
-    inner, model = InnerConfig.from_table({"batch": options.pop("batch", 4)}), options.pop("model", MODEL)
-    island = await TrainerProcess.start(model, options.pop("data", DataConfig()), inner, H, 10, log=events, **options)
-    island.local[:] = theta0(0, tensor_specs(model))
-    return island, events
-
-
-def run(body: Callable[[TrainerProcess, Events], Awaitable[None]], **options: Any) -> None:
-    """Run ``body`` with a trainer, and check that no child process remains."""
-
-    async def whole() -> int:
-        island, events = await start(**options)
-        try:
-            await body(island, events)
-        finally:
-            pid = island.pid
-            begun = time.monotonic()
-            await island.close()
-            assert time.monotonic() - begun < 3
-        return pid or 0
-
-    pid = asyncio.run(whole())
-    assert not pid or not os.path.exists(f"/proc/{pid}")
-
-
-async def until(condition: Callable[[], bool], seconds: float = 60) -> None:
-    async with asyncio.timeout(seconds):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
 
 
 def niceness_of_session(pid: int | None) -> int | None:
@@ -592,12 +549,6 @@ def test_a_slow_first_step_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> Non
         assert island.pid == pid
 
     run(body, device="cpu")
-
-
-def shorten(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shorten the watchdog's limits, for tests that wait for them."""
-    monkeypatch.setattr(watchdog, "SLACK", 2.0)
-    monkeypatch.setattr(watchdog, "FIRST", 5.0)
 
 
 @pytest.mark.long

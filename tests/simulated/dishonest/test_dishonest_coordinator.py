@@ -22,9 +22,9 @@ from atoll.protocol.wire.messages import NO_DIGEST, Commit, Vote, hash_of, vote_
 from atoll.protocol.wire.ticket import LATEST, Invitation
 
 from ..lanes import StagedRun, staged_manifest
-from ..recovery.test_invariants import run
-from ..rounds.test_buffers_and_pauses import PausingSwarm
 from ..steered import SteeredRun, steerable
+from ..support.pausing import PausingSwarm
+from ..support.small_swarms import run
 from ..swarm import Swarm, manifest
 from ..tickets import BOOTSTRAP, OWNER, TicketSwarm
 

@@ -47,12 +47,11 @@ from atoll.protocol.wire.messages import (
 )
 from atoll.protocol.wire.transport import PeerId, Stream
 
+from ..support.dishonesty import HONEST, OTHERS, take_no_part
 from ..swarm import Swarm, manifest, round_of
 
 pytestmark = pytest.mark.slow
 
-HONEST = ["p0", "p1", "p2"]
-OTHERS = [PeerId(f"sim-{name}") for name in HONEST]
 Lie = Callable[[Swarm, Peer], Any]
 LIMIT = 120.0
 """Virtual seconds for 12 rounds; without a liar they take 28."""
@@ -217,12 +216,6 @@ async def claim_heads_in_all_it_says_and_take_no_part(swarm: Swarm, peer: Peer) 
     peer.messenger.post_all = lambda to, message: send_all(to, lie(message))  # type: ignore[method-assign]
     await take_no_part(swarm, peer)
     await claim_heads_and_let_wait(swarm, peer)
-
-
-async def take_no_part(swarm: Swarm, peer: Peer) -> None:
-    """It lives, reports that it is ready, and neither calls nor answers a call."""
-    peer._timing.due = lambda: None  # type: ignore[method-assign]
-    peer._entering.called = lambda *_: None  # type: ignore[method-assign]
 
 
 async def say_that_a_round_goes_on(swarm: Swarm, peer: Peer) -> None:

@@ -11,7 +11,7 @@ from atoll.protocol.codecs import CODECS, averages_codec
 
 from ...hostile import Case
 from ...malformed import MALFORMED, NORMS, norms_of_a_member, of_a_member, of_a_reducer
-from .test_hostile_reduce import Attacked, completed_without
+from ..support.attacked import Attacked, completed_without
 
 pytestmark = pytest.mark.slow
 

@@ -30,10 +30,9 @@ from atoll.protocol.wire.messages import (
 )
 from atoll.protocol.wire.transport import PeerId
 
-from ..hosting.test_anchors import chain_of, until
+from ..support.anchored import chain_of, until
+from ..support.dishonesty import HONEST, rewrite_messages, take_no_part
 from ..swarm import Swarm, manifest
-from .test_false_claims import take_no_part
-from .test_malformed_messages import HONEST, _rewrite
 
 pytestmark = pytest.mark.slow
 
@@ -88,7 +87,7 @@ def lie(liar: Peer, served: list[Head]) -> None:
         claims = served and isinstance(message, Report | Heard)
         return [msgspec.structs.replace(message, head=served[-1]) if claims else message]
 
-    _rewrite(liar, change)
+    rewrite_messages(liar, change)
 
 
 @pytest.mark.parametrize("make", [one_more, heavy_fork])

@@ -21,8 +21,8 @@ from atoll.protocol.wire.messages import Limit, Pace, Part, Portion, decode, enc
 
 from ..lanes import StagedRun, staged_manifest
 from ..liars import GROSS, RIDES, checked, dishonest
-from ..recovery.test_invariants import run as finish
-from ..rounds.test_device_encoding import Hosts, Mixed, swarm_of
+from ..support.device_islands import Hosts, Mixed, swarm_of
+from ..support.small_swarms import run as finish
 from ..swarm import Swarm
 
 pytestmark = pytest.mark.slow

@@ -33,34 +33,18 @@ from atoll.protocol.wire.messages import (
 from atoll.protocol.wire.transport import PeerId
 
 from ...unit.runchain import Run
+from ..support.dishonesty import HONEST, rewrite_messages
 from ..swarm import Swarm, manifest, round_of
 
-HONEST = ["p0", "p1", "p2"]
 OTHERS = [PeerId(f"sim-{name}") for name in HONEST]
 Attack = Callable[[Swarm, Peer], None]
-
-
-def _rewrite(peer: Peer, change: Callable[[Control], list[Control]]) -> None:
-    """What this peer's messenger sends goes through ``change`` first."""
-    post, post_all = peer.messenger.post, peer.messenger.post_all
-
-    def one(to: PeerId, message: Control) -> None:
-        for changed in change(message):
-            post(to, changed)
-
-    def many(to: Any, message: Control) -> None:
-        to = list(to)
-        for changed in change(message):
-            post_all(to, changed)
-
-    peer.messenger.post, peer.messenger.post_all = one, many  # type: ignore[method-assign]
 
 
 def huge_round(swarm: Swarm, peer: Peer) -> None:
     def change(message: Control) -> list[Control]:
         return [msgspec.structs.replace(message, round=2**63 - 1) if isinstance(message, Report | Heard) else message]
 
-    _rewrite(peer, change)
+    rewrite_messages(peer, change)
 
 
 def invented_head(swarm: Swarm, peer: Peer) -> None:
@@ -69,7 +53,7 @@ def invented_head(swarm: Swarm, peer: Peer) -> None:
     def change(message: Control) -> list[Control]:
         return [msgspec.structs.replace(message, head=claim) if isinstance(message, Report | Heard) else message]
 
-    _rewrite(peer, change)
+    rewrite_messages(peer, change)
 
 
 def endless_step(swarm: Swarm, peer: Peer) -> None:
@@ -79,7 +63,7 @@ def endless_step(swarm: Swarm, peer: Peer) -> None:
         slow = {"step_time": 1e300, "ready": False, "eta": 0.0, "leased": 1}
         return [msgspec.structs.replace(message, **slow) if isinstance(message, Report) else message]
 
-    _rewrite(peer, change)
+    rewrite_messages(peer, change)
 
 
 def _entering(**fields: Any) -> Attack:
@@ -89,7 +73,7 @@ def _entering(**fields: Any) -> Attack:
                 return [msgspec.structs.replace(message, member=msgspec.structs.replace(message.member, **fields))]
             return [message]
 
-        _rewrite(peer, change)
+        rewrite_messages(peer, change)
 
     return attack
 
@@ -130,7 +114,7 @@ def ballot_before_the_seal(swarm: Swarm, peer: Peer) -> None:
             return [Ballot(hash_of(message.seal), logged.body, []), message]
         return [message]
 
-    _rewrite(peer, change)
+    rewrite_messages(peer, change)
 
 
 def _in_its_rounds(monkeypatch: pytest.MonkeyPatch, act: Callable[[Peer, Round], None]) -> Attack:
@@ -352,7 +336,7 @@ def test_junk_votes_cause_few_signature_checks(kind: str, monkeypatch: pytest.Mo
         while len(swarm.commits) < 4:
             await asyncio.sleep(0.1)
         monkeypatch.setattr(swarm.life("p0").peer.signer, "verify", _counted(swarm.life("p0").peer.signer, looked))
-        _rewrite(swarm.life("p3").peer, change)
+        rewrite_messages(swarm.life("p3").peer, change)
         while not all(swarm.life(n).done for n in HONEST) and swarm.network.loop.time() < 200:
             await asyncio.sleep(0.5)
 

@@ -16,9 +16,9 @@ from atoll.protocol.watch.credits import CREDITS_FILE, Place, Tally
 from atoll.protocol.watch.proof_keeper import RETRY, ProofKeeper
 from atoll.protocol.wire.identity import FastSigner
 
-from ..hosting.test_monitoring import no_threads  # noqa: F401
-from ..hosting.test_run_command import Terminal
 from ..liars import checked, dishonest
+from ..support.terminal import Terminal
+from ..support.threads import no_threads  # noqa: F401
 
 SIGNER = FastSigner("anybody")
 

@@ -45,10 +45,10 @@ from atoll.protocol.wire.peer_records import seal_record
 from atoll.protocol.wire.stream_quota import PLACES
 from atoll.protocol.wire.transport import PeerId, Standing
 
-from ..hosting.test_anchors import hand_over, owned, sealed, until
+from ..support.anchored import hand_over, owned, sealed, until
+from ..support.attacked import check_honest_whole, refused_by
+from ..support.dishonesty import HONEST, OTHERS, take_no_part
 from ..swarm import Swarm, manifest, round_of
-from .test_false_claims import HONEST, OTHERS, take_no_part
-from .test_hostile_reduce import check_honest_whole, refused_by
 
 pytestmark = pytest.mark.slow
 

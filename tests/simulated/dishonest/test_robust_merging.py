@@ -14,8 +14,8 @@ from atoll.protocol.rules.offenders import clipped_of, standings
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import FastSigner
 
-from ..recovery.test_invariants import run
-from ..rounds.test_single_peer_commits import SEED, records_of
+from ..support.peer_records import SEED, records_of
+from ..support.small_swarms import run
 from ..swarm import Swarm, manifest
 
 

@@ -28,7 +28,7 @@ from ..accounts import Accounts, inner_seconds
 from ..bound import Fault
 from ..faults import Chaos, Strike
 from ..island import SimulatedIsland
-from ..recovery.test_invariants import build, run
+from ..support.small_swarms import build, run
 from ..swarm import Life, Swarm, manifest
 
 pytestmark = pytest.mark.slow

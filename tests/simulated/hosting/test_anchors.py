@@ -11,45 +11,19 @@ import pytest
 
 from atoll.node.monitor.run_client import Snapshot
 from atoll.node.organiser.anchor import Found, find
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.network import SimTransport
 from atoll.protocol.sync.anchor_gossip import PROTOCOL, Bring, exchange
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.anchor import Anchor, seal_anchor
-from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
-from atoll.protocol.wire.messages import GENESIS, Head, better, encode, hash_of, head_of
+from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.wire.messages import GENESIS, Head, better, encode, head_of
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId
 
-from ..swarm import Swarm, manifest
+from ..support.anchored import LEFT, OWNER, RIGHT, build, chain_of, hand_over, held, sealed, until
+from ..swarm import Swarm
 
 pytestmark = pytest.mark.slow
-
-OWNER = FastSigner(Ed25519Signer.from_seed(bytes(range(32))).peer_id)
-LEFT, RIGHT = ["p0", "p1", "p2"], ["p3", "p4"]
-"""Two sides of a partition; the left one is the heavier."""
-
-
-def owned(**changes: Any) -> Manifest:
-    """The small run, with an owner."""
-    run = manifest(**changes)
-    return Manifest.from_dict(run.model_dump(exclude={"signature"}) | {"owner": OWNER.peer_id})
-
-
-def build(names: list[str], *, seed: int = 5, **changes: Any) -> Swarm:
-    swarm = Swarm(owned(**changes), seed=seed)
-    for name in names:
-        swarm.add(name)
-    return swarm
-
-
-def sealed(swarm: Swarm, head: Head, number: int = 1, signer: FastSigner = OWNER) -> bytes:
-    return seal_anchor(Anchor(swarm.manifest.run_id, number, head), signer)
-
-
-def hand_over(swarm: Swarm, name: str, anchor: bytes) -> None:
-    """As if somebody had brought it to that peer."""
-    swarm.life(name).peer.guide.anchors.learn(anchor, PeerId("organiser"))
 
 
 def hand_over_from_outside(swarm: Swarm, anchor: bytes, to: str) -> list[bytes]:
@@ -61,26 +35,6 @@ def hand_over_from_outside(swarm: Swarm, anchor: bytes, to: str) -> list[bytes]:
 
     swarm.network.host("organiser").run(program)
     return answers
-
-
-async def until(swarm: Swarm, true: Callable[[], bool], seconds: float = 300.0) -> None:
-    ends = swarm.network.loop.time() + seconds
-    while not true():
-        assert swarm.network.loop.time() < ends, f"not within {seconds:g} s: {swarm.heads()}"
-        await asyncio.sleep(0.1)
-
-
-def chain_of(swarm: Swarm, name: str) -> list[bytes]:
-    """The commits up to a peer's head."""
-    return [hash_of(commit.body) for commit in swarm.chain(swarm.life(name).peer.head.id)]
-
-
-def held(swarm: Swarm, name: str) -> bool:
-    """Whether a peer is there and knows the anchor to be behind its head."""
-    if not swarm.lives[name]:
-        return False
-    peer = swarm.life(name).peer
-    return peer.guide.holds(peer.head.id)
 
 
 async def fork(swarm: Swarm, seconds: float = 25.0) -> tuple[Head, Callable[[], None]]:

@@ -14,25 +14,9 @@ from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.transport import Admission
 
 from ..archive import Archived
+from ..support.anchored import chain_of, hand_over, sealed, until
+from ..support.archived import play, step, swarm_of
 from ..swarm import start_params
-from .test_anchors import build, chain_of, hand_over, sealed, until
-
-ENDLESS = {"rounds": 10**6}
-
-
-def swarm_of(count=2, **changes):
-    swarm = build([f"p{i}" for i in range(count)], **{"budget": ENDLESS, **changes})
-    swarm.log = False
-    return swarm
-
-
-def play(swarm, main):
-    swarm.network.run(main())
-    assert swarm.violations == []
-
-
-async def step(swarm, number):
-    await until(swarm, lambda: swarm.best.outer_step >= number)
 
 
 def withhold_initial_state(swarm):

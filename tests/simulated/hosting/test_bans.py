@@ -17,8 +17,9 @@ from atoll.protocol.wire.identity import Ed25519Signer, FastSigner, load_or_crea
 
 from ..lanes import StagedRun, staged_manifest
 from ..steered import SIGNER
+from ..support.terminal import NOTHING, nothing_aside, play  # noqa: F401
+from ..support.threads import no_threads  # noqa: F401
 from ..swarm import manifest
-from .test_run_command import NOTHING, no_threads, nothing_aside, play  # noqa: F401
 
 LONG = {"rounds": 1000}
 A, B = (Ed25519Signer.from_seed(bytes([seed]) * 32).peer_id for seed in (201, 202))

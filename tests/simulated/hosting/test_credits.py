@@ -41,9 +41,9 @@ from atoll.protocol.wire.transition import seal
 from ...real.harness import text_folder
 from ..island import SimulatedIsland
 from ..steered import SIGNER
+from ..support.downloads import MODEL, download
+from ..support.served_run import ServedRun, simulated_signatures  # noqa: F401
 from ..tickets import OWNER
-from .test_archive_phases import ServedRun, simulated_signatures  # noqa: F401
-from .test_export_phases import MODEL, download
 
 pytestmark = pytest.mark.slow
 

@@ -12,23 +12,15 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.exports.saved_weights import read_weights
-from atoll.node.runtime.remote_weights import download_newest
-from atoll.node.runtime.session import Session, Steering, open_store
-from atoll.protocol.base.errors import CheckpointError, NetworkError
-from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.base.errors import CheckpointError
 from atoll.protocol.diloco.global_state import GlobalState
-from atoll.protocol.phases.disks import FolderDisks
-from atoll.protocol.phases.follower import PhaseFollower
-from atoll.protocol.phases.gossip import PhaseGossip
-from atoll.protocol.phases.log import PhaseLog
-from atoll.protocol.wire.identity import FastSigner
 
 from ...real.harness import text_folder
+from ..support.downloads import MODEL, download
+from ..support.served_run import ServedRun, simulated_signatures  # noqa: F401
 from ..swarm import start_params
-from .test_archive_phases import ServedRun, simulated_signatures  # noqa: F401
 
 pytestmark = pytest.mark.slow
-MODEL = {"width": 8, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 8, "context": 16}
 
 
 @pytest.fixture
@@ -52,35 +44,6 @@ def run(tmp_path, monkeypatch):
     theta0 = GlobalState.fresh(first.layout, initial).digest().hex()
     (tmp_path / "archive").mkdir()
     return ServedRun(tmp_path / "archive", first.replace(state={"theta0": theta0}))
-
-
-async def download(run, work=None):
-    """Return the newest weights, or else the result of ``work(session)``, from a new host."""
-
-    async def program(transport):
-        signer, folder = FastSigner(transport.peer_id), run.folder.with_name(transport.peer_id)
-        transport.bytes_sent = transport.bytes_received = 0
-        log, disks, began = PhaseLog(run.manifest, signer), FolderDisks(folder), transport.now()
-        async with contextlib.AsyncExitStack() as stack:
-            gossip = await stack.enter_async_context(PhaseGossip(transport, log, disks, bootstrap=[run.peer]))
-            await gossip.refresh()
-            manifest, events = log.newest.manifest, EventLog(None)
-            model, store = read_model_table(manifest.model), open_store(stack, folder, manifest.chains[0], events)
-            session = Session(
-                folder, run.manifest.run_id, manifest, model, None, None, signer, transport, store, events
-            )
-            follower = PhaseFollower(
-                gossip, signer, disks, initial=lambda chain: spec_of(read_model_table(chain.model)).initial()
-            )
-            session.steering = Steering(follower, transport, None)
-            if work is not None:
-                return await work(session)
-            try:
-                return await download_newest(session, [run.peer], 30.0, lambda: transport.now() - began)
-            except NetworkError as error:
-                return error
-
-    return await run.visit(program)
 
 
 def test_the_newest_phase_is_exported_when_running_rewound_paused_and_stopped(run):

@@ -25,20 +25,11 @@ from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import dht_key
 
 from ..lanes import StagedRun, staged_manifest
-from ..rounds.test_single_peer_commits import SEED, records_of
-from ..rounds.test_slow_members import LINK, shaped
-from ..stages.test_stages import ONE_LANE, play, reach
+from ..support.peer_records import SEED, records_of
+from ..support.slow_links import LINK, shaped
+from ..support.staged_runs import ONE_LANE, play, reach
+from ..support.threads import no_threads  # noqa: F401
 from ..swarm import Swarm, manifest
-
-
-@pytest.fixture(autouse=True)
-def no_threads(monkeypatch):
-    """The virtual clock would run ahead of a real thread."""
-
-    async def inline(function, *arguments):
-        return function(*arguments)
-
-    monkeypatch.setattr(asyncio, "to_thread", inline)
 
 
 class WatchedRun(StagedRun):

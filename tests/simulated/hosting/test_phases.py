@@ -11,9 +11,8 @@ from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.transition import Announcement, seal
 
 from ..steered import SIGNER, SteeredRun, steerable
+from ..support.steered_runs import NAMES, play, reach
 from ..swarm import manifest
-
-NAMES = "a", "b", "c"
 
 
 def steered(*, rounds=1000, hosts=dict.fromkeys(NAMES), access=None, **conditions):  # noqa: B008
@@ -21,20 +20,6 @@ def steered(*, rounds=1000, hosts=dict.fromkeys(NAMES), access=None, **condition
     for name, peer_id in hosts.items():
         run.add(name, **{"peer_id": peer_id} if peer_id else {})
     return run
-
-
-def play(run, main):
-    async def whole():
-        await reach(run, 3)
-        await main()
-        run.check()
-
-    run.network.run(whole())
-    assert run.violations == []
-
-
-async def reach(run, outer_step, without=()):
-    assert await run.until(lambda: not {*run.stragglers(outer_step)} - {*without}, 120), run.stragglers(outer_step)
 
 
 def named(run, event, name=None):

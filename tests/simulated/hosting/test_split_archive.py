@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from ..archive import Archived
-from .test_anchors import LEFT, RIGHT, build, chain_of, hand_over, sealed, until
+from ..support.anchored import LEFT, RIGHT, build, chain_of, hand_over, sealed, until
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from atoll.protocol.wire.anchor import Anchor, seal_anchor
 from atoll.protocol.wire.identity import FastSigner
 
 from ..steered import SIGNER
-from .test_archive_phases import ServedRun, simulated_signatures  # noqa: F401
+from ..support.served_run import ServedRun, simulated_signatures  # noqa: F401
 
 
 class Writable(ReadOnlyDisk):

@@ -20,12 +20,13 @@ from atoll.protocol.storage.partial_checkpoints import Download
 from atoll.protocol.storage.store import HEAD_FILE
 from atoll.protocol.sync.fetcher import Start
 from atoll.protocol.sync.server import Data, GetChunk, GetHashes, Limits, ask
-from atoll.protocol.wire.messages import NO_DIGEST, Body
+from atoll.protocol.wire.messages import NO_DIGEST
 from atoll.protocol.wire.transport import PeerId
 
-from ..hosting.test_anchors import until
+from ..support.anchored import until
+from ..support.leaping import contributions, leap
+from ..support.small_swarms import build
 from ..swarm import Swarm, manifest
-from .test_invariants import build
 
 pytestmark = pytest.mark.slow
 
@@ -47,14 +48,6 @@ def founded(swarm: Swarm) -> list[float]:
 def lone(swarm: Swarm, name: str, since: float) -> list[dict[str, Any]]:
     """Commits that a peer made alone."""
     return [fields for at, who, fields in swarm.named("commit") if who == name and at > since and fields["lone"]]
-
-
-def contributions(swarm: Swarm, name: str, since: float) -> list[float]:
-    """When it applied averages with a part of its own."""
-    return [
-        at for at, who, fields in swarm.named("commit")
-        if who == name and at > since and fields["contributors"].get(f"sim-{name}", 0) > 0
-    ]  # fmt: skip
 
 
 def test_a_lagging_peer_catches_up_although_some_peers_are_unreachable() -> None:
@@ -339,44 +332,6 @@ def test_a_peer_whose_head_advances_while_it_plans_a_catch_up_keeps_its_progress
     behind(swarm, when_back=go_on)
     assert stale
     assert swarm.named("resync") == []
-
-
-def leap(
-    swarm: Swarm, every: int, *, signed: bool = False, when_back: Callable[[Any], None] = lambda peer: None
-) -> list[tuple[np.ndarray, np.ndarray]]:
-    """p2 is cut off when it has applied the commit after a checkpoint, trains on, and comes back when the others have
-    written the next one. It leaps to that, for the averages between are more bytes. Its Δ before and after.
-
-    signed: it is cut off later, when it has signed the next commit, whose averages hold its contribution. when_back:
-    called with the peer before it comes back."""
-    moved: list[tuple[np.ndarray, np.ndarray]] = []
-
-    async def main() -> None:
-        await until(swarm, lambda: swarm.life("p2").peer.head.outer_step == every + 1)
-        peer, island = swarm.life("p2").peer, swarm.life("p2").island
-        assert island is not None
-        while signed and not any(flight.round.signed for flight in peer._flights):
-            await asyncio.sleep(0.001)
-        cut = swarm.network.cut("p2", ["p0", "p1"])
-        along = peer._catching_up._handing.leap
-
-        async def watched(before: np.ndarray, bodies: list[Body]) -> None:
-            was = before - island.local
-            await along(before, bodies)
-            moved.append((was, peer.replica.params - island.local))
-
-        peer._catching_up._handing.leap = watched  # type: ignore[method-assign]
-        await until(swarm, lambda: swarm.life("p0").peer.head.outer_step >= 2 * every + 2)
-        when_back(peer)
-        cut.heal()
-        await until(swarm, lambda: any(name == "p2" for _, name, _ in swarm.named("resync")), 60)
-        back = swarm.network.loop.time()
-        await until(swarm, lambda: bool(contributions(swarm, "p2", back)), 60)
-
-    swarm.network.run(main())
-    swarm.check_samples()
-    assert swarm.violations == []
-    return moved
 
 
 FLOAT32 = {"name": "float32"}

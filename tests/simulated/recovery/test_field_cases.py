@@ -15,7 +15,7 @@ from atoll.protocol.wire.messages import encode
 
 from .. import swarm as small
 from ..bound import Fault
-from ..dishonest.test_malformed_messages import _rewrite
+from ..support.dishonesty import rewrite_messages
 from ..swarm import Swarm, manifest
 
 pytestmark = pytest.mark.slow
@@ -87,7 +87,7 @@ def test_a_peer_waiting_for_the_state_declines_round_invitations(monkeypatch: py
     def listen() -> None:
         peer = swarm.life("late").peer
         assert peer._heads.owes()
-        _rewrite(peer, lambda message: said.append(message) or [message])
+        rewrite_messages(peer, lambda message: said.append(message) or [message])
 
     swarm.network.loop.kernel_at(40.0, swarm.add, "late")
     swarm.network.loop.kernel_at(45.0, listen)

@@ -15,7 +15,7 @@ from atoll.protocol.sync.server import Data, GetHashes, ask
 from atoll.protocol.wire.messages import hash_of
 from atoll.protocol.wire.transport import PeerId
 
-from ..hosting.test_anchors import build, hand_over, held, sealed, until
+from ..support.anchored import build, hand_over, held, sealed, until
 from ..swarm import Swarm, manifest
 
 pytestmark = pytest.mark.slow

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from .test_invariants import build
+from ..support.small_swarms import build
 
 
 def test_a_peer_trains_on_and_saves_its_state_again():

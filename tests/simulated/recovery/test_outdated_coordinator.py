@@ -14,7 +14,7 @@ from atoll.protocol.wire.control_messages import Call, Committed, Control, Heard
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Head, encode
 from atoll.protocol.wire.transport import PeerId
 
-from ..dishonest.test_malformed_messages import _rewrite
+from ..support.dishonesty import rewrite_messages
 from ..swarm import Swarm, manifest
 
 pytestmark = pytest.mark.slow
@@ -40,7 +40,7 @@ def test_a_coordinator_that_learns_of_the_run_from_a_refusal_starts_no_new_chain
     async def main() -> None:
         while not swarm.lives["p1"]:
             await asyncio.sleep(0.01)
-        _rewrite(swarm.life("p1").peer, change)
+        rewrite_messages(swarm.life("p1").peer, change)
         await asyncio.sleep(3 * silence - 0.1)  # it begins the run alone after three silences
         swarm.add("p0")
         await asyncio.sleep(10 * silence)

@@ -8,7 +8,7 @@ import pytest
 
 from atoll.protocol.wire.messages import hash_of
 
-from ..hosting.test_anchors import until
+from ..support.anchored import until
 from ..swarm import Swarm, manifest
 
 pytestmark = pytest.mark.slow

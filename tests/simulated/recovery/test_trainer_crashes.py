@@ -13,8 +13,8 @@ from atoll.protocol.base.event_log import missing
 
 from ..bound import Fault
 from ..island import START
+from ..support.small_swarms import SILENCE, build, run
 from ..swarm import Swarm
-from .test_invariants import SILENCE, build, run
 
 STEP = 0.1
 

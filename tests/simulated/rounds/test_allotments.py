@@ -6,11 +6,11 @@ import pytest
 
 from atoll.protocol.wire.cursor import Cursor
 
-from ..hosting.test_phases import NAMES, play, reach
 from ..lanes import StagedRun, staged_manifest
-from ..recovery.test_invariants import run
-from ..stages import test_stages
 from ..steered import SteeredRun, steerable
+from ..support import staged_runs
+from ..support.small_swarms import run
+from ..support.steered_runs import NAMES, play, reach
 from ..swarm import Swarm, manifest
 
 
@@ -71,7 +71,7 @@ def test_each_lane_trains_on_its_own_range():
             staged.add(f"n{number}")
         await staged.until(lambda: len(staged.done) == 4, 120)
 
-    test_stages.play(staged, scenario)
+    staged_runs.play(staged, scenario)
     assert staged.outer_steps() == [4, 4]
     units = [unit for attempt in staged.applied[0] for unit in staged.units[attempt]]
     assert len(units) == len(set(units))

@@ -5,9 +5,9 @@ import asyncio
 import numpy as np
 import pytest
 
-from ..island import SimulatedIsland
-from ..recovery.test_invariants import build, run
-from ..swarm import Swarm, manifest, start_params
+from ..support.pausing import PausingSwarm
+from ..support.small_swarms import build, run
+from ..swarm import manifest, start_params
 
 BUFFERS = 140
 
@@ -40,20 +40,6 @@ def test_buffers_take_the_plain_average(changes):
                 expected -= np.concatenate(replica.means(body, peer.store.chunks(entry.id)))
         assert replica.params[-BUFFERS:].tobytes() == expected[-BUFFERS:].tobytes()
         assert (replica.params[:-BUFFERS] != expected[:-BUFFERS]).all()
-
-
-class PausingIsland(SimulatedIsland):
-    is_paused = False
-
-    def _advance(self):
-        if self.is_paused:
-            self._since = self._now()
-        super()._advance()
-
-
-class PausingSwarm(Swarm):
-    def island_for(self, name):
-        return PausingIsland(self.layout.parameters, overlap=self.manifest.round.overlap > 0)
 
 
 @pytest.mark.parametrize(

@@ -36,10 +36,9 @@ from atoll.protocol.wire.transport import PeerId
 from ...flights import InFlight, measure
 from ..faults import Chaos
 from ..island import SimulatedIsland
-from ..recovery.test_invariants import build, run
+from ..support.plain_training import ALL, PLAIN, island_of, trained, trained_steps
+from ..support.small_swarms import build, run
 from ..swarm import Swarm, manifest, start_params
-from .test_fragments import trained_steps
-from .test_overlap import ALL, PLAIN, island_of, trained
 
 pytestmark = pytest.mark.slow
 

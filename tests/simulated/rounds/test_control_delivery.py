@@ -10,8 +10,8 @@ from atoll.protocol.membership.messenger import Messenger
 from atoll.protocol.wire.control_messages import Control, Release, Report
 from atoll.protocol.wire.transport import PeerId
 
-from ..dishonest.test_malformed_messages import _rewrite
-from ..hosting.test_anchors import until
+from ..support.anchored import until
+from ..support.dishonesty import rewrite_messages
 from ..swarm import Swarm, manifest
 
 pytestmark = pytest.mark.slow
@@ -51,7 +51,7 @@ def test_a_peer_left_out_of_rounds_reports_to_all_although_the_head_advances(sta
     async def main() -> None:
         await asyncio.sleep(10)
         peer = swarm.life("p0").peer
-        _rewrite(peer, lambda _: [])
+        rewrite_messages(peer, lambda _: [])
         await asyncio.sleep(20)
         assert not peer.island.leased
         height = peer.head.height

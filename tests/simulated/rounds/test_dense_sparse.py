@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ..archive import Archived
-from ..hosting.test_archive import play, step, swarm_of
+from ..support.archived import play, step, swarm_of
 
 
 @pytest.mark.slow

@@ -17,9 +17,9 @@ from atoll.protocol.wire.messages import Commit, hash_of
 
 from ..faults import Chaos
 from ..island import SimulatedIsland
-from ..recovery.test_invariants import build, run
+from ..support.plain_training import ALL, PLAIN, island_of, trained, trained_steps
+from ..support.small_swarms import build, run
 from ..swarm import Swarm, manifest, start_params
-from .test_overlap import ALL, PLAIN, island_of, trained
 
 pytestmark = pytest.mark.slow
 
@@ -75,11 +75,6 @@ def test_one_trainer_with_a_plain_outer_step_equals_local_training(
     # Every token of the peer that trained stands in the run's total, and stands there once.
     assert abs(replica.position.tokens - 10 * island.count) <= len(swarm.commits)
     assert swarm.life("p0").peer.contributed == replica.position.tokens
-
-
-def trained_steps(island: Any) -> list[int]:
-    used = [unit for span in island.used for unit in span]
-    return used[:: island.batch]
 
 
 def test_fragments_take_turns_and_a_round_changes_only_its_own_fragment() -> None:

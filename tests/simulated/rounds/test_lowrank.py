@@ -13,9 +13,9 @@ from atoll.protocol.averaging import roster_builder as calling
 from atoll.protocol.wire.messages import Seal
 
 from ..island import SimulatedIsland
-from ..recovery.test_invariants import build, run
+from ..support.plain_training import trained
+from ..support.small_swarms import build, run
 from ..swarm import Swarm, manifest, start_params
-from .test_overlap import trained
 
 pytestmark = pytest.mark.slow
 

@@ -14,28 +14,10 @@ from atoll.protocol.base.errors import RoundVoid
 from atoll.protocol.wire.messages import Commit
 
 from ..faults import Chaos
-from ..island import SimulatedIsland, noise
-from ..recovery.test_invariants import build, run
+from ..island import SimulatedIsland
+from ..support.plain_training import ALL, PLAIN, island_of, trained
+from ..support.small_swarms import build, run
 from ..swarm import Swarm, manifest, start_params
-
-PLAIN = {"outer": {"lr": 1.0, "momentum": 0.0}, "codec": {"name": "float32"}}
-ALL = ["carry", "mix", "overwrite", "eager", "delay"]
-
-
-def trained(island: SimulatedIsland) -> np.ndarray:
-    """What plain training on the samples that the island has used gives."""
-    theta = start_params().astype(np.float64)
-    used = [unit for span in island.used for unit in span]
-    for unit in used[:: island.batch]:
-        theta += island.pull * (island.target - theta)
-        theta += noise(unit, len(theta))
-    return theta
-
-
-def island_of(swarm: Swarm, name: str) -> SimulatedIsland:
-    island = swarm.life(name).island
-    assert island is not None
-    return island
 
 
 @pytest.mark.slow_after(1)

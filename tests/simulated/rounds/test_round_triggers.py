@@ -14,7 +14,7 @@ from atoll.protocol.averaging.contribution import Contribution
 from atoll.protocol.averaging.island import Snapshot
 
 from ..faults import Chaos
-from ..recovery.test_invariants import build, run
+from ..support.small_swarms import build, run
 from ..swarm import Swarm
 
 pytestmark = pytest.mark.slow

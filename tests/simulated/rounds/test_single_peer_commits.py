@@ -17,24 +17,12 @@ from atoll.protocol.sync.server import MANIFEST_PROTOCOL, manifest_handler, serv
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import GENESIS, Head
-from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId, Stream
 
+from ..support.peer_records import OWNER, SEED, records_of
 from ..swarm import Swarm, manifest
 
-OWNER = Ed25519Signer.from_seed(bytes(32))
-SEED = f"/ip4/127.0.0.1/tcp/9/p2p/{OWNER.peer_id}"
 PATIENCE = 5.0
-
-
-def records_of(run: Manifest, head: Head, *peers: str) -> list[Record]:
-    return [
-        Record(
-            run=run.run_id, peer=peer, issued=1.0, expires=61.0, addresses=(), state="training", head=head,
-            reachable=True,
-        )
-        for peer in peers
-    ]  # fmt: skip
 
 
 def test_lone_commits_are_counted_until_somebody_joins_and_again_when_it_is_gone() -> None:

@@ -10,7 +10,7 @@ import pytest
 from atoll.protocol.averaging.accounts import Accounts
 
 from ..faults import Chaos
-from ..recovery.test_invariants import build, run
+from ..support.small_swarms import build, run
 from ..swarm import Swarm, manifest
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.wire.box import box_of_member
 
 from ..lanes import RESUMES_WITHIN, SILENCE, StagedRun, staged_manifest
-from .test_stages import play, reach
+from ..support.staged_runs import play, reach
 
 
 def box_run(stages, quorum=1, **options):

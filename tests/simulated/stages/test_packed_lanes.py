@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from ..lanes import SHAPE, FakeStage, StagedRun, staged_manifest
-from .test_stages import ONE_LANE, play, reach
+from ..support.staged_runs import ONE_LANE, play, reach
 
 POSITIONS = [np.array(row, "<i4").tobytes() for row in ([0, 1, 0, 1], [0, 1, 2, -1])]
 

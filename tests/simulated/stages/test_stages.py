@@ -17,17 +17,7 @@ from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import encode
 
 from ..lanes import RESUMES_WITHIN, SHAPE, SILENCE, StagedRun, churn, staged_manifest
-
-ONE_LANE = {"quorum": 1, "rounds": 1000}
-
-
-def play(run, scenario):
-    run.network.run(scenario(), limit=3000)
-    assert run.violations == []
-
-
-async def reach(run, outer_step, within=120):
-    assert await run.until(lambda: min(run.outer_steps()) >= outer_step, within) < math.inf, run.outer_steps()
+from ..support.staged_runs import ONE_LANE, play, reach
 
 
 def reasons(run, name):

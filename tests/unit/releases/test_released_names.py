@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 from atoll._moved import MODULES
-
-from ..test_packaging import PACKAGES, imports, sources
+from tests.support.source_tree import PACKAGES, imports, sources
 
 RELEASED = {
     (path.parent.name, name): entries

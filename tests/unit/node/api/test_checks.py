@@ -26,7 +26,7 @@ from atoll.node.runtime.batch_check import STEPS
 from atoll.protocol.base.errors import ConfigError, UsageError
 from tests.support.api_models import Net, WithCopy, loss_of
 
-from .test_create import spec
+from .specs import spec
 
 
 @pytest.fixture

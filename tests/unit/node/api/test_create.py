@@ -10,21 +10,17 @@ from torch import nn
 
 import atoll
 from atoll.node.api.tensors import ModuleTensors
-from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import read_model_table
 from atoll.node.organiser.drafts.manifest_draft import read_template
 from atoll.protocol.base.errors import ConfigError, ManifestError, NonFinite, UsageError
 from atoll.protocol.rules.manifest import Manifest
 from tests.support.api_models import Net, floats
 
+from .specs import spec
+
 
 @pytest.fixture
 def create(tmp_path):
     return lambda model, **options: atoll.create_run(model, tmp_path / "run.toml", key=tmp_path / "key", **options)
-
-
-def spec(manifest):
-    return spec_of(read_model_table(manifest.model))
 
 
 @pytest.mark.parametrize(

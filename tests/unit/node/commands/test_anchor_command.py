@@ -22,7 +22,7 @@ from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import GENESIS, Head
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId
-from tests.unit.protocol.sync.test_transfer import CHAIN, POSITIONS, RUN, TIP, filled
+from tests.unit.protocol.sync.stores import CHAIN, POSITIONS, RUN, TIP, filled
 
 SEED = Ed25519Signer.from_seed(bytes(32)).peer_id
 BEFORE = POSITIONS[-2].head

@@ -14,7 +14,7 @@ from atoll.node.organiser.drafts.model_continued import continued_settings
 from atoll.protocol.rules.manifest import Manifest
 from tests.support import tiny_models
 
-from .test_model_options import finish, initial, sign
+from .signed_runs import finish, initial, sign
 
 pytestmark = pytest.mark.slow
 

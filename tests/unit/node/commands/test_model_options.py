@@ -11,37 +11,15 @@ import typer
 
 from atoll.__main__ import run
 from atoll.node.commands.options.counts import parse_count
-from atoll.node.models import export as checkpoints
-from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import read_model_table
-from atoll.protocol.rules.manifest import Manifest
+
+from .signed_runs import (
+    finish,
+    initial,
+    sign,  # noqa: F401
+)
 
 
-@pytest.fixture
-def sign(tmp_path, small_corpus, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-
-    def signed(*options, name="run"):
-        assert run(["manifest", "new", "-o", f"{name}.toml", "--data", str(small_corpus), *map(str, options)]) == 0
-        assert run(["manifest", "sign", f"{name}.toml", "--key", "owner.key"]) == 0
-        return Manifest.load(f"{name}.toml")
-
-    return signed
-
-
-def initial(manifest):
-    return spec_of(read_model_table(manifest.model)).initial()
-
-
-def finish(manifest, folder):
-    """Write a checkpoint with other weights than the initial ones, and return them."""
-    params = initial(manifest) + np.float32(0.01)
-    metadata = checkpoints.Metadata(manifest.run_id.hex(), "run", dict(manifest.model), 3, 2, 99, "0" * 64)
-    checkpoints.save(folder, params, metadata, provenance=checkpoints.Provenance.of(manifest, "", {}))
-    return params
-
-
-def test_only_a_manifest_with_a_newer_feature_needs_protocol_2(sign, llama, tmp_path):
+def test_only_a_manifest_with_a_newer_feature_needs_protocol_2(sign, llama, tmp_path):  # noqa: F811
     plain = sign("--context", "32", "--protocol", "1", name="plain")
     assert (plain.protocol, plain.inner["optimizer"], plain.model["context"]) == (1, "muon", 32)
     assert [path.name for path in (tmp_path / "plain.files").iterdir()] == [plain.data["files"]]
@@ -55,7 +33,7 @@ def test_only_a_manifest_with_a_newer_feature_needs_protocol_2(sign, llama, tmp_
 @pytest.mark.parametrize(
     ("options", "rate"), [((), 5e-5), (("--lora", "4"), 2e-4), (("--from-scratch",), 6e-4), (("--lr", "1e-3"), 1e-3)]
 )
-def test_a_hugging_face_model_gets_adamw_and_a_rate_for_its_task(sign, llama, options, rate):
+def test_a_hugging_face_model_gets_adamw_and_a_rate_for_its_task(sign, llama, options, rate):  # noqa: F811
     manifest = sign("--model", llama, *options)
     assert (manifest.inner["optimizer"], manifest.inner["adamw_lr"]) == ("adamw", rate)
     assert manifest.model["context"] == 64
@@ -65,11 +43,11 @@ def test_a_hugging_face_model_gets_adamw_and_a_rate_for_its_task(sign, llama, op
 @pytest.mark.parametrize(
     "options", [("--fragments", "2"), ("--codec", "lowrank", "--rank", "2"), ("--average", "radial")]
 )
-def test_rules_that_need_the_shapes_of_tensors_get_them(sign, llama, options):
+def test_rules_that_need_the_shapes_of_tensors_get_them(sign, llama, options):  # noqa: F811
     assert len(sign("--model", llama, *options).state.layers) == 4
 
 
-def test_the_files_folder_is_enough_on_another_machine(sign, llama, tmp_path, monkeypatch, capsys):
+def test_the_files_folder_is_enough_on_another_machine(sign, llama, tmp_path, monkeypatch, capsys):  # noqa: F811
     folder = shutil.copytree(llama, tmp_path / "model")
     sign("--model", folder, "--lora", "2")
     shutil.rmtree(folder)
@@ -83,7 +61,7 @@ def test_the_files_folder_is_enough_on_another_machine(sign, llama, tmp_path, mo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["built-in", "full", "lora"])
-def test_a_run_continues_from_a_checkpoint(sign, llama, kind, tmp_path, capsys):
+def test_a_run_continues_from_a_checkpoint(sign, llama, kind, tmp_path, capsys):  # noqa: F811
     options = {"built-in": (), "full": ("--model", llama), "lora": ("--model", llama, "--lora", "2")}[kind]
     first = sign(*options)
     params = finish(first, tmp_path / "checkpoint")
@@ -99,7 +77,7 @@ def test_a_run_continues_from_a_checkpoint(sign, llama, kind, tmp_path, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--lora", "2")])
-def test_a_run_continues_from_an_export(sign, llama, options, tmp_path, capsys):
+def test_a_run_continues_from_an_export(sign, llama, options, tmp_path, capsys):  # noqa: F811
     first = sign("--model", llama, *options)
     params = finish(first, tmp_path / "checkpoint")
     capsys.readouterr()
@@ -109,13 +87,13 @@ def test_a_run_continues_from_an_export(sign, llama, options, tmp_path, capsys):
     assert np.array_equal(initial(sign("--init-from", "moved", name="second")), params)
 
 
-def test_lora_adapts_a_trained_built_in_model(sign, tmp_path):
+def test_lora_adapts_a_trained_built_in_model(sign, tmp_path):  # noqa: F811
     finish(sign(), tmp_path / "checkpoint")
     adapted = sign("--init-from", "checkpoint", "--lora", "2", name="second")
     assert (adapted.model["source"], adapted.model["lora_rank"], adapted.model["context"]) == ("hf", 2, 128)
 
 
-def test_a_token_budget_does_not_depend_on_the_number_of_nodes(sign):
+def test_a_token_budget_does_not_depend_on_the_number_of_nodes(sign):  # noqa: F811
     manifest = sign("--tokens", "1M", "--peers", "4", "--batch", "4", "-H", "50", "--protocol", "1")
     assert (manifest.round.by, manifest.budget.rounds, manifest.round.every) == ("tokens", 10, 100_000)
     assert manifest.protocol == 1

@@ -16,7 +16,7 @@ from atoll.protocol.watch.service import describe_run
 from atoll.protocol.wire.address import RunAddress
 from tests.simulated.swarm import manifest
 from tests.simulated.tickets import OWNER, with_tickets
-from tests.unit.protocol.wire.test_ticket import ADDRESS, INVITATION
+from tests.unit.protocol.wire.invitations import ADDRESS, INVITATION
 
 RUN = with_tickets(manifest())
 

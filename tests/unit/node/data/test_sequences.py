@@ -18,8 +18,8 @@ from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from tests.support.mock_hub import NAME
 
+from .data_hub import hub  # noqa: F401
 from .inputs import jsonl, put
-from .test_shards import hub  # noqa: F401
 
 BYTES, CONTEXT, VAL_TOKENS = ByteTokenizer(), 128, 600
 

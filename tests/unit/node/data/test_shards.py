@@ -17,9 +17,10 @@ from atoll.node.data.tokens.packing import NO_LOSS, pack
 from atoll.node.data.tokens.tokenizer import ByteTokenizer, PretrainedTokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError, DiskFull, NetworkError
-from tests.support.mock_hub import COMMIT, NAME, MockHub
+from tests.support.mock_hub import COMMIT, NAME
 
-from .inputs import DOCS, README, TEXT, jsonl, parquet, put
+from .data_hub import hub  # noqa: F401
+from .inputs import DOCS, README, TEXT, jsonl, put
 
 WIDE = SimpleNamespace(size=1 << 16, end_of_text=0)
 BYTES = ByteTokenizer()
@@ -123,28 +124,11 @@ def test_only_the_turns_of_the_assistant_count(tmp_path):
         assert tokenizer.decode(tokens[tokens < NO_LOSS].tolist()) == "tide<|endoftext|>the reef<|endoftext|>"
 
 
-@pytest.fixture
-def hub(monkeypatch):
-    import huggingface_hub
-    from huggingface_hub import constants
-
-    files = {f"data/train-{n}.parquet": parquet([{"text": f"{n} {text}"} for text in DOCS]) for n in range(12)}
-    with MockHub(files | {"README.md": README.encode(), "data/validation.jsonl": jsonl()}) as server:
-        monkeypatch.setattr(constants, "ENDPOINT", server.endpoint)
-        template = server.endpoint + "/{repo_id}/resolve/{revision}/{filename}"
-        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
-        monkeypatch.setattr("time.sleep", lambda seconds: None)
-        monkeypatch.setenv("NO_PROXY", "127.0.0.1")
-        huggingface_hub.close_session()
-        yield server
-        huggingface_hub.close_session()
-
-
 def pin_hub(name=NAME):
     return pin_sharded(DataConfig(**sharded_table(f"hf://{name}")), BYTES)
 
 
-def test_a_hub_data_set_is_pinned_without_a_download_and_fetched_shard_by_shard(hub, tmp_path):
+def test_a_hub_data_set_is_pinned_without_a_download_and_fetched_shard_by_shard(hub, tmp_path):  # noqa: F811
     hub.throttled_pages = 1
     pinned = pin_hub()
     assert (pinned.revision, pinned.count, hub.downloads, hub.throttled_pages) == (COMMIT, 13, [], 0)
@@ -161,7 +145,7 @@ def test_a_hub_data_set_is_pinned_without_a_download_and_fetched_shard_by_shard(
     assert DOCS[0].encode()[1:12] in bytes(predicted(*samples.validation()))
 
 
-def test_failures_of_the_hub_are_named(hub, tmp_path):
+def test_failures_of_the_hub_are_named(hub, tmp_path):  # noqa: F811
     with pytest.raises(DataError, match="there is no data set reef/typo"):
         pin_hub("reef/typo")
     pinned = pin_hub()

@@ -24,9 +24,9 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import load_identity
+from tests.support.hosting import SMALL, corpus, free_port
 
 from ....real.harness import small_manifest, text_folder
-from ....real.hosting.test_host import SMALL, corpus, free_port
 
 COMMANDS = typer.main.get_command(app).commands
 

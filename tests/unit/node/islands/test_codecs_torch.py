@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from atoll.node.islands.encoding import codecs_torch
 from atoll.protocol.codecs import DENSER, get_codec
-from tests.unit.protocol.codecs.test_codecs import SPECIAL, Floats, long_vector, vectors
+from tests.unit.protocol.codecs.vectors import SPECIAL, Floats, long_vector, vectors
 
 pytestmark = pytest.mark.slow
 

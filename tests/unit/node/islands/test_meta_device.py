@@ -14,7 +14,7 @@ from atoll.node.islands.encoding.device_replica import DeviceReplica
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.overlap import Overlap
 
-from ..training.test_fitting import MASK, MODEL, TOKENS, make, pinned, train
+from ..training.learners import MASK, MODEL, TOKENS, make, pinned, train
 
 pytestmark = pytest.mark.slow
 

@@ -1,7 +1,6 @@
 """How a stage's trainer is supervised. The child is a script that speaks the channel without importing torch."""
 
 import asyncio
-import contextlib
 import os
 import signal
 import sys
@@ -9,15 +8,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from atoll.node.islands.stage_process import StageProcess, TrainerLost
+from atoll.node.islands.stage_process import TrainerLost
 from atoll.node.islands.trainer import base_supervisor, watchdog
 from atoll.node.islands.trainer import restarts as limits
-from atoll.node.islands.trainer.restarts import Restarts
-from atoll.node.models.config import DataConfig
-from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.protocol.base import child_process
 from atoll.protocol.base.errors import DataError, NonFinite, ResourceError
-from atoll.protocol.wire.identity import load_or_create_identity
+
+from .stage_trainers import Stage, staged_manifest
 
 CHILD = """
 import os, queue, time
@@ -42,49 +39,6 @@ while True:
     if given == b"hang": time.sleep(600)
     send(parent.channel, [None, "NonFinite", "NaN"] if given == b"nan" else [given], is_binary=True)
 """
-
-
-def staged_manifest(folder, **options):
-    model = {"width": 32, "heads": 2, "kv_heads": 2, "ffn": 64, "layers": 2, "context": 16} | options.pop("model", {})
-    (folder / "text.txt").write_text("all work and no play makes a dull text\n" * 2000)
-    draft = new_manifest(data=folder / "text.txt", model=model, batch=2, stages={"count": 2}, **options)
-    return draft.sign(load_or_create_identity(folder / "owner.key"))
-
-
-class Stage:
-    """Starts the trainer of stage 0 again and again, as a node does."""
-
-    def __init__(self, manifest, folder):
-        self.manifest, self.folder, self.restarts, self.events = manifest, folder, Restarts(), []
-
-    def process(self, **options):
-        return StageProcess(
-            self.manifest.stage_manifests[0],
-            DataConfig.from_table(self.manifest.data),
-            self.folder,
-            log=lambda event, fields: self.events.append({"event": event, **fields}),
-            restarts=self.restarts,
-            **{"device": "cpu"} | options,
-        )
-
-    def named(self, name):
-        return [event for event in self.events if event["event"] == name]
-
-    def end(self, how, steps=0, **options):
-        """Run one child, which ends in the given way after some steps, and return the error."""
-
-        async def life():
-            async with self.process(**options) as process:
-                for step in range(steps):
-                    await process.update(1.0, 0, step)
-                with contextlib.suppress(ResourceError, DataError):
-                    await process.forward(0, how)
-                    pytest.fail("the call has returned")
-                await process.watch()
-
-        with pytest.raises((ResourceError, DataError)) as caught:
-            asyncio.run(asyncio.wait_for(life(), 60))
-        return caught.value
 
 
 @pytest.fixture

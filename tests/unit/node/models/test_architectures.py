@@ -21,54 +21,19 @@ from atoll.node.training.generate import answer, sample
 from atoll.protocol.base.errors import ConfigError, DataError, ManifestError, UsageError
 from tests.support import tiny_models
 
-from .test_hf import TOKENS, checkpoint, edit, pinned, trained
+from .families import FAMILIES, LINEAR, TEXT, VISION, write
+from .hf_models import TOKENS, checkpoint, edit, pinned, trained
 
 pytestmark = pytest.mark.slow
 
-TEXT = {"vocab_size": 300, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "head_dim": 16}
 TEXT |= {"num_attention_heads": 2, "num_key_value_heads": 2, "bos_token_id": 0, "eos_token_id": 0, "pad_token_id": None}
-VISION = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
 VISION |= {"image_size": 28, "patch_size": 14}
-MAMBA2 = {"mamba_n_heads": 4, "mamba_d_head": 16, "mamba_d_state": 4, "mamba_chunk_size": 8}
-LINEAR = {"layer_types": ["linear_attention", "full_attention"], "linear_key_head_dim": 8, "linear_value_head_dim": 8}
 LINEAR |= {"linear_num_key_heads": 2, "linear_num_value_heads": 2}
-FAMILIES = {
-    "mamba": {"vocab_size": 300, "hidden_size": 32, "num_hidden_layers": 2, "state_size": 4},
-    "falcon_h1": TEXT | MAMBA2 | {"mamba_d_ssm": 64},
-    "jamba": TEXT | {"attn_layer_period": 2, "attn_layer_offset": 1, "num_experts": 2, "mamba_d_state": 4},
-    "mixtral": TEXT | {"num_local_experts": 4},
-    "mistral3": {
-        "text_config": TEXT | {"model_type": "mistral"},
-        "vision_config": VISION | {"model_type": "pixtral", "head_dim": 8},
-    },
-    "gemma3": {"text_config": TEXT, "vision_config": VISION, "mm_tokens_per_image": 4},
-    "qwen3_5": {
-        "text_config": TEXT | LINEAR,
-        "vision_config": {
-            "depth": 1,
-            "hidden_size": 16,
-            "intermediate_size": 32,
-            "num_heads": 2,
-            "out_hidden_size": 32,
-        },
-    },
-}
 TEMPLATE = (
     "{% for m in messages %}{{ m.role }}: {{ m.content }}<done>{% endfor %}"
     "{% if add_generation_prompt %}assistant: {% endif %}"
 )
 CHAT = {"examples": True, "chat_template": TEMPLATE}
-
-
-def write(folder, family):
-    config = transformers.AutoConfig.for_model(family, **FAMILIES[family])
-    has_towers = "text_config" in FAMILIES[family]
-    torch.manual_seed(1)
-    loader = transformers.AutoModelForMultimodalLM if has_towers else transformers.AutoModelForCausalLM
-    loader.from_config(config).save_pretrained(folder)
-    if has_towers:
-        (folder / "preprocessor_config.json").write_text('{"image_processor_type": "Gemma3ImageProcessor"}')
-    return tiny_models.write_tokenizer(folder)
 
 
 def as_new_run(table):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 
 import numpy as np
@@ -13,37 +12,14 @@ from atoll.node.data.samples import Batch
 from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import InnerConfig, read_model_table
-from atoll.node.models.export import Checkpoint, Metadata, Provenance
-from atoll.node.organiser.drafts.model_pins import pin_model
+from atoll.node.models.config import InnerConfig
 from atoll.node.organiser.exports.model_export import export_model
 from atoll.node.training.generate import sample
 from atoll.node.training.learner import Learner
 from atoll.protocol.base.errors import ConfigError, DiskFull, UsageError
 from tests.support import tiny_models
 
-TOKENS = torch.arange(2 * 17).reshape(2, 17) * 7 % 250
-TEXT = np.tile(np.arange(40, dtype=np.uint8), 30)
-
-
-def pinned(folder=None, **table):
-    source = {"source": "hf", "name": str(folder)} if folder is not None else {}
-    return read_model_table(pin_model({"context": 20} | source | table))
-
-
-def trained(config, optimizer="adamw", steps=6):
-    params = spec_of(config).initial()
-    inner = InnerConfig(optimizer=optimizer, adamw_lr=3e-3, warmup=0)
-    learner = Learner(config, inner, 100, 1, TEXT, params, device="cpu")
-    losses = [learner.step(np.arange(4), 0, step) for step in range(steps)]
-    assert losses[-1] < losses[0]
-    learner.model.eval()
-    return params, learner.model
-
-
-def checkpoint(config, params, **provenance):
-    metadata = Metadata("ab" * 32, "reef", config.to_table(), 4, 3, 1234, "cd" * 32)
-    return Checkpoint(params, config, metadata, Provenance("ef" * 32, **provenance))
+from .hf_models import TOKENS, checkpoint, edit, pinned, trained
 
 
 def logits_of(folder, loader="AutoModelForCausalLM"):
@@ -172,10 +148,6 @@ def test_a_masked_batch_has_the_same_gradient_in_any_micro_batch(llama):
     losses = torch.nn.functional.cross_entropy(logits_of(llama)[:, :-1].mT, TOKENS[:, 1:], reduction="none")
     assert results[0][0] == pytest.approx(losses.flatten()[13:].mean().item(), abs=1e-5)
     torch.testing.assert_close(results[0][1], results[1][1])
-
-
-def edit(folder, name, **values):
-    (folder / name).write_text(json.dumps(json.loads((folder / name).read_text()) | values))
 
 
 @pytest.mark.slow_after(1)

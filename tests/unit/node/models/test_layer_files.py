@@ -31,8 +31,8 @@ from atoll.protocol.base.errors import ConfigError, ManifestError, NetworkError
 from atoll.protocol.rules.commits import START
 from atoll.protocol.rules.manifest import Manifest, read_toml
 
-from ..training.test_pretrained_stages import write
-from .test_hub import COMMIT, NAME, hub, move_to
+from ..training.staged_models import write
+from .model_hub import COMMIT, NAME, hub, move_to
 
 __all__ = ["hub", "move_to"]
 TOKENS = torch.arange(1, 17).view(2, 8)

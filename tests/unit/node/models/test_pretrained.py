@@ -21,7 +21,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from tests.support import tiny_models
 
-from .test_hub import COMMIT, NAME, hub, move_to  # noqa: F401
+from .model_hub import COMMIT, NAME, hub, move_to  # noqa: F401
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from atoll.node.monitor.status import _local_lines
 from atoll.node.monitor.transfers import LINK_EVERY
 from atoll.protocol.watch.links import Link
 
-from .test_console import MISSING, OTHER, PEER, snapshot, told
+from .snapshots import MISSING, OTHER, PEER, snapshot, told
 
 SLOW = {"share": 0.4, "slow": True, "upload": 16e3, "needed_upload": 40e3, "download": 1e6, "needed_download": 40e3}
 CIRCUIT = [f"/ip4/127.0.0.1/tcp/9/p2p/{OTHER}/p2p-circuit"]

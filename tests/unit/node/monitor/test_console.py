@@ -28,14 +28,11 @@ from atoll.node.monitor.console import (
 from atoll.node.monitor.run_client import Snapshot
 from atoll.node.monitor.status import BEGINS, CROWDED, _local_lines, render
 from atoll.protocol.base.event_log import missing
-from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.anchor import Anchor
-from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS, Head
-from atoll.protocol.wire.peer_records import Record
 
-PEER = Ed25519Signer.from_seed(bytes(32)).peer_id
-OTHER = Ed25519Signer.from_seed(bytes([1] * 32)).peer_id
+from .snapshots import MISSING, OTHER, PEER, snapshot, told
+
 KINDS = [
     "start",
     "state",
@@ -117,9 +114,6 @@ def test_a_lone_commit_is_said_to_be_one() -> None:
         assert "alone, nobody else took part: such commits are discarded" in text
     assert "alone" not in str(describe(event | {"lone": False}))
     assert "alone" in str(describe(event | {"averaged": False}))
-
-
-MISSING = {"event": "state", "state": "training", "reason": missing(1, 2)}
 
 
 def test_a_run_below_its_quorum_is_said_to_be_that_and_what_it_means() -> None:
@@ -265,16 +259,6 @@ def test_a_node_goes_on_when_nobody_can_read_what_it_prints(style: str, where: s
     assert (node.returncode, said) == (42, "all said\n")
 
 
-def snapshot() -> Snapshot:
-    ahead = Head(bytes([7] * 32), 5, 9000, 6, 4)
-    common: dict[str, Any] = {"run": bytes(32), "issued": 100.0, "expires": 160.0, "addresses": ()}
-    records = (
-        Record(peer=PEER, state="training", head=ahead, step_time=0.05, tokens=4500, name="reef", **common),
-        Record(peer=OTHER, state="serving", head=GENESIS, name="bootstrap", **common),
-    )
-    return Snapshot(RunAddress(bytes(32), [f"/ip4/127.0.0.1/tcp/9/p2p/{OTHER}"]), records, 1)
-
-
 def test_status_shows_the_best_head_and_who_has_it() -> None:
     out = io.StringIO()
     Console(file=out, width=160).print(render(snapshot(), 103.0))
@@ -302,13 +286,6 @@ def test_status_in_a_narrow_terminal_cuts_nothing_short() -> None:
         header, first, *_ = out.getvalue().splitlines()[-3:]
         assert there in header
         assert first.split()[:5] == [name, f"…{PEER[-6:]}", "averaging", "4", "07070707"]
-
-
-def told(shown: Snapshot, now: float = 103.0) -> tuple[str, dict[str, Any]]:
-    """The table, and the JSON."""
-    out = io.StringIO()
-    Console(file=out, width=200).print(render(shown, now))
-    return out.getvalue(), json.loads(json.dumps(shown.to_json(now)))
 
 
 def test_status_counts_whom_it_has_heard_lately() -> None:

@@ -27,7 +27,7 @@ from atoll.node.training import fitting
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base.errors import ResourceError
 
-from .test_device_memory import QWEN3_30B
+from .model_sizes import QWEN3_30B
 
 GB = 10**9
 BATCH = 24

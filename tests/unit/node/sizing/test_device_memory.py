@@ -22,15 +22,12 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.learner import Learner
 from tests.support import tiny_models
 
+from .model_sizes import QWEN3_30B
+
 ONE_B = ModelShape.from_preset("1b")
 LLAMA_8B = {
     "hidden_size": 4096, "num_hidden_layers": 32, "intermediate_size": 14336, "num_attention_heads": 32,
     "num_key_value_heads": 8, "vocab_size": 128256, "tie_word_embeddings": False, "rms_norm_eps": 1e-5,
-}  # fmt: skip
-QWEN3_30B = {
-    "hidden_size": 2048, "num_hidden_layers": 48, "num_attention_heads": 32, "num_key_value_heads": 4, "head_dim": 128,
-    "num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768, "vocab_size": 151936,
-    "tie_word_embeddings": False, "rms_norm_eps": 1e-6,
 }  # fmt: skip
 GEMMA3_4B = {
     "model_type": "gemma3",

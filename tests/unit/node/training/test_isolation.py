@@ -37,7 +37,7 @@ from tests.support import tiny_models
 from tests.support.local_lane import LocalLane
 from tests.support.packed import PackedSamples, examples_of
 
-from .test_fitting import CPU, MODEL, compile_with, make, pinned, train
+from .learners import CPU, MODEL, compile_with, make, pinned, train
 
 pytestmark = pytest.mark.slow
 

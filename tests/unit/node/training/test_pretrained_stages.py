@@ -10,30 +10,21 @@ import transformers
 
 from atoll.node.data.samples import ArraySamples, Batch
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.config import InnerConfig
 from atoll.node.models.huggingface.hf_loading import trained_parameters
 from atoll.node.models.staged import FAMILIES
-from atoll.node.organiser.drafts.model_pins import new_model_settings
-from atoll.node.organiser.drafts.stage_drafts import cut_model
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.learner import Learner
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.pipeline.frames import check_values
-from tests.support import tiny_models
 from tests.support.local_lane import LocalLane
 from tests.support.packed import PackedSamples
+
+from .staged_models import SETTINGS, cut, write
 
 TEXT = np.random.default_rng(0).integers(1, 250, 4000).astype(np.uint8)
 INNER = InnerConfig(optimizer="adamw", batch=4)
 UNITS = np.arange(4)
-EXPERTS = {"router_aux_loss_coef": 0.5}
-SETTINGS = {
-    "gemma2": {"final_logit_softcapping": 0.5, "attn_logit_softcapping": 0.5},
-    "gemma3_text": {"final_logit_softcapping": 0.5},
-    "granitemoe": EXPERTS | {"embedding_multiplier": 3.0, "logits_scaling": 2.0},
-    "qwen3_moe": EXPERTS | {"mlp_only_layers": [0, 3]},  # The first and the last stage have no experts.
-    **dict.fromkeys(("mixtral", "qwen2_moe", "olmoe", "gpt_oss"), EXPERTS),
-}
 QUICK = {("llama", True), ("mixtral", False), ("gemma2", True)}
 
 
@@ -42,20 +33,6 @@ class Padded(ArraySamples):
 
     def batch(self, units):
         return Batch(super().batch(units).tokens, np.arange(16) < 9 + 2 * np.array(units)[:, None])
-
-
-def write(folder, family, *, dtype=torch.float32, **more):
-    """Write a model of four layers in several files. Every other family has tied embeddings."""
-    more = {"tie_word_embeddings": FAMILIES.index(family) % 2 == 0, "initializer_range": 0.1} | more
-    config = tiny_models.any_config(family, num_hidden_layers=4, **SETTINGS.get(family, {}) | more)
-    torch.manual_seed(1)
-    transformers.AutoModelForCausalLM.from_config(config).to(dtype).save_pretrained(folder, max_shard_size="60kB")
-    return tiny_models.write_tokenizer(folder)
-
-
-def cut(folder, **more):
-    table = {"source": "hf", "name": str(folder), "context": 16, "cuts": "1,3"} | more
-    return read_model_table(cut_model(new_model_settings(table) | table, 3, {"protocol": 4}))
 
 
 def lane_of(config, samples):

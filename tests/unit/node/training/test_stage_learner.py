@@ -22,7 +22,7 @@ from atoll.protocol.pipeline.frames import Backward, check_values
 
 from ....support.local_lane import LocalLane
 from ....support.packed import PackedSamples
-from .test_fitting import compile_with, pinned
+from .learners import compile_with, pinned
 
 SIZES = {"width": 32, "layers": 4, "heads": 2, "ffn": 64, "context": 16}
 WHOLE = ModelConfig.from_table(SIZES)

@@ -5,7 +5,7 @@ import pytest
 from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.wire.messages import GENESIS, Member
 
-from ...test_protocol_doc import LAYOUT, A, B, manifest
+from ...spec_example import LAYOUT, A, B, manifest
 
 
 @pytest.mark.parametrize(

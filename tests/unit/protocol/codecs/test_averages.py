@@ -14,15 +14,9 @@ from atoll.protocol.rules.deadline import deadline_seconds, encoded_size
 from atoll.protocol.rules.manifest import Manifest, with_version
 from atoll.protocol.wire.messages import Member
 
-SIZE, MEMBERS = 10_000, 5
+from .manifests import MEMBERS, SIZE, manifest
+
 SPARSE, UNION = get_codec("sparse"), averages_codec("sparse")
-
-
-def manifest(codec: str = "sparse", **more: object) -> Manifest:
-    return Manifest.make(
-        "averages", parameters=SIZE, theta0="00" * 32, state={"chunk": 16384},
-        codec={"name": codec, "error_feedback": 0.9, **more},
-    )  # fmt: skip
 
 
 def members(weights: list[int]) -> list[Member]:

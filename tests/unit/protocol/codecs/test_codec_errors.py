@@ -7,7 +7,7 @@ import pytest
 
 from atoll.protocol.codecs import CODECS
 
-from .test_codecs import ALL, SPECIAL, Floats, decoded, get_codec
+from .vectors import ALL, SPECIAL, Floats, decoded, get_codec
 
 AMPLITUDES = [1e-7, 1e-6, 1e-5, 1e-3, 1.0, 1e3, 1e6]
 SHARES = {

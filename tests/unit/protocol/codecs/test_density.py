@@ -9,8 +9,8 @@ from atoll.protocol.base.errors import ManifestError, PeerMisbehaved
 from atoll.protocol.codecs import Sparse, averages_codec, get_codec, kernels
 from atoll.protocol.rules.manifest import Manifest
 
-from .test_averages import manifest
-from .test_codecs import SPECIAL, averaged, compiled, decoded, sparse_by_the_book
+from .manifests import manifest
+from .vectors import SPECIAL, averaged, compiled, decoded, sparse_by_the_book
 
 DENSITIES = pytest.mark.parametrize("density", [128, 256])
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import socket
 import threading
-from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,20 +14,7 @@ from atoll.protocol.libp2p.peers import tcp_probe
 from atoll.protocol.libp2p.peers.tcp_probe import _TRIED_AT_ONCE, try_ports
 from atoll.protocol.wire.address import Multiaddr
 
-
-@contextlib.contextmanager
-def hole() -> Iterator[str]:
-    """An address at which nothing answers, as behind most firewalls: the queue of its socket is full."""
-    with contextlib.ExitStack() as stack:
-        listener = stack.enter_context(socket.socket())
-        listener.bind(("127.0.0.1", 0))
-        listener.listen(0)
-        for _ in range(4):
-            waiting = stack.enter_context(socket.socket())
-            waiting.setblocking(False)
-            with contextlib.suppress(BlockingIOError):
-                waiting.connect(listener.getsockname())
-        yield f"/ip4/127.0.0.1/tcp/{listener.getsockname()[1]}"
+from .silent_port import hole
 
 
 def test_one_that_answers_is_found_behind_those_that_do_not(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,11 +20,9 @@ from atoll.protocol.base.validation_errors import explain
 from atoll.protocol.rules.manifest import MAX_MANIFEST, Manifest, Scalars, suggested_chunk
 from atoll.protocol.wire.identity import Ed25519Signer, base58_encode, peer_id_of
 
-OWNER = Ed25519Signer.from_seed(bytes(range(32)))
+from .known_manifest import KNOWN, OWNER
+
 SPECIFICATION = Path(__file__).parents[4] / "docs/spec/records.md"
-KNOWN = Manifest.make(
-    "known", parameters=1000, theta0="00" * 32, model={"a": 1.5}, data={"source": "é"}, inner={"lr": 1e-3}
-)
 
 
 def make(**sections: Any) -> Manifest:

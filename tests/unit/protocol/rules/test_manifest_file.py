@@ -10,7 +10,7 @@ from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.manifest_file import HEADING, MAX_MANIFEST, read_manifest_file, read_toml
 
-from .test_manifest import KNOWN, OWNER
+from .known_manifest import KNOWN, OWNER
 
 RELEASED_DRAFT = Path(__file__).parents[3] / "fixtures/v1/draft_manifest.toml"
 ENCODINGS = ["utf-8", "utf-16-le", "utf-16-be"]

@@ -21,7 +21,7 @@ from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import GENESIS, Body, decode, encode, hash_of
 from atoll.protocol.wire.transport import PeerId
 
-from .test_transfer import CHAIN, POSITIONS, RUN, TIP
+from .stores import CHAIN, POSITIONS, RUN, TIP
 
 OWNER = FastSigner(Ed25519Signer.from_seed(bytes(32)).peer_id)
 ANCHORED = POSITIONS[1].head

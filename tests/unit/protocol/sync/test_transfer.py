@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from atoll.protocol.base.disk import Disk, MemoryDisk
+from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.base.errors import (
     DiskFull,
     Fault,
@@ -57,22 +57,8 @@ from atoll.protocol.sync.server import (
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Commit, Head, Vote, encode
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
-from tests.unit.runchain import Run
 
-RUN = Run()
-CHAIN = RUN.chain(12)
-POSITIONS = [position for _, _, position in CHAIN]
-TIP = POSITIONS[-1].head
-
-
-def filled(commits: int = 12, checkpoints: tuple[int, ...] = (4, 8), run: Run = RUN, disk: Disk | None = None) -> Store:
-    store = Store(disk if disk is not None else MemoryDisk(), run.run_id, run.layout)
-    for commit, chunks, position in CHAIN[:commits]:
-        store.append(commit, chunks)
-        if position.head.height in checkpoints:
-            store.save_checkpoint(position, run.states[position.head.id])
-            store.tidy(position.head)
-    return store
+from .stores import CHAIN, POSITIONS, RUN, TIP, filled
 
 
 def empty() -> Store:

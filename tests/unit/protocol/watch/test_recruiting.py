@@ -13,7 +13,7 @@ from atoll.protocol.watch.recruiting import Recruiting, install_command
 from atoll.protocol.watch.service import describe_run
 from tests.simulated.swarm import manifest
 from tests.simulated.tickets import with_tickets
-from tests.unit.protocol.wire.test_ticket import ADDRESS
+from tests.unit.protocol.wire.invitations import ADDRESS
 
 PLAIN = str(ADDRESS)
 

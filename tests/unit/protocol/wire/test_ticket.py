@@ -12,7 +12,6 @@ from atoll.protocol.membership.ticket_book import TicketBook
 from atoll.protocol.membership.ticket_exchange import FRAME_LIMIT, Hello
 from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import MAX_SEAT, decode, encode
 from atoll.protocol.wire.ticket import (
     LATEST,
@@ -30,12 +29,7 @@ from atoll.protocol.wire.ticket import (
     without_secrets,
 )
 
-RUN = bytes(range(32))
-OWNER, BOOTSTRAP, SECOND, PEER = (Ed25519Signer.from_seed(bytes([seed]) * 32) for seed in range(4))
-INVITATION = Invitation.issue(
-    RUN, OWNER, [BOOTSTRAP.peer_id, SECOND.peer_id], uses=2, expires=1000, secret=bytes(range(100, 132))
-)
-ADDRESS = RunAddress(RUN, [f"/ip4/127.0.0.1/tcp/1/p2p/{BOOTSTRAP.peer_id}"], INVITATION)
+from .invitations import ADDRESS, BOOTSTRAP, INVITATION, OWNER, PEER, RUN, SECOND
 
 
 def seat(peer, granted=0, granter=BOOTSTRAP, invitation=INVITATION):

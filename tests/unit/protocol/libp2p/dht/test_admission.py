@@ -6,7 +6,7 @@ import asyncio
 
 from atoll.protocol.wire.transport import DHT_READ, DHT_WRITE
 
-from .test_rpc import Node
+from .nodes import Node
 
 
 def test_strangers_read_nothing_guests_store_nothing_and_a_revoked_record_disappears():

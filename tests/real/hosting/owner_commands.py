@@ -1,0 +1,24 @@
+"""Runs the commands of a run's owner as real processes."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+from atoll.protocol.wire.identity import Ed25519Signer
+
+from ..harness import Place
+
+
+def atoll(here: Place, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, "-m", "atoll", *arguments], env=here.environment(), capture_output=True, text=True,
+        stdin=subprocess.DEVNULL, timeout=180,
+    )  # fmt: skip
+
+
+def key(path: Path, signer: Ed25519Signer) -> str:
+    path.write_bytes(signer.marshal())
+    path.chmod(0o600)
+    return str(path)

@@ -1,0 +1,1 @@
+"""Swarms, scenarios and fixtures that several files of simulated tests share."""

@@ -1,0 +1,48 @@
+"""Downloads the model of a served run."""
+
+from __future__ import annotations
+
+import contextlib
+
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import read_model_table
+from atoll.node.runtime.remote_weights import download_newest
+from atoll.node.runtime.session import Session, Steering, open_store
+from atoll.protocol.base.errors import NetworkError
+from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.phases.disks import FolderDisks
+from atoll.protocol.phases.follower import PhaseFollower
+from atoll.protocol.phases.gossip import PhaseGossip
+from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.wire.identity import FastSigner
+
+MODEL = {"width": 8, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 8, "context": 16}
+
+
+async def download(run, work=None):
+    """Return the newest weights, or else the result of ``work(session)``, from a new host."""
+
+    async def program(transport):
+        signer, folder = FastSigner(transport.peer_id), run.folder.with_name(transport.peer_id)
+        transport.bytes_sent = transport.bytes_received = 0
+        log, disks, began = PhaseLog(run.manifest, signer), FolderDisks(folder), transport.now()
+        async with contextlib.AsyncExitStack() as stack:
+            gossip = await stack.enter_async_context(PhaseGossip(transport, log, disks, bootstrap=[run.peer]))
+            await gossip.refresh()
+            manifest, events = log.newest.manifest, EventLog(None)
+            model, store = read_model_table(manifest.model), open_store(stack, folder, manifest.chains[0], events)
+            session = Session(
+                folder, run.manifest.run_id, manifest, model, None, None, signer, transport, store, events
+            )
+            follower = PhaseFollower(
+                gossip, signer, disks, initial=lambda chain: spec_of(read_model_table(chain.model)).initial()
+            )
+            session.steering = Steering(follower, transport, None)
+            if work is not None:
+                return await work(session)
+            try:
+                return await download_newest(session, [run.peer], 30.0, lambda: transport.now() - began)
+            except NetworkError as error:
+                return error
+
+    return await run.visit(program)

@@ -1,0 +1,38 @@
+"""A status snapshot, and its output as a table and as JSON."""
+
+from __future__ import annotations
+
+import io
+import json
+from typing import Any
+
+from rich.console import Console
+
+from atoll.node.monitor.run_client import Snapshot
+from atoll.node.monitor.status import render
+from atoll.protocol.base.event_log import missing
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.messages import GENESIS, Head
+from atoll.protocol.wire.peer_records import Record
+
+PEER = Ed25519Signer.from_seed(bytes(32)).peer_id
+OTHER = Ed25519Signer.from_seed(bytes([1] * 32)).peer_id
+MISSING = {"event": "state", "state": "training", "reason": missing(1, 2)}
+
+
+def snapshot() -> Snapshot:
+    ahead = Head(bytes([7] * 32), 5, 9000, 6, 4)
+    common: dict[str, Any] = {"run": bytes(32), "issued": 100.0, "expires": 160.0, "addresses": ()}
+    records = (
+        Record(peer=PEER, state="training", head=ahead, step_time=0.05, tokens=4500, name="reef", **common),
+        Record(peer=OTHER, state="serving", head=GENESIS, name="bootstrap", **common),
+    )
+    return Snapshot(RunAddress(bytes(32), [f"/ip4/127.0.0.1/tcp/9/p2p/{OTHER}"]), records, 1)
+
+
+def told(shown: Snapshot, now: float = 103.0) -> tuple[str, dict[str, Any]]:
+    """The table, and the JSON."""
+    out = io.StringIO()
+    Console(file=out, width=200).print(render(shown, now))
+    return out.getvalue(), json.loads(json.dumps(shown.to_json(now)))
