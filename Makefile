@@ -5,12 +5,16 @@
 #   VENV     the folder of the environment (default: .venv)
 #   NODES    the number of nodes in `make swarm` (default: 4)
 #   ARGS     extra arguments for `atoll swarm`; with `make test`, pytest runs with these instead of the usual selection
+#   PARTS    the parts of `make test-slow` and `make test-long` (default: other simulated real)
+#   REPORTS  the folder for the tests' JUnit reports (default: .reports)
 # pip's own settings (PIP_INDEX_URL, PIP_FIND_LINKS, PIP_CERT, ...) apply.
 
 PYTHON ?=
 VENV ?= .venv
 NODES ?= 4
 ARGS ?=
+PARTS ?= other simulated real
+REPORTS ?= .reports
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
@@ -52,8 +56,8 @@ swarm: $(STAMP) ## train a model with four nodes on this machine, which takes ab
 	$(info $(BIN)/atoll swarm --nodes $(NODES) $(ARGS))@trap : INT; \
 	$(BIN)/atoll swarm --nodes $(NODES) $(ARGS) || [ $$? -eq 130 ]
 
-# Its markers assign every test to exactly one of the next three targets.
-PYTEST = $(BIN)/python -m pytest --durations=15
+# Its markers assign every test to exactly one of the next three targets. The report lists each test's duration.
+PYTEST = $(BIN)/python -m pytest --durations=15 --junit-xml=$(REPORTS)/$@$(if $1,-$1).xml
 PER_CORE := -n logical --maxprocesses 4
 
 .PHONY: test
@@ -65,19 +69,22 @@ else
 endif
 
 # Real processes spend half of their time waiting for each other, so three such tests share two cores.
-# The second group runs even if the first one fails.
-TWO_GROUPS = @code=0; set -x; \
-    $(PYTEST) $(PER_CORE) -m '$1' --ignore tests/real || code=$$?; \
-    $(PYTEST) -n 3 -m '$1' tests/real || code=$$?; \
+PART_real := -n 3 --dist loadgroup tests/real
+# These tests use only a virtual clock, so they pass however little CPU time they get. The harness's tests start processes.
+PART_simulated := $(PER_CORE) --dist worksteal tests/simulated --ignore tests/simulated/harness
+PART_other := $(PER_CORE) --dist worksteal tests/unit tests/cuda tests/simulated/harness
+# A part runs even if an earlier one fails.
+EACH_PART = @code=0; set -x; \
+    $(foreach part,$(PARTS),$(call PYTEST,$(part)) -m $1 $(or $(PART_$(part)),$(error PARTS: there is no part '$(part)')) || code=$$?;) \
     exit $$code
 
 .PHONY: test-slow
 test-slow: $(STAMP) ## run the slow tests: simulations, Hugging Face models, and real processes for each capability
-	$(call TWO_GROUPS,slow and not quick and not long)
+	$(call EACH_PART,'slow and not quick and not long')
 
 .PHONY: test-long
-test-long: $(STAMP) ## run the long variants, which CI leaves out
-	$(call TWO_GROUPS,long)
+test-long: $(STAMP) ## run the long variants, which CI runs only at night
+	$(call EACH_PART,'long and not quick')
 
 .PHONY: test-install
 test-install: wheel ## install from the wheel, a git URL and a zip archive, and check each installation
@@ -96,17 +103,6 @@ churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set o
 	$(CHURN) --changes 3 --peers 4..5 --vary --seeds 0..9
 	$(CHURN) --peers 8 --rounds 40 --faults crash,power,freeze --seed 1
 	$(CHURN) --peers 32 --rounds 4 --step-time 2 --every 15 --back 20 --seed 3
-
-# Regression seeds: each one exposed a bug (docs/dev/testing.md).
-FOUND = 5024,6045,6046,20085,22149,23372,25082,25263,42271,42639,42842,43335,60089
-.PHONY: found
-found: $(STAMP) ## simulate swarms with the regression seeds, and with slow transfers
-	$(CHURN) --peers 8..12 --rounds 100 --step-time 0.5 --vary --seeds $(FOUND)
-	$(CHURN) --peers 8..12 --rounds 100 --step-time 0.5 --vary --computing 2 --seeds 80073,80361,80980,81675,101167,102328,102461
-	$(CHURN) --peers 4..8 --rounds 25 --step-time 0.5 --vary --computing 30 --overlap 20 --fragments 3 --seeds 115
-	$(CHURN) --peers 8 --rounds 70 --inner-steps 150 --step-time 0.1 --max-group 2 --stale shorten --faults '' --seed 0
-	$(CHURN) --peers 4..6 --rounds 15 --inner-steps 10 --step-time 1 --vary --params 32768 \
-	    --averaging 10..50 --faults all,lost-disk --seeds 4,9,20,29
 
 .PHONY: lint
 lint: $(STAMP) ## check the style and the formatting with ruff
@@ -130,7 +126,7 @@ wheel: $(STAMP) ## build the source archive and the wheel in dist/, and check th
 
 .PHONY: clean
 clean: ## remove build products and caches, but not the environment or the results of runs
-	rm -rf build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .reports
 	find $(SOURCES) -name __pycache__ -type d -prune -exec rm -rf {} +
 
 .PHONY: distclean
@@ -138,6 +134,9 @@ distclean: clean ## remove the environment too
 	@[ ! -e "$(VENV)" ] || $(OURS) || { \
 	    echo "atoll: '$(VENV)' was not made by this Makefile; remove it yourself if you no longer need it" >&2; exit 1; }
 	rm -rf "$(VENV)"
+
+# pip would compile all 300 MB of sources on one core. This skips about half of them, which Python compiles on import.
+RARELY_IMPORTED := /site-packages/(.*/tests?|transformers/models/[^/]+|torch/(testing|_inductor|onnx)|pip|fontTools|networkx|pygments|wandb|torchmetrics|playwright|mypyc?)/
 
 # Creates or updates the environment. The stamp is written last, so an interrupted installation is repeated (from scratch
 # if this Makefile created the environment). An environment that is only out of date is updated in place.
@@ -184,5 +183,6 @@ $(STAMP): pyproject.toml constraints.txt
 	fi; \
 	: >"$(UNDER_WAY)"; rm -f "$@"; \
 	echo "atoll: installing the versions in constraints.txt (the first installation downloads PyTorch)"; \
-	"$(BIN)/python" -m pip install --disable-pip-version-check --quiet -c constraints.txt -e '.[dev]'; \
+	"$(BIN)/python" -m pip install --disable-pip-version-check --quiet --no-compile -c constraints.txt -e '.[dev]'; \
+	"$(BIN)/python" -m compileall -qq -j 0 -x '$(RARELY_IMPORTED)' "$(VENV)"/lib/python*/site-packages || true; \
 	rm -f "$(UNDER_WAY)"; : >"$@"

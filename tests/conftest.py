@@ -1,16 +1,22 @@
-"""Settings for the whole test suite: the order of the tests, their tiers, and ``--luck``."""
+"""Settings for the whole test suite: the order of the tests, their tiers, shared caches and ``--luck``."""
 
 from __future__ import annotations
 
+import functools
 import gc
+import os
 import zlib
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+import typer.main
 from hypothesis import HealthCheck, settings
 
 from atoll.protocol.sim.network import SimNetwork
+
+from .support import kernel_cache
 
 # Shared helpers explain their failed assertions as tests do.
 pytest.register_assert_rewrite("tests.simulated.support")
@@ -28,6 +34,20 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--luck", type=int, default=0, metavar="N",
         help="change the seed of every simulated network, to find tests that pass only with one seed",
     )  # fmt: skip
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    kernel_cache.share()
+    if config.getoption("numprocesses", None) and "PYTEST_XDIST_WORKER" not in os.environ:
+        kernel_cache.fill()  # Otherwise each worker would compile the kernels.
+
+
+@pytest.fixture(scope="session", autouse=True)
+def commands_built_once() -> Iterator[None]:
+    """Build the command line's parser once, because that takes longer than most commands in the tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(typer.main, "get_command", functools.cache(typer.main.get_command))
+        yield
 
 
 @pytest.fixture(autouse=True)
@@ -74,9 +94,16 @@ def _tier(item: pytest.Item, position: int) -> str:
     return "slow" if "hub" in marks else "quick"
 
 
+def _shares_a_fixture(item: Any) -> bool:
+    """Return whether a test uses a fixture that its file shares, such as a run, which only one worker should start."""
+    fixtures = item._fixtureinfo.name2fixturedefs
+    return any(found[-1].scope == "module" for name, found in fixtures.items() if name != "frozen_heap")
+
+
 @pytest.hookimpl(tryfirst=True)  # the markers must be in place before `-m` selects tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run unit tests first and real processes last, and mark every test with its tier."""
+    items.sort(key=lambda item: item.get_closest_marker("early") is None)
     items.sort(key=lambda item: ORDER.index(_folder(item)) if _folder(item) in ORDER else 1)
     functions: dict[str, list[pytest.Item]] = {}
     for item in items:
@@ -87,3 +114,5 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(_tier(item, position))
             if _folder(item) == "real":
                 item.add_marker("real")
+                if _shares_a_fixture(item):
+                    item.add_marker(pytest.mark.xdist_group(item.path.stem))

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 
 import pytest
 
-from .harness import STATE_HOME
+from ..support import kernel_cache
 
 
 @pytest.fixture(scope="session", autouse=True)
 def compiled_kernels() -> None:
     """Compile them once: else the nodes of the first test all do at the same time, a minute of a slow core each."""
-    subprocess.run(
-        [sys.executable, "-c", "from atoll.node.runtime.checks.preflight import prepare; prepare()"],
-        env=os.environ | {"XDG_STATE_HOME": str(STATE_HOME)}, check=True, timeout=600,
-    )  # fmt: skip
+    if "PYTEST_XDIST_WORKER" not in os.environ:  # With workers, tests/conftest.py has done it.
+        kernel_cache.fill()

@@ -30,6 +30,7 @@ from atoll.protocol.wire.identity import Ed25519Signer
 
 from ..means import Found, Means, read_commit
 from ..stopping import stop
+from ..support.kernel_cache import STATE_HOME
 from . import leaks
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
@@ -37,8 +38,6 @@ START = 180.0
 """Seconds within which a process should have begun; importing torch twice takes a good part of it on a slow one."""
 LEAVE = 10.0
 """Seconds within which a process must have ended after Ctrl-C or SIGTERM."""
-STATE_HOME = Path(__file__).resolve().parents[2] / ".pytest_cache" / "atoll-state"
-"""Compiled kernels are shared by all test runs; each state folder is named on the command line."""
 SILENCE = 2.0
 """T of the small runs, in seconds."""
 STEPS = 60

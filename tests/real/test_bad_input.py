@@ -1,10 +1,12 @@
 """What users get wrong: each with one line that says what to do, a documented exit code, and nothing lost.
 
-All through the real command line, in processes of its own, with a temporary folder of its own.
+Commands that may use the network run in processes of their own, and the others in this one.
 """
 
 from __future__ import annotations
 
+import contextlib
+import io
 import json
 import os
 import shutil
@@ -12,6 +14,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +22,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from atoll import __main__ as command_line
 from atoll.node.models import export as checkpoint
 from atoll.node.models.config import ModelConfig
 from atoll.node.models.tensor_specs import count_parameters
@@ -39,6 +43,7 @@ USAGE, MANIFEST, NETWORK, DATA, STATE, RESOURCE, VERSION = 2, 3, 4, 5, 6, 7, 8
 """The documented exit codes (protocol/base/errors.py)."""
 PATIENCE = 180.0
 """Seconds within which an error must have been said on a busy machine."""
+OFFLINE = ("manifest", "generate")
 STRANGER = Ed25519Signer.from_seed(bytes([9]) * 32)
 
 
@@ -60,11 +65,21 @@ class World:
 
     def run(self, arguments: Sequence[str], *, before: Sequence[str] = ()) -> subprocess.CompletedProcess[str]:
         """Run a command to its end. before: words in front of the interpreter (to enter a namespace)."""
+        if arguments[0] in OFFLINE and not before:
+            return self._run_here(arguments)
         env = self.here.environment()
         return subprocess.run(
             [*before, sys.executable, "-m", "atoll", *arguments], env=env, cwd=self.folder, text=True,
             stdin=subprocess.DEVNULL, capture_output=True, timeout=PATIENCE, check=False,
         )  # fmt: skip
+
+    def _run_here(self, arguments: Sequence[str]) -> subprocess.CompletedProcess[str]:
+        out, err = io.StringIO(), io.StringIO()
+        with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
+            patch.chdir(self.folder)
+            patch.setattr(tempfile, "tempdir", str(self.here.temporary))
+            code = command_line.run(list(arguments))
+        return subprocess.CompletedProcess(arguments, code, out.getvalue(), err.getvalue())
 
     def refused(self, code: int, words: Sequence[str], *arguments: str, before: Sequence[str] = ()) -> str:
         """Run a command that must fail with this code and one line that has these words; that line."""
@@ -124,7 +139,6 @@ IN_THE_NODES_TABLES: list[tuple[str, str, int, list[str]]] = [
 ]
 
 
-@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("command", "old", "new", "code", "words"),
     [
@@ -248,7 +262,7 @@ def other_text(folder: Path) -> Path:
     return folder
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("make", "words"),
     [
@@ -337,7 +351,6 @@ def not_there(folder: Path) -> Path:
     return folder
 
 
-@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("make", "words"),
     [

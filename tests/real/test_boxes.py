@@ -70,6 +70,7 @@ def train_on(boxes):
     assert boxes[0].last("lane")["members"] == [peer for event in layouts for peer in event["nodes"]]
 
 
+@pytest.mark.early
 def test_two_boxes_without_open_ports_share_an_invitation_and_form_their_lane_again_after_a_kill(tmp_path):
     with place(tmp_path) as here:
         run = Run(here, {"admit": "ticket"})

@@ -48,8 +48,9 @@ from ..hostile import (
 from ..simulated.swarm import Swarm, manifest
 from ..straggler import Straggler
 
-pytestmark = [pytest.mark.long, pytest.mark.real]
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
+IN_CI = ("wrong_weight", "averages_with_a_wrong_hash", "pickle_as_average")
 SILENCE = 2.0
 LIMIT = 60.0
 """Seconds for one case on a busy machine; most take less than one."""
@@ -188,17 +189,22 @@ def little_memory(case: Case) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("case", MEMBER, ids=lambda case: case.name)
+@pytest.mark.long
 def test_a_round_completes_without_a_hostile_member(swarm: tuple[asyncio.Runner, RealSwarm], case: Case) -> None:
     with little_memory(case):
         swarm[0].run(swarm[1].play(case))
 
 
-@pytest.mark.parametrize("case", REDUCER, ids=lambda case: case.name)
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(case, id=case.name, marks=[] if case.name in IN_CI else pytest.mark.long) for case in REDUCER],
+)
 def test_a_round_completes_without_a_hostile_reducer(swarm: tuple[asyncio.Runner, RealSwarm], case: Case) -> None:
     with little_memory(case):
         swarm[0].run(swarm[1].play(case))
 
 
+@pytest.mark.long
 def test_an_unknown_peer_gets_only_a_few_stream_slots(swarm: tuple[asyncio.Runner, RealSwarm], tmp_path: Path) -> None:
     """More streams than it has places for, all of them idle: but for the last few they are closed, and the rounds go
     on."""
@@ -232,6 +238,7 @@ def test_an_unknown_peer_gets_only_a_few_stream_slots(swarm: tuple[asyncio.Runne
     swarm[0].run(play(swarm[1]))
 
 
+@pytest.mark.long
 def test_a_peer_whose_daemon_dies_in_a_round_blames_no_other_peer(swarm: tuple[asyncio.Runner, RealSwarm]) -> None:
     """The p2p daemon of one dies in the middle of a round: it comes back, and the others are not blamed for it."""
 
@@ -258,6 +265,7 @@ def test_a_peer_whose_daemon_dies_in_a_round_blames_no_other_peer(swarm: tuple[a
 
 
 @pytest.mark.parametrize("streams", [True, False])
+@pytest.mark.long
 def test_a_straggler_gets_its_averages_after_the_commit(
     swarm: tuple[asyncio.Runner, RealSwarm], streams: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -290,6 +298,7 @@ def test_a_straggler_gets_its_averages_after_the_commit(
     swarm[0].run(play(swarm[1]))
 
 
+@pytest.mark.long
 def test_a_member_with_a_weight_above_the_cap_is_refused(swarm: tuple[asyncio.Runner, RealSwarm]) -> None:
     async def play(swarm: RealSwarm) -> None:
         first, cap = len(swarm.events), swarm.manifest.round.weight_cap

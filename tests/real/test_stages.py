@@ -141,6 +141,7 @@ def regular_run(folder, manifest):
     pytest.fail(f"no run had regular rounds\n{swarm.story()}")
 
 
+@pytest.mark.early
 def test_two_lanes_equal_two_whole_model_peers_bit_for_bit(tmp_path):
     data = text_folder(tmp_path / "text")
     manifest = exact_manifest(data, count=3, activations="float32")

@@ -229,6 +229,7 @@ def test_a_swarm_runs_rounds_of_several_fragments_concurrently(tmp_path: Path) -
         assert 0.9 * (2 * 12 * 3 * 2) < commits[-1]["tokens"] / context <= commits[-1]["cursor"]
 
 
+@pytest.mark.long
 def test_a_killed_swarm_takes_its_children_along(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         process = swarm_command(here, "killed")

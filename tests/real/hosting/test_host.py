@@ -50,6 +50,7 @@ def commit_together(nodes):
     return time.time() - began
 
 
+@pytest.mark.early
 def test_volunteers_behind_nat_train_after_one_command_and_outlive_either_server(tmp_path, monkeypatch):
     try:
         with Internet(["public"] * 2 + ["symmetric"] * 3) as internet, place(tmp_path) as here:

@@ -75,6 +75,7 @@ def train_in(phase, *nodes):
             assert digests.setdefault((event.get("stage"), event["commit"]), event["digest"]) == event["digest"]
 
 
+@pytest.mark.early
 def test_nodes_follow_every_kind_of_change(tmp_path):
     key(tmp_path / "owner.key", OWNER)
     (other := tmp_path / "anneal").mkdir()

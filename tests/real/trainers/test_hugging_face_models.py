@@ -33,6 +33,7 @@ def assert_same_logits(exported, checkpoint, tolerance=1e-3):
     torch.testing.assert_close(network(tokens), expected, rtol=0, atol=tolerance)
 
 
+@pytest.mark.early
 def test_peers_serve_a_local_model_and_every_source_exports_the_same_weights(tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "organiser"))
     model = {"source": "hf", "name": str(tiny_models.write_model(tmp_path / "model", "gpt2")), "context": 16}

@@ -372,8 +372,13 @@ def run_examples(lab, names):  # noqa: F811
         assert "RuntimeWarning: atoll" not in outputs[name]
 
 
-def test_the_integrations_run(lab):  # noqa: F811
-    run_examples(lab, ["trl_sft", "trl_dpo", "trl_grpo", "accelerate_loop"])
+def test_the_trl_integration_runs(lab):  # noqa: F811
+    run_examples(lab, ["trl_sft"])
+
+
+@pytest.mark.long
+def test_the_other_integrations_run(lab):  # noqa: F811
+    run_examples(lab, ["trl_dpo", "trl_grpo", "accelerate_loop"])
 
 
 @pytest.mark.long

@@ -15,7 +15,7 @@ from tests.support import tiny_models
 from ..harness import MODEL, until
 from ..sharded_cases import OVERFLOWING
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 RANKS = 2
 ODD = MODEL | {"ffn": 51, "kv_heads": 1, "layers": 2, "tied": True}

@@ -62,6 +62,7 @@ def assert_one_state(nodes):
     assert len({node.last("digest")["digest"] for node in nodes}) == 1
 
 
+@pytest.mark.early
 def test_a_float16_card_and_a_cpu_train_adapters(here):
     model = {"source": "hf", "name": str(tiny_models.write_model(here.folder / "model")), "context": 16, "lora_rank": 2}
     nodes = train(here, [["float16"], ["float32"]], model)
@@ -84,6 +85,7 @@ def test_both_cards_and_both_places_of_encoding_in_one_run(here):
     assert_one_state(nodes)
 
 
+@pytest.mark.long
 def test_a_stage_on_a_card_and_the_same_stage_on_a_cpu(here):
     precisions = "bfloat16", "float32", "float32", "bfloat16"
     nodes = [[precision, "--stage", str(number // 2)] for number, precision in enumerate(precisions)]
@@ -92,6 +94,7 @@ def test_a_stage_on_a_card_and_the_same_stage_on_a_cpu(here):
     assert_one_state(nodes[2:])
 
 
+@pytest.mark.long
 def test_a_loop_on_a_card_and_a_loop_on_a_cpu(here):
     manifest, address = here.folder / "run.toml", here.folder / "address"
     settings = {"round": {"silence": 10.0, "quorum": 2}}

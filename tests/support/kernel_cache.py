@@ -1,0 +1,25 @@
+"""One cache of numba's kernels for all test processes. Compiling them takes about 20 seconds."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+STATE_HOME = Path(__file__).resolve().parents[2] / ".pytest_cache" / "atoll-state"
+
+
+def share() -> None:
+    """Make this process and its children use the cache, whether they act as nodes or call numba directly."""
+    import numba
+
+    from atoll.protocol.codecs import kernels
+
+    os.environ["XDG_STATE_HOME"] = str(STATE_HOME)
+    os.environ["NUMBA_CACHE_DIR"] = str(STATE_HOME / "atoll" / "kernels" / kernels.processor())
+    numba.config.reload_config()
+
+
+def fill() -> None:
+    """Compile the kernels unless they are in the cache."""
+    code = "from atoll.node.runtime.checks.preflight import prepare; prepare()"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=600)
