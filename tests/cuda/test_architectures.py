@@ -20,7 +20,7 @@ FAMILIES = {
 """How the smallest published model of each family differs from the defaults of transformers."""
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("is_frugal", [False, True], ids=["full", "chunked-lora"])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_step_takes_the_memory_that_was_calculated(family, is_frugal, tmp_path):

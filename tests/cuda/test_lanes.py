@@ -56,7 +56,7 @@ def assert_trains_as_on_cpus(lane, model=MODEL):
     assert torch.cosine_similarity(change, expected_change, dim=0) > 0.9
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("precisions", [T4S, ["float16", "bfloat16", "float32"], ["bfloat16", "float32", "float16"]])
 @pytest.mark.parametrize("kind", ["built-in", "lora", "experts"])
 def test_a_lane_of_any_cards_trains_as_on_cpus(kind, precisions, tmp_path):
@@ -66,7 +66,7 @@ def test_a_lane_of_any_cards_trains_as_on_cpus(kind, precisions, tmp_path):
     assert_trains_as_on_cpus(lane_on(precisions, model), model)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("index", range(3))
 def test_a_stage_that_overflows_lowers_its_scale_and_the_lane_repeats_the_step(index):
     lane = lane_on(T4S)

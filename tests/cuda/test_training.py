@@ -62,7 +62,7 @@ def test_the_self_test_of_the_doctor_passes(precision):
     assert f"muon, {precision}" in str(result)
 
 
-@pytest.mark.long_after(3)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("precision", CARDS)
 @pytest.mark.parametrize("kind", ["built-in", "llama", "lora"])
 def test_packed_sequences_train_and_score_as_on_the_cpu(kind, precision, llama):
@@ -89,6 +89,7 @@ def test_adapters_continue_in_float32_beyond_the_range_of_float16(llama):
     assert (learner.in_vain, learner.settings.precision) == (0, "float32")
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("kind", ["built-in", "qwen", "lora"])
 def test_a_step_does_no_more_work_than_a_plain_loop_in_the_memory_that_was_calculated(kind, tmp_path):
     model = shallow(kind, tmp_path)
@@ -117,7 +118,7 @@ def test_a_lane_on_the_card_has_the_gradients_of_the_whole_model(wire):
     np.testing.assert_allclose([loss, last.total_norm(norms + later_norms)], expected, rtol=0.02)
 
 
-@pytest.mark.long_after(3)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("index", "recompute"), [(0, False), (1, False), (1, True), (2, False)])
 @pytest.mark.parametrize("kind", ["built-in", "qwen", "lora"])
 def test_a_stage_takes_the_memory_that_was_calculated(kind, index, recompute, tmp_path):
@@ -125,6 +126,7 @@ def test_a_stage_takes_the_memory_that_was_calculated(kind, index, recompute, tm
     np.testing.assert_allclose(predicted(stage), counted(steps.stage_step(stage)).peak, rtol=0.1)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("kind", ["built-in", "qwen"])
 def test_a_stage_avoids_quadratic_attention_on_a_card_without_flash_attention(kind, tmp_path):
     from transformers.integrations import sdpa_attention

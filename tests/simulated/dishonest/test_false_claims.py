@@ -419,7 +419,7 @@ def commits_of_short_rounds(lie: Lie | None) -> int:
     return count
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("lie", "share"),
     [

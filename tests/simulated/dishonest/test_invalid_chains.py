@@ -90,6 +90,7 @@ def lie(liar: Peer, served: list[Head]) -> None:
     rewrite_messages(liar, change)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("make", [one_more, heavy_fork])
 def test_a_served_commit_with_a_false_state_is_refused_and_the_run_continues(make: object) -> None:
     swarm = Swarm(manifest(budget={"rounds": 10**6}), seed=1)
@@ -212,6 +213,7 @@ def test_newcomers_continue_from_the_valid_commits_below_a_false_one() -> None:
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("alone", "restarts"), [(False, False), (True, False), (True, True)])
 def test_a_newcomer_that_was_given_a_false_state_gets_the_true_one_from_the_others(alone: bool, restarts: bool) -> None:
     """It took a checkpoint as the liars' commit attests it; the others' next commit on the same one says otherwise.

@@ -229,7 +229,7 @@ def test_a_leader_cannot_propose_an_average_of_a_chunk_that_it_was_not_given(uns
     assert not any(map(swarm.spoiled, swarm.commits.values()))
 
 
-@pytest.mark.long_after(3)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("peers", "victims"), [(4, ["p3"]), (5, ["p3", "p4"])])
 @pytest.mark.parametrize("after", [0.2, 0.5])
 def test_members_that_crash_midway_make_nobody_look_guilty(peers, victims, after, monkeypatch):
@@ -343,7 +343,7 @@ def test_only_members_get_evidence_and_not_for_ever():
     assert len(shelves) <= 3
 
 
-@pytest.mark.long_after(3)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("codec", ["int8", "int4", "sparse"])
 @pytest.mark.parametrize("conduct", RIDES)
 def test_a_free_rider_is_named_and_the_member_that_it_copies_is_not(conduct, codec):
@@ -352,6 +352,7 @@ def test_a_free_rider_is_named_and_the_member_that_it_copies_is_not(conduct, cod
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("frozen", [700, 1000], ids=["frozen layers", "no learning rate"])
 def test_members_whose_weights_stand_still_together_are_no_free_riders(frozen):
     swarm = dishonest(5, {}, frozen=frozen, steps={"p0": 1000.0}).play(5)

@@ -190,6 +190,7 @@ ATTACKS: dict[str, Any] = {
 }
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.slow_after(2)
 @pytest.mark.parametrize("name", list(ATTACKS))
 def test_malformed_messages_from_one_peer_do_not_stop_the_run(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

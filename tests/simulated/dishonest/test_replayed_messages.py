@@ -172,7 +172,7 @@ async def greet_again(swarm: Haunted, heard: list[Control]) -> None:
     await asyncio.gather(learn(), *(greet(to, turn) for to in OTHERS for turn in range(70)))
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("which", ["this", "another"])
 @pytest.mark.parametrize("replay", [say_again, greet_again])
 def test_replayed_messages_of_earlier_rounds_and_other_runs_do_no_harm(replay: Replay, which: str) -> None:
@@ -247,6 +247,7 @@ def test_a_repeated_contribution_biases_the_model_only_by_its_weight(monkeypatch
     check_honest_whole(swarm, HONEST)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("whose", ["another's", "its own"])
 def test_invitations_that_are_withdrawn_at_once_do_not_block_rounds(whose: str) -> None:
     """Whoever is called may call others with the same nonce, and be there first, where it is nearer to them: they must
@@ -321,6 +322,7 @@ def test_an_older_anchor_is_answered_with_the_newest() -> None:
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("count", "slow"), [(1, 0.0), (MAX_DONORS, 3.0)])
 def test_a_newcomer_catches_up_although_peers_advertise_old_heads(count: int, slow: float) -> None:
     """By one, or by as many as are asked at once, who speak to it all the time: as their head they name the commit

@@ -40,6 +40,7 @@ async def verify_remotely(swarm, peer, *, is_archive):
     return found[0]
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes", [{}, {"round": {"fragments": 2}}, {"codec": {"name": "lowrank", "window": 3, "kept": 0.8}}], ids=str
@@ -165,6 +166,7 @@ def test_a_late_archive_gets_the_commits_of_another():
     play(swarm, main)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_anchored", [True, False])
 def test_a_long_outage_is_bridged_by_the_bodies_since_the_anchor(is_anchored):

@@ -132,6 +132,7 @@ def test_an_unproven_head_delays_a_new_chain_only_for_a_bounded_time() -> None:
     assert 7 * SILENCE + MEETING <= founded(swarm)[1] - 20 < 8.5 * SILENCE + MEETING
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("wiped", [["p1"], ["p1", "p2"]])
 def test_a_wiped_peer_waits_for_a_slow_peer_behind_nat_and_starts_no_new_chain(wiped: list[str]) -> None:
     """Cut off from the others, with one that is behind NAT and slow: to who came back with an empty disk that seemed
@@ -166,6 +167,7 @@ def test_a_wiped_peer_waits_for_a_slow_peer_behind_nat_and_starts_no_new_chain(w
         assert back[0] < 80 + 7 * SILENCE + MEETING + 20
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("twice", [False, True])
 def test_a_peer_with_a_damaged_head_file_and_no_state_starts_no_new_chain(twice: bool) -> None:
     """The file with the head is damaged, and the state is gone."""
@@ -337,6 +339,7 @@ def test_a_peer_whose_head_advances_while_it_plans_a_catch_up_keeps_its_progress
 FLOAT32 = {"name": "float32"}
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("rules", "every"),
     [({}, 6), ({"overlap": 8}, 6), ({"overlap": 8, "merge": "eager"}, 6), ({"fragments": 3}, 12),
@@ -361,6 +364,7 @@ def test_a_fast_forward_on_the_same_chain_keeps_local_progress(rules: dict[str, 
     assert brought.steps > 30, "the steps of two rounds"
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("gone", [False, True])
 @pytest.mark.parametrize("overlap", [0, 8])
 def test_a_fast_forward_after_leaving_mid_round_keeps_progress_only_with_its_averages(overlap: int, gone: bool) -> None:

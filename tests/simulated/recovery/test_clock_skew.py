@@ -133,6 +133,7 @@ def test_a_peer_with_a_correct_clock_asks_for_the_time_once() -> None:
     assert len(swarm.commits) > 20
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("offset", [15.0, 50.0])
 def test_a_clock_ahead_by_less_than_a_records_lifetime_is_corrected(offset: float) -> None:
     """Records live for 60 s: a clock that is ahead by less takes them for good, and its own are of the future."""
@@ -160,7 +161,6 @@ def test_half_of_the_answers_cannot_move_a_clock_further_than_the_rest() -> None
     assert correction([-1e9, -120.0]) == -120.0
 
 
-@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("own", "told", "lonely", "applied"),
     [

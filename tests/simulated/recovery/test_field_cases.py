@@ -32,7 +32,7 @@ def run(swarm: Swarm, seconds: float) -> None:
     assert swarm.violations == []
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("quorum", "joiners"), [(1, "b"), (2, "b"), (2, "bc")])
 @pytest.mark.parametrize(
     ("at", "fetching"), [(40.0, "_start"), (40.0, "download"), (12.0, "chunks")], ids=["hashes", "state", "replay"]
@@ -95,6 +95,7 @@ def test_a_peer_waiting_for_the_state_declines_round_invitations(monkeypatch: py
     assert any(isinstance(message, Refuse) for message in said)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("quorum", [1, 2])
 def test_no_progress_is_lost_if_the_serving_peer_dies_before_a_newcomer_finds_it(quorum: int) -> None:
     """To B that is a new run, and with a quorum of one it begins it; what it commits alone weighs nothing."""
@@ -126,6 +127,7 @@ def went_on(swarm: Swarm, before: dict[str, Any]) -> None:
     assert chain[-1].outer_step > before["outer_step"] + 5, "and the run goes on"
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("codec", "steps", "longest", "within"),
     # With int4 following alone takes more than half of that link, so the gap closes by about a half with every turn.
@@ -157,6 +159,7 @@ def test_a_joiner_takes_part_though_the_state_takes_ten_rounds_to_come(
     assert joined[0] - began <= within
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("checkpoint_every", [10, 14])
 def test_a_newcomer_trains_within_the_documented_number_of_rounds(
     checkpoint_every: int, monkeypatch: pytest.MonkeyPatch
@@ -213,6 +216,7 @@ def test_a_newcomer_trains_within_the_documented_number_of_rounds(
     assert rounds < trained <= allowed
 
 
+@pytest.mark.long
 def test_a_state_download_slows_rounds_only_by_a_bounded_factor(monkeypatch: pytest.MonkeyPatch) -> None:
     """The state is six times what a peer sends in a round, and the links of the three that have it are full for most of
     a round: few rounds take longer by that, and none waits for it to end."""

@@ -45,7 +45,7 @@ def contributed(swarm: Swarm, name: str, since: float) -> int:
     )  # fmt: skip
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("number", "away"),
     [(errno.ENOSPC, 0.0), (errno.ENOSPC, 12.0), (errno.EROFS, 12.0), (errno.EIO, 12.0), (errno.EACCES, 12.0)],

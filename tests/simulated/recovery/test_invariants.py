@@ -46,7 +46,7 @@ def test_fault_free_swarms_agree_to_the_last_bit(count: int) -> None:
     assert all(size == count for number, size in sizes.items() if number >= 3), sizes
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_swarm_completes_hundreds_of_rounds() -> None:
     swarm = build(3, budget={"rounds": 200})
     run(swarm, limit=2000)
@@ -274,6 +274,7 @@ def test_a_peer_that_switches_forks_reports_the_lost_commits() -> None:
         assert fields["lost_averaged"] > 0
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [14, 18])
 def test_a_peer_without_samples_rejoins_a_roster_soon_after_a_partition(seed: int) -> None:
@@ -393,7 +394,7 @@ def test_the_residual_is_kept_with_the_checkpoint_of_its_commit(delay: float) ->
 
 
 @pytest.mark.slow
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("seed", range(12))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     """Crashes, power cuts, freezes, cuts and dying trainers at random; an archive keeps the run's end available. Each

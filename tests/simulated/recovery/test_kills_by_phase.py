@@ -16,7 +16,7 @@ def _calm(setting: Setting) -> Calm:
 
 
 @pytest.mark.slow
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("at", [0.2, 0.6])
 @pytest.mark.parametrize("phase", kills.PHASES)
 @pytest.mark.parametrize("kind", kills.KINDS)

@@ -53,6 +53,7 @@ def test_a_coordinator_that_learns_of_the_run_from_a_refusal_starts_no_new_chain
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("slow", [False, True])
 def test_an_unproven_claim_of_a_better_head_does_not_delay_matchmaking(slow: bool) -> None:
     """It reports that it is here, and ready, and refuses every call for the sake of ever another head. slow: who asks

@@ -27,7 +27,7 @@ def bound(away: float, latency: float, slower: float) -> float:
     return connected + 2 * slowest + 5 * SILENCE + 2 * ROUND_TRIPS * 2 * latency
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("sides", "quorum", "seed", "away", "slower", "latency"),
     [

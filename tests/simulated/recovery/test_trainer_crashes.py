@@ -100,6 +100,7 @@ def test_a_peer_reports_a_missing_quorum_while_another_waits_for_memory() -> Non
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("overlap", [0, 5])
 @pytest.mark.parametrize("sound", [0, 1, 2])

@@ -24,6 +24,7 @@ NOTICED = SLACK + STEPS * STEP
 """Seconds until a hang is noticed by the steps that are not made; an order that is not answered takes less."""
 
 
+@pytest.mark.long
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize("overlap", [0, 6])
 @pytest.mark.parametrize("fragments", [1, 2])

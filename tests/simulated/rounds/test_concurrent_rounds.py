@@ -378,7 +378,7 @@ def test_the_run_finishes_when_peers_restart_during_its_final_rounds(left: int) 
     assert swarm.violations == []
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     merge = [*ALL, "carry"][seed]

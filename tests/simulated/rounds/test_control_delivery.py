@@ -38,6 +38,7 @@ def test_a_message_waiting_for_a_dial_uses_an_incoming_connection(monkeypatch: p
     assert message in heard
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("max_group", [6, 5])
 @pytest.mark.parametrize("stale", ["drop", "keep"], ids=["with nothing to bring", "ready"])
 def test_a_peer_left_out_of_rounds_reports_to_all_although_the_head_advances(stale: str, max_group: int) -> None:

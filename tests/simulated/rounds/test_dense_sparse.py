@@ -8,6 +8,7 @@ from ..archive import Archived
 from ..support.archived import play, step, swarm_of
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("density", "rules"), [(128, {}), (256, {"robust": True})])
 def test_every_kind_of_peer_follows_the_run(density, rules):

@@ -50,7 +50,7 @@ CASES = [
 ]  # fmt: skip
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("codec", "rules"), CASES)
 def test_device_and_host_encoding_give_bit_identical_runs(codec: str, rules: dict[str, Any]) -> None:
     for seed in range(6):
@@ -84,6 +84,7 @@ def both_ways(codec: str, rules: dict[str, Any], seed: int) -> tuple[list[Any], 
     return found, steps
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("codec", "every", "rules"), [("float32", 12, {"fragments": 3}), ("int8", 14, {"overlap": 8})])
 def test_a_fast_forward_keeps_local_progress_on_the_device(codec: str, every: int, rules: dict[str, Any]) -> None:
     swarm = swarm_of(

@@ -23,6 +23,7 @@ def hidden(count: int, reachable: int, seed: int) -> Swarm:
     return swarm
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("reachable", [1, 2])
 def test_all_peers_join_every_round_although_few_are_reachable(reachable: int) -> None:
     """Led by one of them, a round was without all others of their kind: half of what a swarm trained came late, and
@@ -39,6 +40,7 @@ def test_all_peers_join_every_round_although_few_are_reachable(reachable: int) -
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("seed", [0, 11])
 def test_no_round_is_aborted_when_one_of_two_reachable_coordinators_dies(seed: int) -> None:
     swarm = hidden(5, 2, seed)

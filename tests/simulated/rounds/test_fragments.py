@@ -121,6 +121,7 @@ def test_each_fragment_has_a_round_every_h_steps_at_staggered_times() -> None:
     assert 0.7 <= min(gaps) <= max(gaps) < 2.1
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("tau", [0, 7])
 def test_the_peak_of_the_traffic_falls_by_the_number_of_fragments(tau: int) -> None:
     """The same model, the same inner steps, float32: bytes of the largest round, and of all together."""

@@ -20,7 +20,7 @@ from ..swarm import Swarm, manifest, start_params
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("fragments", [1, 3])
 @pytest.mark.parametrize(("merge", "tau"), [("carry", 0), ("carry", 5), ("eager", 5)])
 def test_peers_agree_and_learn_with_the_lowrank_codec(fragments: int, merge: str, tau: int) -> None:

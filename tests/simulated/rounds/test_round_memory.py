@@ -42,6 +42,7 @@ def alive(references):
     return [found for reference in references if (found := reference()) is not None]
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("rules", RULES)
 @pytest.mark.parametrize("aborts", [False, True])

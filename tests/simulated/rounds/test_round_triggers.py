@@ -155,7 +155,7 @@ def test_overstated_token_reports_speed_up_rounds_only_up_to_the_weight_cap(by: 
 RADIAL: dict[str, dict[str, object]] = {"round": {"average": "radial"}, "state": {"embeddings": [0, 5]}}
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("fragments", [1, 3])
 @pytest.mark.parametrize("codec", ["float32", "int8", "int4"])
 def test_peers_agree_with_radial_averaging(codec: str, fragments: int) -> None:
@@ -205,7 +205,7 @@ def test_a_contribution_with_a_huge_norm_is_attributed_to_its_peer() -> None:
     assert all(f["fault"] == "hostile" and f["peer"] == "sim-p3" for _, _, f in swarm.named("refused"))
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_radial_averaging_keeps_the_invariants_under_random_faults(seed: int) -> None:
     """Slow links, crashes of reducers, frozen peers: all that come through stay at one state, and the judge computes

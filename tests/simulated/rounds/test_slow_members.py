@@ -64,6 +64,7 @@ def test_equal_links_keep_equal_partitions(alone):
     assert link_of(alone, "a")["share"] == 1
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("is_declared", [True, False], ids=["cap", "undeclared"])
 def test_a_slow_uplink_delays_nobody_and_sends_a_rotating_portion(alone, is_declared):
     swarm = play(shaped((LINK / 8, LINK), is_declared=is_declared), 100)

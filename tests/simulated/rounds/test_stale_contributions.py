@@ -141,7 +141,7 @@ def test_a_frozen_peers_contribution_follows_the_staleness_rule(rule: dict[str, 
         assert first[1].weight == tokens
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("rule", [SHORTEN, DISCOUNT, DROP, DROP_LATER], ids=str)
 @pytest.mark.parametrize("more", [{}, {"overlap": 8}, {"fragments": 3}], ids=str)
 def test_no_sample_counts_twice_under_random_faults(rule: dict[str, Any], more: dict[str, int]) -> None:
@@ -152,6 +152,7 @@ def test_no_sample_counts_twice_under_random_faults(rule: dict[str, Any], more: 
     assert chaos.log
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("count", "group", "merge"), [(4, 2, "eager"), (6, 3, "carry")])
 def test_shortening_a_stale_contribution_adds_no_idle_time_with_overlap(
     count: int, group: int, merge: str, monkeypatch: pytest.MonkeyPatch

@@ -217,7 +217,7 @@ def test_a_stage_that_is_behind_catches_up_and_the_finished_ones_wait_for_it():
     assert [peer.head.outer_step for peer in run.peers.values()] == [6, 6]
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("hidden", [{0}, {1}, {0, 2}])
 def test_one_reachable_side_of_each_link_is_enough(hidden):
     run = StagedRun(staged_manifest(**ONE_LANE))
@@ -296,7 +296,7 @@ def test_a_blocked_link_between_reachable_neighbours_is_named():
     play(run, scenario)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("stage", range(3))
 def test_all_stages_skip_a_step_whose_values_are_not_finite(stage):
     run = StagedRun(staged_manifest(**ONE_LANE))
@@ -330,7 +330,7 @@ INVALID = {
 }
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("reason", INVALID)
 def test_an_invalid_frame_ends_the_link_and_changes_nothing(reason):
     run = StagedRun(staged_manifest(2, **ONE_LANE))

@@ -25,6 +25,7 @@ def training(manifest):
     return [manifest.inner[key] for key in ("optimizer", "batch", "lr")]
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("source", ["state/checkpoints", "state/checkpoints/step-00000002.safetensors", "state", "out"])
 def test_a_continued_run_keeps_the_optimizer_and_the_batch(sign, source, tmp_path):
     first = sign("--batch", "2", "--lr", "0.011")

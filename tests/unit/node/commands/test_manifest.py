@@ -208,6 +208,7 @@ def test_new_sign_check_show(
     assert "signature BAD" in capsys.readouterr().out
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("edits", "options"),

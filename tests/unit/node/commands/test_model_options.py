@@ -59,6 +59,7 @@ def test_the_files_folder_is_enough_on_another_machine(sign, llama, tmp_path, mo
     assert ".files folder" in capsys.readouterr().err
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["built-in", "full", "lora"])
 def test_a_run_continues_from_a_checkpoint(sign, llama, kind, tmp_path, capsys):  # noqa: F811
@@ -75,6 +76,7 @@ def test_a_run_continues_from_a_checkpoint(sign, llama, kind, tmp_path, capsys):
     assert capsys.readouterr().out.startswith("the reef")
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--lora", "2")])
 def test_a_run_continues_from_an_export(sign, llama, options, tmp_path, capsys):  # noqa: F811

@@ -41,6 +41,7 @@ def test_a_released_folder_verifies_from_the_initial_weights(folder, capsys):
     assert "10,512   51.8%" in capsys.readouterr().out
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FILES)
 def test_a_changed_byte_is_reported_with_its_commit_and_nothing_is_repaired(folder, capsys, name):

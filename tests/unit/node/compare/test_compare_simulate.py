@@ -123,7 +123,7 @@ def test_what_missed_a_round_is_dropped_where_the_manifest_says_so(text: str) ->
     assert all(peer.tokens == [0] for peer in dropping.peers)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("more", [{}, {"overlap": 2}, {"fragments": 3}], ids=str)
 def test_nothing_is_shortened_where_nobody_is_late(text: str, more: dict[str, int]) -> None:
     found = [
@@ -270,7 +270,7 @@ def test_nobody_waits_for_the_slow_unless_told_to(text: str) -> None:
     assert result["tokens"] == ROUNDS * 2 * STEPS * 2 * 32
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("speeds", "quorum"), [((1, 1, 2, 4), 4), ((1, 1, 2, 4), 2), ((2, 2, 2, 2), 4), ((0.7, 1, 3, 4), 3)]
 )
@@ -283,7 +283,7 @@ def test_who_waits_has_the_tokens_that_were_asked_for(text: str, speeds: tuple[f
     assert wanted.tokens == pytest.approx(result["tokens"], rel=0.03)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     "rules", [{"overlap": 3}, {"overlap": STEPS, "merge": "eager"}, {"fragments": 2, "overlap": 2}]
 )
@@ -446,7 +446,6 @@ def test_schedules_span_the_run(text: str, rules: dict[str, Any], circumstances:
     assert sum(progress == 1 for progress in found) <= len(found) / run.schedule
 
 
-@pytest.mark.long_after(2)
 @pytest.mark.parametrize("overlap", [0, 1, STEPS // 2, STEPS])
 @pytest.mark.parametrize(("rules", "circumstances"), [({}, {}), ({"fragments": 3}, {}), ({}, {"fragments": 3})])
 def test_rounds_that_need_not_be_counted(
@@ -489,6 +488,7 @@ def test_data_parallel_is_one_optimizer_on_all_batches(text: str) -> None:
     assert np.abs(two - one).max() < 1e-5
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("fragments", [1, 3])
 def test_the_codec_of_factors_is_the_protocol_s(text: str, fragments: int) -> None:
     """A run of the manifest's own ``lowrank`` sends and receives its few values, and keeps what it does not send."""
@@ -516,6 +516,7 @@ def estimating(text: str, window: int, kept: float, **round_: Any) -> Manifest:
     return run.replace(codec={"rank": 4, "window": window, "kept": kept}, round=round_)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("least", [0, 2])
 def test_rank_and_length_of_rounds_are_estimated_anew(text: str, least: int) -> None:
     """As the protocol does after each window; the learning rates' schedule ends with the run however many rounds."""

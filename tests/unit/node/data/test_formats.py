@@ -212,6 +212,7 @@ def test_a_report_is_bounded_and_printable():
     assert all(line.isprintable() for line in report.lines())
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("body", "expected", "stops"),
     [
@@ -318,6 +319,7 @@ def test_conversations_without_a_template_are_refused(tmp_path, tokenizer):
             encode(tmp_path, [{"messages": CHAT}], given)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "message"),

@@ -45,6 +45,7 @@ def test_the_same_bytes_for_special_vectors(device: str, name: str, vector: str)
     same(name, SPECIAL[vector], device)
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize("name", NAMES)
 @given(values=vectors)
 @settings(max_examples=80, deadline=None)

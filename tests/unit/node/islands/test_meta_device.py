@@ -41,6 +41,7 @@ class LikeAGpu(TorchDispatchMode):
         return func(*args, **kwargs)
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize("is_frugal", [False, True])
 @pytest.mark.parametrize("kind", ["muon", "adamw", "hf", "lora"])
 def test_a_learner_keeps_every_tensor_on_its_device(kind, is_frugal, llama):

@@ -51,6 +51,7 @@ def assert_same_logits(model, network):
     torch.testing.assert_close(model.eval()(input_ids=TOKENS).logits, network(TOKENS), rtol=0, atol=1e-4)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_default_adapters_all_train_fit_the_bases_own_class_and_can_be_continued(family, tmp_path):
     base = write(tmp_path / "base", family)
@@ -68,6 +69,7 @@ def test_default_adapters_all_train_fit_the_bases_own_class_and_can_be_continued
     assert np.array_equal(spec_of(continued).initial(), params)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("family", ["mistral3", "gemma3", "qwen3_5"])
 def test_only_the_language_model_is_trained_and_the_export_is_whole(family, tmp_path):
     base, out = write(tmp_path / "base", family), tmp_path / "out"
@@ -89,6 +91,7 @@ def test_only_the_language_model_is_trained_and_the_export_is_whole(family, tmp_
             cut_model(config.to_table(), 2)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("family", "table"),
     [("mistral3", {}), ("qwen3_5", {"lora_rank": 2, "base_dtype": "bfloat16"}), ("mamba", {"lora_rank": 2})],
@@ -181,6 +184,7 @@ def chat_base(tmp_path):
     return folder, tokenizer.convert_tokens_to_ids("<done>")
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("table", [{}, {"lora_rank": 2}])
 def test_an_export_has_the_runs_template_and_stops_at_the_end_of_a_turn(table, chat_base, tmp_path):
     (base, done), out = chat_base, tmp_path / "out"

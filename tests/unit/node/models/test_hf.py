@@ -30,6 +30,7 @@ def logits_of(folder, loader="AutoModelForCausalLM"):
     return model.eval()(input_ids=TOKENS).logits
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("tied", [True, False])
 @pytest.mark.parametrize("family", ["gpt2", "llama", "qwen2", "qwen3_moe"])
@@ -47,6 +48,7 @@ def test_a_pretrained_model_starts_at_its_weights_learns_and_is_exported(family,
     torch.testing.assert_close(logits_of(tmp_path / "out"), network(TOKENS), rtol=0, atol=1e-5)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("family", ["gpt2", "llama", "qwen2"])
 def test_lora_averages_only_adapters_and_exports_them_alone_or_merged(family, tmp_path):

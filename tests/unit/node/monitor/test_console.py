@@ -61,6 +61,7 @@ def test_addresses_are_printed_as_they_are(capsys: pytest.CaptureFixture[str]) -
     assert address in capsys.readouterr().out
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("error", [False, True])
 def test_a_command_outlives_its_reader(error: bool) -> None:

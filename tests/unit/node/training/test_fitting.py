@@ -56,6 +56,7 @@ def assert_chunks_change_nothing(network):
     torch.testing.assert_close(found[2], found[0])
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("family", ["built-in", "llama", "lora", "gemma2", "cohere"])
 def test_the_chunked_loss_is_the_same_and_keeps_no_logits(family, llama, tmp_path):
@@ -185,6 +186,7 @@ def test_a_model_beyond_the_range_of_float16_continues_in_float32(llama, table):
     assert ["overflows in float16" in words for words in learner.said] == [True]
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "checkpointing"), [("built-in", False), ("built-in", True), ("lora", True)])
 def test_everything_is_compiled_before_the_first_step(monkeypatch, llama, kind, checkpointing):

@@ -96,6 +96,7 @@ def test_a_batch_never_predicts_padding_or_across_examples_and_still_unpacks_in_
     assert (mask.tolist(), batch.positions.tolist()) == ([[True, True, False, True, False]], positions[:1].tolist())
 
 
+@pytest.mark.long_after(12)
 @pytest.mark.parametrize(
     "family", [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in ISOLATING + MULTIMODAL]
 )
@@ -133,6 +134,7 @@ def test_the_configuration_alone_says_whether_a_model_isolates(llama):
         assert not is_isolating({"model_type": "llava", "text_config": text})
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("kind", ["built-in", "lora"])
 @pytest.mark.parametrize("is_frugal", [False, True])
 def test_a_learner_and_an_evaluator_agree_with_the_exported_model(kind, is_frugal, llama, tmp_path):
@@ -162,6 +164,7 @@ def signed(folder, *options):
     return Manifest.load(folder / "run.toml")
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("family", "packing"), [("mixtral", "best-fit"), ("bloom", "single")])
 def test_the_validation_loss_of_a_new_run_on_conversations_is_that_of_transformers(tmp_path, family, packing):
     model, folder = model_of(family), tiny_models.write_tokenizer(tmp_path / "model")
@@ -191,6 +194,7 @@ def test_the_validation_loss_of_a_new_run_on_conversations_is_that_of_transforme
     assert evaluator.loss(spec_of(tables.model).initial()) == pytest.approx(np.mean(losses), abs=1e-5)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("options", "rate"),
     [([], 1.0), (["--tokens", "9k"], 1.0), (["--set", "outer.momentum=0.9"], 0.7), (["--set", "outer.lr=0.5"], 0.5)],
@@ -255,6 +259,7 @@ def test_the_memory_of_masks_is_not_underestimated():
 # --- the balancing loss
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("family", ["mixtral", "gpt_oss", "jamba"])
 @pytest.mark.parametrize("layout", ["full", "padded", "positions"])
 def test_the_training_loss_is_that_of_transformers_with_its_balancing_loss(family, layout):

@@ -41,8 +41,7 @@ class Whole(ArraySamples):
         return Batch(super().batch(units).tokens, None, np.tile(np.arange(17), (len(units), 1)))
 
 
-@pytest.mark.slow_after(1)
-@pytest.mark.long_after(4)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("samples", [ArraySamples, Masked, Whole, lambda *_: PackedSamples(16)])
 @pytest.mark.parametrize(("optimizer", "recompute"), [("muon", False), ("adamw", False), ("muon", True)])
 def test_a_lane_computes_the_bits_of_the_whole_model(optimizer, recompute, samples):
@@ -90,6 +89,7 @@ def run_out(calls, failing, *_):
         raise torch.OutOfMemoryError("CUDA out of memory")
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("stage", range(3))
 @pytest.mark.parametrize("where", ["forward", "backward"])

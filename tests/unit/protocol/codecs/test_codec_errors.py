@@ -23,7 +23,6 @@ def lost(name: str, values: Floats) -> np.ndarray:
 
 
 @pytest.mark.slow_after(100)
-@pytest.mark.long_after(150)
 @pytest.mark.parametrize("name", ALL)
 @pytest.mark.parametrize("vector", SPECIAL)
 def test_no_value_is_off_by_more_than_the_codec_says(name: str, vector: str) -> None:

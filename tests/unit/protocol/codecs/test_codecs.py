@@ -108,7 +108,6 @@ def check_union_error(exact: NDArray[np.float64], got: NDArray[np.float64]) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.long_after(150)
 @pytest.mark.usefixtures("_kernels")
 @pytest.mark.parametrize("name", SPECIAL)
 def test_round_trip_of_special_vectors(codec: Codec, name: str) -> None:
@@ -123,7 +122,6 @@ def test_round_trip_of_special_vectors(codec: Codec, name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long_after(150)
 @pytest.mark.parametrize("name", SPECIAL)
 def test_both_implementations_write_and_read_the_same_bytes(codec: Codec, name: str) -> None:
     compare(codec, SPECIAL[name], 123.456)
@@ -269,7 +267,7 @@ def test_int4_by_the_book(length: int) -> None:
         assert codes[len(part) :] in ([], [7])
 
 
-@pytest.mark.long_after(150)
+@pytest.mark.slow_after(150)
 @pytest.mark.usefixtures("_kernels")
 @pytest.mark.parametrize("name", SPECIAL)
 def test_sparse_by_the_book(name: str) -> None:
@@ -329,7 +327,7 @@ def union_by_the_book(values: Floats) -> bytes:
     return bytes(found)
 
 
-@pytest.mark.long_after(150)
+@pytest.mark.slow_after(150)
 @pytest.mark.usefixtures("_kernels")
 @pytest.mark.parametrize("name", SPECIAL)
 def test_union_by_the_book(name: str) -> None:
@@ -502,7 +500,7 @@ def test_float16_by_the_book() -> None:
     assert bytes(codec.encode(SPECIAL["around the largest half"])) == bytes.fromhex("ff7bff7bff7bff7bff7bff7bfffb")
 
 
-@pytest.mark.long_after(150)
+@pytest.mark.slow_after(150)
 @pytest.mark.usefixtures("_kernels")
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf, 1.9e19, -3.4e38])
 @pytest.mark.parametrize("n", [1, 64, 65, 200])
@@ -573,7 +571,7 @@ def poison() -> list[tuple[str, bytes]]:
     return found
 
 
-@pytest.mark.long_after(150)
+@pytest.mark.slow_after(150)
 @pytest.mark.usefixtures("_kernels")
 @pytest.mark.parametrize(("name", "payload"), poison())
 def test_poison_is_refused_before_anything_is_written(name: str, payload: bytes) -> None:

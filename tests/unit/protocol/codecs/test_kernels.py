@@ -90,7 +90,7 @@ def test_both_implementations_give_the_same_bits() -> None:
     assert kernels.differences(compiled(), kernels.NUMPY) == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_compiled_code_has_no_fused_operations(filled: Filled) -> None:
     assert filled.fused == {name: [] for name in kernels.NAMES}
 
@@ -104,7 +104,7 @@ def test_importing_the_protocol_does_not_import_numba() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("cold")
 def test_warm_up_compiles_once_and_caches_where_told(filled: Filled) -> None:
     kernels.configure(cache_dir=filled.cache)
