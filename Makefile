@@ -17,6 +17,8 @@ PARTS ?= other simulated real
 REPORTS ?= .reports
 
 SHELL := /bin/sh
+# Otherwise every process would compile the modules that the installation has not compiled.
+unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .SUFFIXES:

@@ -51,7 +51,8 @@ from ..straggler import Straggler
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 IN_CI = ("wrong_weight", "averages_with_a_wrong_hash", "pickle_as_average")
-SILENCE = 2.0
+SILENCE = 5.0
+"""With less, a busy machine makes honest peers look slow."""
 LIMIT = 60.0
 """Seconds for one case on a busy machine; most take less than one."""
 

@@ -29,6 +29,7 @@ from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.identity import FastSigner, load_or_create_identity
 
+from ..stopping import stop
 from .harness import LEAVE, LOOPBACK, MODEL, OWNER, START, Process, Swarm, place, text_folder
 
 pytestmark = pytest.mark.slow
@@ -123,22 +124,35 @@ def stage_states(manifest, node):
     return states
 
 
-def regular_run(folder, manifest):
-    """Return the states of six nodes in a run in which both lanes trained on one lease in every round.
+def start_two_lanes(swarm):
+    """Start six nodes, and let no lane train before both have formed.
 
-    If one lane forms only after the first leases, the other gets a second lease. That trains other samples, so the run
-    is repeated.
+    A lane that trained alone would get a second lease, and so other samples than two whole-model peers get.
     """
-    regular = [2 * STEPS * BATCH * MODEL["context"] * step for step in range(1, ROUNDS + 1)]
-    for attempt in range(4):
-        (own := folder / f"run-{attempt}").mkdir()
-        with place(own) as here:
-            swarm = Swarm(here, manifest)
-            nodes = [swarm.start(f"node-{number}", "--stage", str(number % 3)) for number in range(6)]
-            assert [node.ended(2 * START) for node in nodes] == [0] * 6, swarm.story()
-            if [event["tokens"] for event in nodes[0].all("commit") if event["tokens"]] == regular:
-                return [stage_states(manifest, node) for node in nodes]
-    pytest.fail(f"no run had regular rounds\n{swarm.story()}")
+    nodes = [swarm.start(f"node-{number}", "--stage", str(number % 3)) for number in (0, 1, 2, 4, 5)]
+    # The first stage lacks its quorum so far, so nobody has a lease.
+    members = nodes[0].wait_for("lane")["members"]
+    last = next(node for node in nodes if node.poll() and node.peer == members[-1])
+    last.wait_for("commit")
+    stop(held := last.trainer())
+    try:
+        nodes.insert(3, swarm.start("node-3", "--stage", "0"))
+        for node in nodes:
+            node.wait_for("lane")
+    finally:
+        os.kill(held, signal.SIGCONT)
+    return nodes
+
+
+def regular_run(folder, manifest):
+    """Return the states of six nodes in a run in which both lanes trained on one lease in every round."""
+    with place(folder) as here:
+        swarm = Swarm(here, manifest)
+        nodes = start_two_lanes(swarm)
+        assert [node.ended(2 * START) for node in nodes] == [0] * 6, swarm.story()
+        regular = [2 * STEPS * BATCH * MODEL["context"] * step for step in range(1, ROUNDS + 1)]
+        assert [event["tokens"] for event in nodes[0].all("commit") if event["tokens"]] == regular, swarm.story()
+        return [stage_states(manifest, node) for node in nodes]
 
 
 @pytest.mark.early
