@@ -15,7 +15,7 @@ from atoll.protocol.sync.server import Data, GetHashes, ask
 from atoll.protocol.wire.messages import hash_of
 from atoll.protocol.wire.transport import PeerId
 
-from ..hosting.test_anchors import build, hand_over, held, sealed, until
+from ..support.anchored import build, hand_over, held, sealed, until
 from ..swarm import Swarm, manifest
 
 pytestmark = pytest.mark.slow
@@ -45,7 +45,7 @@ def contributed(swarm: Swarm, name: str, since: float) -> int:
     )  # fmt: skip
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("number", "away"),
     [(errno.ENOSPC, 0.0), (errno.ENOSPC, 12.0), (errno.EROFS, 12.0), (errno.EIO, 12.0), (errno.EACCES, 12.0)],

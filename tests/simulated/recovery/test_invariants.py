@@ -24,34 +24,8 @@ from ..accounts import Accounts, inner_seconds
 from ..faults import Chaos
 from ..island import noise
 from ..sizes import scaled
+from ..support.small_swarms import SILENCE, build, run
 from ..swarm import Swarm, manifest, start_params
-
-SILENCE = 2.0
-
-
-def run(swarm: Swarm, *, names: list[str] | None = None, limit: float = 600.0) -> None:
-    """Until the named peers (all that train, by default) have finished; fails the test when they do not, or when an
-    invariant was broken."""
-
-    def over() -> bool:
-        wanted = names or [name for name, lives in swarm.lives.items() if lives[-1].island is not None]
-        return all(swarm.life(name).done or swarm.life(name).error is not None for name in wanted)
-
-    async def main() -> bool:
-        while not over() and swarm.network.loop.time() < limit:
-            await asyncio.sleep(0.5)
-        return over()
-
-    assert swarm.network.run(main()), f"not finished after {limit} virtual seconds: {swarm.heads()}"
-    swarm.check_samples()
-    assert swarm.violations == []
-
-
-def build(count: int, *, seed: int = 0, steps: dict[str, float] | None = None, **changes: Any) -> Swarm:
-    swarm = Swarm(manifest(**changes), seed=seed, steps=steps or {})
-    for index in range(count):
-        swarm.add(f"p{index}")
-    return swarm
 
 
 @pytest.mark.slow_after(1)
@@ -72,7 +46,7 @@ def test_fault_free_swarms_agree_to_the_last_bit(count: int) -> None:
     assert all(size == count for number, size in sizes.items() if number >= 3), sizes
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_swarm_completes_hundreds_of_rounds() -> None:
     swarm = build(3, budget={"rounds": 200})
     run(swarm, limit=2000)
@@ -300,6 +274,7 @@ def test_a_peer_that_switches_forks_reports_the_lost_commits() -> None:
         assert fields["lost_averaged"] > 0
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [14, 18])
 def test_a_peer_without_samples_rejoins_a_roster_soon_after_a_partition(seed: int) -> None:
@@ -419,7 +394,7 @@ def test_the_residual_is_kept_with_the_checkpoint_of_its_commit(delay: float) ->
 
 
 @pytest.mark.slow
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("seed", range(12))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     """Crashes, power cuts, freezes, cuts and dying trainers at random; an archive keeps the run's end available. Each

@@ -8,7 +8,7 @@ import pytest
 
 from atoll.protocol.wire.messages import hash_of
 
-from ..hosting.test_anchors import until
+from ..support.anchored import until
 from ..swarm import Swarm, manifest
 
 pytestmark = pytest.mark.slow
@@ -27,7 +27,7 @@ def bound(away: float, latency: float, slower: float) -> float:
     return connected + 2 * slowest + 5 * SILENCE + 2 * ROUND_TRIPS * 2 * latency
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("sides", "quorum", "seed", "away", "slower", "latency"),
     [

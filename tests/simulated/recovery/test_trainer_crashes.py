@@ -13,8 +13,8 @@ from atoll.protocol.base.event_log import missing
 
 from ..bound import Fault
 from ..island import START
+from ..support.small_swarms import SILENCE, build, run
 from ..swarm import Swarm
-from .test_invariants import SILENCE, build, run
 
 STEP = 0.1
 
@@ -100,6 +100,7 @@ def test_a_peer_reports_a_missing_quorum_while_another_waits_for_memory() -> Non
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("overlap", [0, 5])
 @pytest.mark.parametrize("sound", [0, 1, 2])

@@ -36,10 +36,9 @@ from atoll.protocol.wire.transport import PeerId
 from ...flights import InFlight, measure
 from ..faults import Chaos
 from ..island import SimulatedIsland
-from ..recovery.test_invariants import build, run
+from ..support.plain_training import ALL, PLAIN, island_of, trained, trained_steps
+from ..support.small_swarms import build, run
 from ..swarm import Swarm, manifest, start_params
-from .test_fragments import trained_steps
-from .test_overlap import ALL, PLAIN, island_of, trained
 
 pytestmark = pytest.mark.slow
 
@@ -379,7 +378,7 @@ def test_the_run_finishes_when_peers_restart_during_its_final_rounds(left: int) 
     assert swarm.violations == []
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     merge = [*ALL, "carry"][seed]

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from ..archive import Archived
-from ..hosting.test_archive import play, step, swarm_of
+from ..support.archived import play, step, swarm_of
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("density", "rules"), [(128, {}), (256, {"robust": True})])
 def test_every_kind_of_peer_follows_the_run(density, rules):

@@ -17,9 +17,9 @@ from atoll.protocol.wire.messages import Commit, hash_of
 
 from ..faults import Chaos
 from ..island import SimulatedIsland
-from ..recovery.test_invariants import build, run
+from ..support.plain_training import ALL, PLAIN, island_of, trained, trained_steps
+from ..support.small_swarms import build, run
 from ..swarm import Swarm, manifest, start_params
-from .test_overlap import ALL, PLAIN, island_of, trained
 
 pytestmark = pytest.mark.slow
 
@@ -77,11 +77,6 @@ def test_one_trainer_with_a_plain_outer_step_equals_local_training(
     assert swarm.life("p0").peer.contributed == replica.position.tokens
 
 
-def trained_steps(island: Any) -> list[int]:
-    used = [unit for span in island.used for unit in span]
-    return used[:: island.batch]
-
-
 def test_fragments_take_turns_and_a_round_changes_only_its_own_fragment() -> None:
     swarm = build(3, **three(budget={"rounds": 4}))
     before: dict[str, np.ndarray] = {}
@@ -126,6 +121,7 @@ def test_each_fragment_has_a_round_every_h_steps_at_staggered_times() -> None:
     assert 0.7 <= min(gaps) <= max(gaps) < 2.1
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("tau", [0, 7])
 def test_the_peak_of_the_traffic_falls_by_the_number_of_fragments(tau: int) -> None:
     """The same model, the same inner steps, float32: bytes of the largest round, and of all together."""

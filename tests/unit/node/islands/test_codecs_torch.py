@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from atoll.node.islands.encoding import codecs_torch
 from atoll.protocol.codecs import DENSER, get_codec
-from tests.unit.protocol.codecs.test_codecs import SPECIAL, Floats, long_vector, vectors
+from tests.unit.protocol.codecs.vectors import SPECIAL, Floats, long_vector, vectors
 
 pytestmark = pytest.mark.slow
 
@@ -45,6 +45,7 @@ def test_the_same_bytes_for_special_vectors(device: str, name: str, vector: str)
     same(name, SPECIAL[vector], device)
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize("name", NAMES)
 @given(values=vectors)
 @settings(max_examples=80, deadline=None)

@@ -14,7 +14,7 @@ from atoll.node.islands.encoding.device_replica import DeviceReplica
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.overlap import Overlap
 
-from ..training.test_fitting import MASK, MODEL, TOKENS, make, pinned, train
+from ..training.learners import MASK, MODEL, TOKENS, make, pinned, train
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +41,7 @@ class LikeAGpu(TorchDispatchMode):
         return func(*args, **kwargs)
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize("is_frugal", [False, True])
 @pytest.mark.parametrize("kind", ["muon", "adamw", "hf", "lora"])
 def test_a_learner_keeps_every_tensor_on_its_device(kind, is_frugal, llama):

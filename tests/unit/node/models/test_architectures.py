@@ -21,54 +21,19 @@ from atoll.node.training.generate import answer, sample
 from atoll.protocol.base.errors import ConfigError, DataError, ManifestError, UsageError
 from tests.support import tiny_models
 
-from .test_hf import TOKENS, checkpoint, edit, pinned, trained
+from .families import FAMILIES, LINEAR, TEXT, VISION, write
+from .hf_models import TOKENS, checkpoint, edit, pinned, trained
 
 pytestmark = pytest.mark.slow
 
-TEXT = {"vocab_size": 300, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "head_dim": 16}
 TEXT |= {"num_attention_heads": 2, "num_key_value_heads": 2, "bos_token_id": 0, "eos_token_id": 0, "pad_token_id": None}
-VISION = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
 VISION |= {"image_size": 28, "patch_size": 14}
-MAMBA2 = {"mamba_n_heads": 4, "mamba_d_head": 16, "mamba_d_state": 4, "mamba_chunk_size": 8}
-LINEAR = {"layer_types": ["linear_attention", "full_attention"], "linear_key_head_dim": 8, "linear_value_head_dim": 8}
 LINEAR |= {"linear_num_key_heads": 2, "linear_num_value_heads": 2}
-FAMILIES = {
-    "mamba": {"vocab_size": 300, "hidden_size": 32, "num_hidden_layers": 2, "state_size": 4},
-    "falcon_h1": TEXT | MAMBA2 | {"mamba_d_ssm": 64},
-    "jamba": TEXT | {"attn_layer_period": 2, "attn_layer_offset": 1, "num_experts": 2, "mamba_d_state": 4},
-    "mixtral": TEXT | {"num_local_experts": 4},
-    "mistral3": {
-        "text_config": TEXT | {"model_type": "mistral"},
-        "vision_config": VISION | {"model_type": "pixtral", "head_dim": 8},
-    },
-    "gemma3": {"text_config": TEXT, "vision_config": VISION, "mm_tokens_per_image": 4},
-    "qwen3_5": {
-        "text_config": TEXT | LINEAR,
-        "vision_config": {
-            "depth": 1,
-            "hidden_size": 16,
-            "intermediate_size": 32,
-            "num_heads": 2,
-            "out_hidden_size": 32,
-        },
-    },
-}
 TEMPLATE = (
     "{% for m in messages %}{{ m.role }}: {{ m.content }}<done>{% endfor %}"
     "{% if add_generation_prompt %}assistant: {% endif %}"
 )
 CHAT = {"examples": True, "chat_template": TEMPLATE}
-
-
-def write(folder, family):
-    config = transformers.AutoConfig.for_model(family, **FAMILIES[family])
-    has_towers = "text_config" in FAMILIES[family]
-    torch.manual_seed(1)
-    loader = transformers.AutoModelForMultimodalLM if has_towers else transformers.AutoModelForCausalLM
-    loader.from_config(config).save_pretrained(folder)
-    if has_towers:
-        (folder / "preprocessor_config.json").write_text('{"image_processor_type": "Gemma3ImageProcessor"}')
-    return tiny_models.write_tokenizer(folder)
 
 
 def as_new_run(table):
@@ -86,6 +51,7 @@ def assert_same_logits(model, network):
     torch.testing.assert_close(model.eval()(input_ids=TOKENS).logits, network(TOKENS), rtol=0, atol=1e-4)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_default_adapters_all_train_fit_the_bases_own_class_and_can_be_continued(family, tmp_path):
     base = write(tmp_path / "base", family)
@@ -103,6 +69,7 @@ def test_default_adapters_all_train_fit_the_bases_own_class_and_can_be_continued
     assert np.array_equal(spec_of(continued).initial(), params)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("family", ["mistral3", "gemma3", "qwen3_5"])
 def test_only_the_language_model_is_trained_and_the_export_is_whole(family, tmp_path):
     base, out = write(tmp_path / "base", family), tmp_path / "out"
@@ -124,6 +91,7 @@ def test_only_the_language_model_is_trained_and_the_export_is_whole(family, tmp_
             cut_model(config.to_table(), 2)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("family", "table"),
     [("mistral3", {}), ("qwen3_5", {"lora_rank": 2, "base_dtype": "bfloat16"}), ("mamba", {"lora_rank": 2})],
@@ -216,6 +184,7 @@ def chat_base(tmp_path):
     return folder, tokenizer.convert_tokens_to_ids("<done>")
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("table", [{}, {"lora_rank": 2}])
 def test_an_export_has_the_runs_template_and_stops_at_the_end_of_a_turn(table, chat_base, tmp_path):
     (base, done), out = chat_base, tmp_path / "out"

@@ -31,8 +31,8 @@ from atoll.protocol.base.errors import ConfigError, ManifestError, NetworkError
 from atoll.protocol.rules.commits import START
 from atoll.protocol.rules.manifest import Manifest, read_toml
 
-from ..training.test_pretrained_stages import write
-from .test_hub import COMMIT, NAME, hub, move_to
+from ..training.staged_models import write
+from .model_hub import COMMIT, NAME, hub, move_to
 
 __all__ = ["hub", "move_to"]
 TOKENS = torch.arange(1, 17).view(2, 8)
@@ -211,6 +211,7 @@ def test_a_missing_layer_is_found_at_signing(sign, llama, tmp_path):
         sign(folder, lora_rank=2)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("before", "stages"), [("1,3", None), ("1,3", 1), ("1,3", 2), (None, 2)])
 def test_continued_adapters_keep_their_base_although_its_folder_has_changed(sign, llama, tmp_path, before, stages):

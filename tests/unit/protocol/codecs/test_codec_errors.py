@@ -7,7 +7,7 @@ import pytest
 
 from atoll.protocol.codecs import CODECS
 
-from .test_codecs import ALL, SPECIAL, Floats, decoded, get_codec
+from .vectors import ALL, SPECIAL, Floats, decoded, get_codec
 
 AMPLITUDES = [1e-7, 1e-6, 1e-5, 1e-3, 1.0, 1e3, 1e6]
 SHARES = {
@@ -23,7 +23,6 @@ def lost(name: str, values: Floats) -> np.ndarray:
 
 
 @pytest.mark.slow_after(100)
-@pytest.mark.long_after(150)
 @pytest.mark.parametrize("name", ALL)
 @pytest.mark.parametrize("vector", SPECIAL)
 def test_no_value_is_off_by_more_than_the_codec_says(name: str, vector: str) -> None:
