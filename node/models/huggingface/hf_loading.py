@@ -113,6 +113,11 @@ def load_pretrained(
         )
     for name in list(left_out):
         model.set_submodule(name, left_out.pop(name))
+    for module in model.modules():
+        # On a CPU with AVX-512 BF16, bitsandbytes would repack a 4-bit layer during the first evaluation. That fails
+        # for some shapes, rounds the scales, and leaves a layer through which no gradient flows.
+        if hasattr(module, "support_avx512bf16_for_cpu"):
+            module.support_avx512bf16_for_cpu = False
     return model
 
 
