@@ -81,8 +81,9 @@ def test_the_readme_swarm_and_export_commands_fine_tune_a_hub_model(tmp_path, mo
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     tiny_models.write_corpus(tmp_path / "corpus")
     swarm = "swarm --nodes 2 --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --out run"
+    export = "export run -o my-model --merge --dtype float32"  # The base's bfloat16 would round the logits.
     with place(tmp_path) as here:
-        for command in (f"{swarm} --rounds 2 --inner-steps 2 --context 32 --lr 1e-3", "export run -o my-model --merge"):
+        for command in (f"{swarm} --rounds 2 --inner-steps 2 --context 32 --lr 1e-3", export):
             done = subprocess.run(
                 [sys.executable, "-m", "atoll", *command.split()], cwd=tmp_path, capture_output=True, text=True,
                 env=here.environment() | {"ATOLL_CACHE": str(tmp_path / "cache")}, timeout=800,
