@@ -13,6 +13,8 @@ import typer
 
 from atoll.node.monitor.console import several
 from atoll.node.organiser.drafts.spellings import as_choice
+from atoll.node.organiser.drafts.summaries import summary as summary
+from atoll.node.organiser.drafts.summaries import totals
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import harmless, printable
@@ -137,7 +139,7 @@ def show(
         typer.echo(printable(f"{'skipped':<11}{name}: {reason}"))
     if more := max(len(files) - LISTED, 0) + max(len(skipped) - LISTED, 0):
         typer.echo(f"… and {several(more, 'more file')}, which --json lists")
-    typer.echo("\n".join(_totals(survey)))
+    typer.echo("\n".join(totals(survey)))
     if seen:
         print_view(seen)
     elif survey.first is not None:
@@ -166,29 +168,6 @@ def reporting() -> Iterator[list[Survey]]:
 
     with watching(on_progress, surveys.append):
         yield surveys
-
-
-def summary(survey: Survey) -> str:
-    """Return a few lines that describe a data set."""
-    lines, skipped = _totals(survey), survey.selection.skipped
-    if skipped:
-        some = "; ".join(f"{name} ({reason})" for name, reason in list(skipped.items())[:3])
-        lines.append(printable(f"skipped {several(len(skipped), 'file')}: {some}{'; …' * (len(skipped) > 3)}"))
-    if survey.first is not None:
-        lines.append(f"first document: {survey.first[:70]!r}{'…' * (len(survey.first) > 70)}")
-    return "\n".join(lines)
-
-
-def _totals(survey: Survey) -> list[str]:
-    from atoll.node.organiser.drafts.data_checks import broken_rows, survey_warnings
-
-    lines = []
-    for split, title in (("train", "training data"), ("validation", "validation data")):
-        files, count = [file for file in survey.selection.files if file.split == split], survey.count(split)
-        documents = "" if count is None else f"{several(count, 'document')} in "
-        amount = f"{documents}{several(len(files), 'file')}, {human_bytes(sum(file.size for file in files))}"
-        lines.append(f"{title}: {amount if files else 'held out from the training data'}")
-    return lines + [printable(f"warning: {line}") for line in (*broken_rows(survey), *survey_warnings(survey))]
 
 
 def _as_json(survey: Survey) -> dict[str, Any]:

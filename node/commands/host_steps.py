@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import io
 import os
 import shlex
 import sys
-from collections.abc import Iterator
 from dataclasses import replace
 from enum import Enum
 from pathlib import Path
@@ -26,17 +23,18 @@ from atoll.node.hosting.summary import Summary
 from atoll.node.models.files import looking_in
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.run_client import print_warning
+from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.runtime.checkpoint_command import split_command
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base import units
 from atoll.protocol.base.child_process import command
 from atoll.protocol.base.disk import temporary_folder
-from atoll.protocol.base.errors import NetworkError, StateError, UsageError
+from atoll.protocol.base.errors import NetworkError, ResourceError, StateError, UsageError
 from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.printable import harmless, repair_text
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.base.state_folder import StateFolder, state_home
-from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE, read_caps, read_relay_rate
+from atoll.protocol.libp2p.streams.rate_options import read_caps, read_relay_rate
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
@@ -47,19 +45,13 @@ from atoll.protocol.watch.recruiting import LIMITS, Recruiting, install_command
 from atoll.protocol.wire.address import Multiaddr, RunAddress, announce_addresses, listen_addresses, read_address
 from atoll.protocol.wire.identity import load_identity, open_identity
 
-from .manifest import sign
+from .data import reporting
+from .manifest_output import print_notes
 from .options.arguments import print_json
 from .options.declarations import declaration
-from .options.inherited import Inherited, as_words, defaults_of
-from .plan import plan
+from .options.inherited import Inherited, as_words
 
-LINK = {"up": "20Mbit", "down": "100Mbit"}
-"""The volunteers' link in a plan that names none."""
-EPOCHS = 3.0
-"""The length of a fine-tuning run without ``--tokens``, as in transformers' Trainer."""
 _REMEMBERED = ("public_name", "observer", "key", "skip_check")
-_HINTS = ("next:", "add --share-data", "made a new key")
-"""The beginnings of the lines of ``plan`` and ``sign`` that advise on steps which ``host`` takes itself."""
 
 
 class Host:
@@ -264,52 +256,36 @@ class Host:
             self._settings.options["peer"] = asyncio.run(copying)
 
     def _plan(self) -> int:
-        from atoll.node.organiser.drafts.run_settings import RunSettings
+        from atoll.node.organiser.drafts.signing import sign_draft
         from atoll.node.planning import given_settings
+        from atoll.node.planning.planner import PlanOptions, plan_for_host, write_plan
 
-        folder, values = self._folder, defaults_of(plan)
-        values |= {name: value for name, value in self._planned.items() if name in values}
-        values |= {name: Path(values[name]) for name in ("machines", "plot") if values[name]}
-        given = RunSettings.read(values, values["settings"])
+        folder, values = self._folder, dict(self._planned)
+        name = values.pop("name", None)
+        values |= {key: Path(values[key]) for key in ("machines", "plot") if key in values}
+        values |= {"relay_rate": self._options.get("relay_rate"), "output": folder.manifest, "force": True}
+        given = PlanOptions.read(values).given
         if (given.model.preset is None) == (given.model.model is None):
             raise UsageError("choose the model with one of --model NAME and --preset 150m")
         if given.values.get("access.admit") == "list" and folder.peer_id() not in given.values.get("access.peers", ()):
             raise UsageError(f"access.peers must list this server, which is {folder.peer_id()}; or use --admit ticket")
         self._check_machine(given_settings.shape(given, None), given.model.stages or 1)
-        if values["up"] is None:
-            values |= {"up": LINK["up"], "down": values["down"] or LINK["down"]}
-        # A rate makes the plan assume that the nodes are behind NAT. A file of machines says so itself.
-        values["relay_rate"] = self._options.get("relay_rate", None if values["machines"] else RELAY_RATE)
-        is_tuned = given.model.model is not None and not given.model.from_scratch
-        if is_tuned and values["tokens"] is None and values["epochs"] is None and "data.path" in given.values:
-            values["epochs"] = EPOCHS
-        if "name" in self._planned or "name" not in given.values:
-            name = self._planned.get("name", Path(given.model.model or given.model.preset or "").name[:64] or "run")
-            values["settings"] = [*(values["settings"] or ()), f"name={name}"]
+        if name is None and "name" not in given.values:
+            name = Path(given.model.model or given.model.preset or "").name[:64] or "run"
+        if name is not None:
+            values["settings"] = [*values.get("settings", ()), f"name={name}"]
         self._settings.planned = self._planned
         folder.save(self._settings)  # Without a run id, it marks the manifest as unfinished.
-        shown: set[str] = set()
-        with self._without_hints(shown):
-            code = plan(**values | {"output": folder.manifest, "force": True})
-        if not code:
+        with reporting():
+            plan = plan_for_host(PlanOptions.read(values))
+            print_notes(Notes(plan.lines(), plan.warnings), self._say)
+            if (draft := write_plan(plan)) is None:
+                return ResourceError.exit_code
+            print_notes(draft.notes, self._say)
             self._say("signing the run, which downloads the model and reads the data")
-            with self._without_hints(shown):
-                code = sign(folder.manifest, self._key)
-        return code
-
-    @contextlib.contextmanager
-    def _without_hints(self, shown: set[str]) -> Iterator[None]:
-        """Print the block's output at its end, without :data:`_HINTS` and the lines that an earlier one has shown."""
-        output = io.StringIO()
-        try:
-            with contextlib.redirect_stdout(output):
-                yield
-        finally:
-            lines = output.getvalue().splitlines()
-            for line in lines:
-                if line not in shown and not line.startswith(_HINTS):
-                    self._say(line)
-            shown.update(lines)
+            notes = sign_draft(folder.manifest, self._key).notes
+        print_notes(Notes([line for line in notes.lines if line not in draft.notes.lines], notes.warnings), self._say)
+        return 0
 
     # --- serving
 

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import os
-from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from atoll.node.monitor.console import human_bytes
-from atoll.protocol.base.errors import DataError, ManifestError, SignatureError, UsageError
+from atoll.node.organiser.drafts.summaries import data_use
+from atoll.protocol.base.errors import DataError, ManifestError, SignatureError
 from atoll.protocol.base.printable import printable
 
 from . import manifest_new
-from .data import reporting, summary
+from .data import reporting
 from .manifest_new import new
-from .manifest_output import describe, describe_data_use, shell_word
+from .manifest_output import describe, print_notes, shell_word
 from .options.arguments import print_json
 
 if TYPE_CHECKING:
@@ -113,74 +111,14 @@ def sign(
 
       atoll manifest sign reef.toml --key ~/.config/atoll/owner.key
     """
-    from atoll.node.data import pinning
-    from atoll.node.data.apart import check_apart
-    from atoll.node.models.files import looking_in, publish
-    from atoll.node.organiser.drafts.manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
-    from atoll.node.organiser.drafts.manifest_edit import filled_fields, with_values, write_manifest
-    from atoll.node.organiser.drafts.stage_drafts import untying_notice
-    from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
-    from atoll.protocol.rules.manifest import Manifest, read_manifest_file, read_toml
-    from atoll.protocol.sync.files import files_beside
-    from atoll.protocol.wire.identity import load_or_create_identity
+    from atoll.node.organiser.drafts.signing import sign_draft
 
-    with naming(file), looking_in(files_beside(file)):
-        text = read_manifest_file(file)
-        raw = read_toml(text)
-        folders = _data_paths(raw)
-        for folder in folders:
-            check_apart(folder, file)
-            check_apart(folder, key, "--key")
-        with reporting() as surveys:
-            full = complete(raw)
-        unsigned = Manifest.from_dict(full | {"owner": "", "signature": ""})
-        tables = verify(unsigned, digest=_has_digest(raw))  # A digest that was just computed needs no check.
-        difference = data_here(tables.data, tables.model.context, files_beside(file))
-        if difference is not None and any(map(os.path.exists, folders)):
-            raise ManifestError(f"{difference}; to use the files that are there now, {anew(unsigned, 'data')}")
-    fresh = not os.path.lexists(key)
-    if fresh and raw.get("owner") not in (None, ""):
-        raise UsageError(
-            f"{file} belongs to {raw['owner']}, and there is no key in {key}; use the owner's key, or set "
-            'owner = "" to make a new run from it'
-        )
-    owner = load_or_create_identity(key)
-    if raw.get("owner") not in (None, "", owner.peer_id):
-        raise UsageError(
-            f"{file} belongs to {raw['owner']}, and {key} is the key of {owner.peer_id}; use the owner's key, or set "
-            'owner = "" to make a new run from it'
-        )
-    signed = unsigned.sign(owner)
-    with looking_in(files_beside(file)):
-        served = publish(list(tables.model.pins().values()), files_beside(file))
-    pinning.publish(tables.data, files_beside(file))
-    write_manifest(file, with_values(text.decode(), signed))
-    if fresh:
-        typer.echo(f"made a new key in {key}: keep it safe, because you need it to sign as {owner.peer_id}")
-    filled = filled_fields(raw, signed)
-    if filled:
-        typer.echo(f"filled in {', '.join(filled)}")
-    describe(signed, tables)
-    for survey in surveys[-1:]:
-        typer.echo(summary(survey))
-    describe_data_use(signed, file)
-    warn([*unused_settings(signed), *untying_notice(raw.get("model", {}), signed)], file)
-    if difference is not None:
-        typer.echo(f"atoll: warning: data here: {difference}", err=True)
-    if raw.get("signature") and (kept := unusual(unsigned, ROUNDS)):
-        values = ", ".join(
-            f"{key} = {unsigned.model_dump()[table][key]} (default: {new})" for (table, key), new in kept.items()
-        )
-        typer.echo(
-            f"atoll: warning: kept the previous {values}; to use the defaults, {anew(unsigned, 'round')}", err=True
-        )
-    if served:
-        typer.echo(
-            f"{files_beside(file)} holds {human_bytes(served)} of model files for the bootstrap peer to serve; keep it "
-            f"next to {file.name}"
-        )
-    typer.echo(f"signed {file}: run id {signed.run_id.hex()}")
-    if tables.data.source in ("text", "files"):
+    with reporting():
+        signed = sign_draft(file, key)
+    if signed.is_key_new:
+        typer.echo(f"made a new key in {key}: keep it safe, because you need it to sign as {signed.manifest.owner}")
+    print_notes(signed.notes)
+    if signed.manifest.data["source"] in ("text", "files"):
         typer.echo("add --share-data to the next command to let nodes download the data instead of copying it")
     typer.echo(f"next: atoll bootstrap --manifest {shell_word(file)}")
     return 0
@@ -195,11 +133,12 @@ def check(file: FileArgument) -> int:
     """
     from atoll.node.models.files import looking_in
     from atoll.node.organiser.drafts.manifest_draft import data_here, verify
+    from atoll.node.organiser.drafts.signing import has_digest
     from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
     from atoll.protocol.sync.files import files_beside
 
     raw = _read(file)
-    digest = _has_digest(raw) or bool(raw.get("signature"))
+    digest = has_digest(raw) or bool(raw.get("signature"))
     manifest = _load(file, digest=digest)
     problems = []
     tables: Tables | None = None
@@ -221,7 +160,7 @@ def check(file: FileArgument) -> int:
     missing = data_here(tables.data, tables.model.context, files_beside(file))
     typer.echo(f"ok: run id {manifest.run_id.hex()}, signed by {manifest.owner}")
     describe(manifest, tables)
-    describe_data_use(manifest, file)
+    print_notes(data_use(manifest, file))
     if tables.data.source not in ("hub", "private"):
         typer.echo(f"data here: {'the same' if missing is None else missing}")
     return 0
@@ -230,31 +169,12 @@ def check(file: FileArgument) -> int:
 # ---------------------------------------------------------------------------------------- helpers
 
 
-def _data_paths(raw: Mapping[str, Any]) -> list[str]:
-    """Return the data paths of a manifest that has not been validated yet."""
-    from atoll.protocol.sync.file_list import split_paths
-
-    table = raw.get("data")
-    if not isinstance(table, Mapping):
-        return []
-    fields = [table[key] for key in ("path", "val_path") if isinstance(table.get(key), str)]
-    return fields if table.get("source") == "text" else [path for field in fields for path in split_paths(field)]
-
-
 def _read(file: Path) -> dict[str, Any]:
     from atoll.node.organiser.drafts.manifest_draft import naming
     from atoll.protocol.rules.manifest import read_manifest_file, read_toml
 
     with naming(file):
         return read_toml(read_manifest_file(file))
-
-
-def _has_digest(raw: Mapping[str, Any]) -> bool:
-    """Return whether a manifest gives the digest of its initial state instead of leaving it to signing."""
-    from atoll.protocol.rules.manifest import AUTO
-
-    state = raw.get("state")
-    return isinstance(state, Mapping) and state.get("theta0", AUTO) != AUTO
 
 
 def _load(file: Path, *, digest: bool = True) -> Manifest:

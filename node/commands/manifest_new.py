@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
-import typer
-
-from atoll.node.monitor.console import several
 from atoll.options import option
-from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import repair_text
 
-from .data import ChatTemplateOption, ColumnsOption, LossOnOption, TextFieldOption, ValDataOption, reporting, summary
-from .manifest_output import describe_data_use, describe_model, shell_word
+from .data import ChatTemplateOption, ColumnsOption, LossOnOption, TextFieldOption, ValDataOption, reporting
+from .manifest_output import print_draft
 from .options.model_options import (
     BaseDtypeOption,
     ContextOption,
@@ -26,7 +21,6 @@ from .options.model_options import (
     PresetOption,
     TokenizerOption,
     TokensOption,
-    check_length,
 )
 from .options.setting_options import (
     ROUNDS,
@@ -39,10 +33,6 @@ from .options.setting_options import (
     setting,
 )
 from .options.stage_options import ActivationsOption, BottleneckOption, StagesOption
-
-if TYPE_CHECKING:
-    from atoll.node.organiser.drafts.run_settings import RunSettings
-    from atoll.protocol.rules.manifest import Manifest
 
 SCALED = "follows the model, --tokens and --peers"
 __getattr__ = choice_enums(
@@ -143,80 +133,11 @@ def new(
     """
     name = name and repair_text(name)
     arguments = dict(locals())
+    from atoll.node.organiser.drafts.new_draft import DraftOptions, check_output, write_draft
     from atoll.node.organiser.drafts.run_settings import RunSettings
 
     check_output(output, force)
-    write_draft(output, RunSettings.read(arguments, settings), tokens, peers, epochs)
+    with reporting():
+        draft = write_draft(output, DraftOptions(RunSettings.read(arguments, settings), tokens, peers, epochs))
+    print_draft(draft, output)
     return 0
-
-
-def check_output(output: Path, force: bool) -> None:
-    """Raise :class:`UsageError` if a draft would overwrite a file without ``--force``."""
-    if os.path.lexists(output) and not force:
-        raise UsageError(f"{output} exists; name another file with -o, or overwrite it with --force")
-
-
-def write_draft(
-    output: Path, given: RunSettings, tokens: int | None, peers: int | None, epochs: float | None = None
-) -> None:
-    """Write the draft of a new run, and print its summary. The last three arguments are those of :func:`new`."""
-    from atoll.node.data.apart import check_apart, outside
-    from atoll.node.data.pinning import sharded_table, survey_of
-    from atoll.node.models.cuts import parse_cuts
-    from atoll.node.models.data_config import DataConfig
-    from atoll.node.organiser.drafts.manifest_defaults import protocol_needed
-    from atoll.node.organiser.drafts.manifest_draft import Tables, draft
-    from atoll.node.organiser.drafts.manifest_edit import write_manifest
-    from atoll.node.organiser.drafts.run_settings import NAMED_DATA
-    from atoll.node.organiser.drafts.stage_drafts import untying_notice
-    from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
-
-    values = given.values
-    if tokens is not None and "budget.rounds" in values:
-        raise UsageError("--tokens and --rounds (budget.rounds) both set the length of the run; give only one of them")
-    check_length(epochs=epochs, tokens=tokens, rounds=values.get("budget.rounds"))
-    folders = [] if given.data[0] in NAMED_DATA else values["data.path"] + values.get("data.val_path", [])
-    for folder in folders:
-        check_apart(folder, output, "-o")
-    given = given.with_continued().with_defaults({"name": repair_text(output.stem or "run")})
-    with reporting() as surveys:  # The draft leaves the digest to signing.
-        model = given.model_table()
-        stages = max(values.get("stages.count", len(parse_cuts(model.get("cuts"))) + 1), 1)
-        lanes = peers and max(peers // stages, 1)
-        given = given.with_new_features(lanes)
-        manifest = given.manifest(model, tokens=tokens, epochs=epochs, peers=lanes, scaled=True, digest=False)
-    given.check(manifest)
-    if manifest.data["source"] == "text" and "|" not in given.data[0]:
-        surveys = [survey_of(DataConfig.from_table(sharded_table(given.data)), None)]
-    write_manifest(output, draft(manifest, keep=given.further))
-    typer.echo(f"wrote {output}: {manifest.state.parameters:,} parameters, {several(manifest.budget.rounds, 'round')}")
-    warn([*unused_settings(manifest), *untying_notice(model, manifest)])
-    sets_quorum = "round.quorum" not in values and manifest.round.quorum > 2
-    if lanes is not None:
-        warn(_unused_peers(manifest, given, lanes, has_effect=sets_quorum, has_budget=bool(tokens or epochs)))
-    if manifest.round.quorum > 2 and not manifest.stage_manifests:  # The summary of the stages says the same of lanes.
-        typer.echo(
-            f"a round needs {manifest.round.quorum} nodes, and fewer commit nothing; round.quorum sets that number"
-        )
-    for survey in surveys[-1:]:
-        typer.echo(summary(survey))
-    if protocol_needed(tables := Tables.of(manifest.model_dump())) > 1:
-        describe_model(manifest, tables)
-    describe_data_use(manifest, peers=lanes)
-    key = outside(next(iter(folders), None), Path("owner.key"))
-    typer.echo(f"next: atoll manifest sign {shell_word(output)} --key {shell_word(key)}")
-
-
-def _unused_peers(
-    manifest: Manifest, given: RunSettings, lanes: int, *, has_effect: bool, has_budget: bool
-) -> list[str]:
-    """Return a warning if ``--peers`` changes nothing. ``has_effect`` says that it has set the quorum."""
-    from atoll.node.organiser.drafts.scaling import is_scaled
-
-    if not has_effect and not has_budget and not is_scaled(manifest.model, manifest.state.parameters):
-        return ["--peers has no effect on this model without --tokens"]
-    if not has_effect and given.values.get("round.every"):
-        return ["--peers has no effect with --every, which already sets the tokens in a round"]
-    if lanes > manifest.round.max_group:
-        return [f"--peers has no effect above --max-group, which is {manifest.round.max_group}; raise --max-group too"]
-    return []

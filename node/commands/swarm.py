@@ -33,7 +33,6 @@ from .options.model_options import (
     PresetOption,
     TokenizerOption,
     TokensOption,
-    check_length,
 )
 from .options.setting_options import TRAINING, LrOption, SetOption, setting
 from .options.stage_options import ActivationsOption, BottleneckOption, StagesOption
@@ -111,6 +110,7 @@ def swarm(
     if data and "ENVIRONMENT" in str(ctx.get_parameter_source("data")):
         data = [os.environ["ATOLL_DATA"]]  # The variable holds one path, which may contain spaces.
     arguments = locals() | {"seed": None}  # Here, --seed is not the model's.
+    from atoll.node.organiser.drafts.data_checks import check_length
     from atoll.node.organiser.drafts.run_settings import RunSettings
     from atoll.node.swarm.command import run_swarm
     from atoll.node.swarm.options import SwarmOptions

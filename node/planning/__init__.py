@@ -1,5 +1,10 @@
 """Predicts whether a run will work and how long it will take, and chooses its settings: ``atoll plan``.
 
-Start at :func:`.prediction.predict` and :func:`.search.choose`. It may import ``atoll.protocol``, ``models``,
-``sizing``, ``monitor`` and ``organiser``, and never imports torch.
+Start at :func:`.planner.make_plan`. It may import ``atoll.protocol``, ``models``, ``sizing``, ``monitor`` and
+``organiser``, and never imports torch.
 """
+
+DEFAULT_NODES, RTT, DOWNTIME = 4, "100ms", "1min"
+"""The defaults of ``--nodes``, ``--rtt`` and ``--downtime``."""
+MAX_TICKET_GROUP = 128
+"""The most peers in a round of a run with tickets."""

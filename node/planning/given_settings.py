@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import fields, replace
 from typing import Any
 
@@ -10,7 +11,6 @@ from atoll.node.organiser.drafts.data_checks import broken_rows, epoch_tokens, s
 from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.settings import read_value
-from atoll.node.organiser.drafts.unused_settings import warn
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.codecs import DENSITIES
@@ -68,16 +68,15 @@ def shape(
     return ModelShape.from_preset(given.model.preset, **sizes) if given.model.preset and sizes else found
 
 
-def with_data(given: RunSettings, model: ModelShape, *, is_written: bool) -> tuple[ModelShape, int | None]:
-    """Return the shape for the given data, and the tokens of an epoch. Unless a draft will, warn of what is lost."""
+def with_data(given: RunSettings, model: ModelShape) -> tuple[ModelShape, int | None, list[str]]:
+    """Return the shape for the given data, the tokens of an epoch, and warnings about what is lost of the data."""
     choice = given.model
     table = given.data_table(is_bytes=not (choice.model or choice.tokenizer))
     survey, data, folder, context = survey_for(table, choice.model, choice.tokenizer, model.context)
-    if survey is not None and not is_written:
-        warn([*broken_rows(survey), *survey_warnings(survey)])
+    lost = [] if survey is None else [*broken_rows(survey), *survey_warnings(survey)]
     has_examples = survey is None or survey.tally is None or survey.tally.has_examples
     model = replace(model, is_packed=has_examples and data.packing == "best-fit")
-    return model, epoch_tokens(data, folder, context, survey.index if survey else None)
+    return model, epoch_tokens(data, folder, context, survey.index if survey else None), lost
 
 
 def guards(given: RunSettings) -> dict[str, Any]:
@@ -90,18 +89,18 @@ def guards(given: RunSettings) -> dict[str, Any]:
     return {"allowance": allowance, "contributors": contributors, "is_checked": values.get("round.check", False)}
 
 
-def check(given: RunSettings, found: Prediction, *, is_written: bool) -> None:
-    """Refuse a quorum that the machines cannot reach, and warn about each setting that the prediction ignores."""
+def check(given: RunSettings, found: Prediction, *, is_written: bool) -> Iterator[str]:
+    """Refuse a quorum that the machines cannot reach, and yield a warning for each setting that the plan ignores."""
     if given.values.get("round.quorum", 1) > found.replicas:
         raise UsageError(f"round.quorum exceeds the {found.replicas} copies of the model that these machines hold")
     most = found.job.allowance * found.settings.stages
     if most and given.values.get("access.admit", "open") != "open" and any(kind.peers > most for kind in found.needs):
-        warn([f"the plan uses all GPUs, but a box uses only {most} unless its ticket's --speed grants it more lanes"])
+        yield f"the plan uses all GPUs, but a box uses only {most} unless its ticket's --speed grants it more lanes"
     for key in sorted(given.assigned - _PREDICTED - (_SIZES.keys() if given.model.preset else set())):
         if key.startswith(_COSTLY):
-            warn([f"the prediction ignores {key}, so the run's speed and memory may differ from it"])
+            yield f"the prediction ignores {key}, so the run's speed and memory may differ from it"
         elif not is_written and key != "access.admit" and not (key.startswith("data.") and "data.path" in given.values):
-            warn([f"{key} has no effect without -o"])
+            yield f"{key} has no effect without -o"
 
 
 def planned(given: RunSettings, found: Prediction, *, is_counted: bool = True) -> tuple[RunSettings, int | None]:

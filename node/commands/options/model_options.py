@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Annotated
 
 from atoll.options import option
-from atoll.protocol.base.errors import UsageError
 
 from .counts import parse_count
 from .setting_options import choice_enums, setting
@@ -47,9 +46,3 @@ TokensOption = Annotated[
 EpochsOption = Annotated[
     float | None, option("--epochs", "Passes over the data, such as 3 or 0.5. Replaces --tokens.", "NUMBER")
 ]
-
-
-def check_length(**lengths: object) -> None:
-    """Raise :class:`UsageError` if more than one of the options with these names sets the length of a run."""
-    if len(used := [name for name, value in lengths.items() if value is not None]) > 1:
-        raise UsageError(f"--{used[0]} and --{used[1]} both set the length of the run; give only one of them")

@@ -61,6 +61,12 @@ def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: 
     return Units(length, context, 0).windows * context
 
 
+def check_length(**lengths: object) -> None:
+    """Raise :class:`UsageError` if more than one of the options with these names sets the length of a run."""
+    if len(used := [name for name, value in lengths.items() if value is not None]) > 1:
+        raise UsageError(f"--{used[0]} and --{used[1]} both set the length of the run; give only one of them")
+
+
 def tokens_for(epochs: float, epoch: int | None) -> int:
     """Return the token budget of ``epochs`` epochs of ``epoch`` tokens. Raises :class:`UsageError`."""
     if not 0 < epochs <= 1e6:

@@ -1,0 +1,115 @@
+"""Makes and writes the draft of a new run, for ``atoll manifest new``, ``plan`` and ``host``."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from atoll.node.data.apart import check_apart, outside
+from atoll.node.data.pinning import collecting, sharded_table, survey_of
+from atoll.node.models.cuts import parse_cuts
+from atoll.node.models.data_config import DataConfig
+from atoll.node.monitor.console import several
+from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.printable import repair_text
+from atoll.protocol.rules.manifest import Manifest
+
+from .data_checks import check_length
+from .manifest_defaults import Tables, protocol_needed
+from .manifest_draft import draft
+from .manifest_edit import write_manifest
+from .run_settings import NAMED_DATA, RunSettings
+from .scaling import is_scaled
+from .stage_drafts import untying_notice
+from .summaries import Notes, data_use, model_lines, summary
+from .unused_settings import unused_settings
+
+
+@dataclass(frozen=True)
+class DraftOptions:
+    """The settings of a new run. The numbers are the options of ``atoll manifest new``."""
+
+    given: RunSettings
+    tokens: int | None = None
+    peers: int | None = None
+    epochs: float | None = None
+
+    @property
+    def folders(self) -> list[str]:
+        """The paths of the data, in which nothing may be written."""
+        values = self.given.values
+        return [] if self.given.data[0] in NAMED_DATA else values["data.path"] + values.get("data.val_path", [])
+
+
+class Draft(NamedTuple):
+    """An unsigned manifest without the digest of its weights, its TOML text, and a place for its owner's key."""
+
+    manifest: Manifest
+    text: str
+    key: Path
+    notes: Notes
+
+
+def check_output(output: Path, force: bool) -> None:
+    """Raise :class:`UsageError` if a draft would overwrite a file without ``--force``."""
+    if os.path.lexists(output) and not force:
+        raise UsageError(f"{output} exists; name another file with -o, or overwrite it with --force")
+
+
+def write_draft(output: Path, options: DraftOptions) -> Draft:
+    """Write the result of :func:`make_draft` to a file, whose name is the run's default name."""
+    for folder in options.folders:
+        check_apart(folder, output, "-o")
+    made = make_draft(options, repair_text(output.stem or "run"))
+    write_manifest(output, made.text)
+    size, rounds = made.manifest.state.parameters, made.manifest.budget.rounds
+    made.notes.lines.insert(0, f"wrote {output}: {size:,} parameters, {several(rounds, 'round')}")
+    return made
+
+
+def make_draft(options: DraftOptions, name: str = "run") -> Draft:
+    """Return the draft of a new run. This reads the data and the model's configuration. Raises :class:`AtollError`."""
+    values, tokens, epochs = options.given.values, options.tokens, options.epochs
+    if tokens is not None and "budget.rounds" in values:
+        raise UsageError("--tokens and --rounds (budget.rounds) both set the length of the run; give only one of them")
+    check_length(epochs=epochs, tokens=tokens, rounds=values.get("budget.rounds"))
+    given = options.given.with_continued().with_defaults({"name": name})
+    with collecting() as surveys:
+        model = given.model_table()
+        stages = max(values.get("stages.count", len(parse_cuts(model.get("cuts"))) + 1), 1)
+        lanes = options.peers and max(options.peers // stages, 1)
+        given = given.with_new_features(lanes)
+        manifest = given.manifest(model, tokens=tokens, epochs=epochs, peers=lanes, scaled=True, digest=False)
+    given.check(manifest)
+    if manifest.data["source"] == "text" and "|" not in given.data[0]:
+        surveys = [survey_of(DataConfig.from_table(sharded_table(given.data)), None)]
+    notes, quorum = Notes([], [*unused_settings(manifest), *untying_notice(model, manifest)]), manifest.round.quorum
+    if lanes is not None:
+        sets_quorum = "round.quorum" not in values and quorum > 2
+        notes.warnings += _unused_peers(
+            manifest, given, lanes, has_effect=sets_quorum, has_budget=bool(tokens or epochs)
+        )
+    if quorum > 2 and not manifest.stage_manifests:  # The summary of the stages says the same of lanes.
+        notes.lines.append(f"a round needs {quorum} nodes, and fewer commit nothing; round.quorum sets that number")
+    for survey in surveys[-1:]:
+        notes.lines += summary(survey).splitlines()
+    if protocol_needed(tables := Tables.of(manifest.model_dump())) > 1:
+        notes.lines += model_lines(manifest, tables)
+    notes.add(data_use(manifest, peers=lanes))
+    key = outside(next(iter(options.folders), None), Path("owner.key"))
+    return Draft(manifest, draft(manifest, keep=given.further), key, notes)
+
+
+def _unused_peers(
+    manifest: Manifest, given: RunSettings, lanes: int, *, has_effect: bool, has_budget: bool
+) -> list[str]:
+    """Return a warning if ``--peers`` changes nothing. ``has_effect`` says that it has set the quorum."""
+    if not has_effect and not has_budget and not is_scaled(manifest.model, manifest.state.parameters):
+        return ["--peers has no effect on this model without --tokens"]
+    if not has_effect and given.values.get("round.every"):
+        return ["--peers has no effect with --every, which already sets the tokens in a round"]
+    if lanes > manifest.round.max_group:
+        return [f"--peers has no effect above --max-group, which is {manifest.round.max_group}; raise --max-group too"]
+    return []

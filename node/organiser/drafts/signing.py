@@ -1,0 +1,104 @@
+"""Completes and signs a manifest file, for ``atoll manifest sign`` and ``atoll host``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from atoll.node.data import pinning
+from atoll.node.data.apart import check_apart
+from atoll.node.models.files import looking_in, publish
+from atoll.node.monitor.console import human_bytes
+from atoll.protocol.base.errors import ManifestError, UsageError
+from atoll.protocol.rules.manifest import AUTO, Manifest, read_manifest_file, read_toml
+from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.sync.files import files_beside
+from atoll.protocol.wire.identity import load_or_create_identity
+
+from .manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
+from .manifest_edit import filled_fields, with_values, write_manifest
+from .stage_drafts import untying_notice
+from .summaries import Notes, data_line, data_use, model_lines, summary
+from .unused_settings import unused_settings
+
+
+class Signed(NamedTuple):
+    """The result of :func:`sign_draft`."""
+
+    manifest: Manifest
+    is_key_new: bool
+    notes: Notes
+
+
+def sign_draft(file: Path, key: Path) -> Signed:
+    """Complete and sign ``file`` in place. A missing ``key`` is created. Raises :class:`AtollError`."""
+    with naming(file), looking_in(files_beside(file)):
+        text = read_manifest_file(file)
+        raw = read_toml(text)
+        folders = _data_paths(raw)
+        for folder in folders:
+            check_apart(folder, file)
+            check_apart(folder, key, "--key")
+        with pinning.collecting() as surveys:
+            full = complete(raw)
+        unsigned = Manifest.from_dict(full | {"owner": "", "signature": ""})
+        tables = verify(unsigned, digest=has_digest(raw))  # A digest that was just computed needs no check.
+        difference = data_here(tables.data, tables.model.context, files_beside(file))
+        if difference is not None and any(map(os.path.exists, folders)):
+            raise ManifestError(f"{difference}; to use the files that are there now, {anew(unsigned, 'data')}")
+    is_key_new = not os.path.lexists(key)
+    if is_key_new and raw.get("owner") not in (None, ""):
+        raise UsageError(
+            f"{file} belongs to {raw['owner']}, and there is no key in {key}; use the owner's key, or set "
+            'owner = "" to make a new run from it'
+        )
+    owner = load_or_create_identity(key)
+    if raw.get("owner") not in (None, "", owner.peer_id):
+        raise UsageError(
+            f"{file} belongs to {raw['owner']}, and {key} is the key of {owner.peer_id}; use the owner's key, or set "
+            'owner = "" to make a new run from it'
+        )
+    signed = unsigned.sign(owner)
+    with looking_in(files_beside(file)):
+        served = publish(list(tables.model.pins().values()), files_beside(file))
+    pinning.publish(tables.data, files_beside(file))
+    write_manifest(file, with_values(text.decode(), signed))
+    filled = filled_fields(raw, signed)
+    notes = Notes([f"filled in {', '.join(filled)}"] if filled else [])
+    notes.lines += [*model_lines(signed, tables), data_line(tables)]
+    for survey in surveys[-1:]:
+        notes.lines += summary(survey).splitlines()
+    notes.add(data_use(signed, file))
+    unused = [*unused_settings(signed), *untying_notice(raw.get("model", {}), signed)]
+    notes.warnings += [f"{file}: {warning}" for warning in unused]
+    if difference is not None:
+        notes.warnings.append(f"data here: {difference}")
+    if raw.get("signature") and (kept := unusual(unsigned, ROUNDS)):
+        values = ", ".join(
+            f"{key} = {unsigned.model_dump()[table][key]} (default: {new})" for (table, key), new in kept.items()
+        )
+        notes.warnings.append(f"kept the previous {values}; to use the defaults, {anew(unsigned, 'round')}")
+    if served:
+        notes.lines.append(
+            f"{files_beside(file)} holds {human_bytes(served)} of model files for the bootstrap peer to serve; keep it "
+            f"next to {file.name}"
+        )
+    notes.lines.append(f"signed {file}: run id {signed.run_id.hex()}")
+    return Signed(signed, is_key_new, notes)
+
+
+def has_digest(raw: Mapping[str, Any]) -> bool:
+    """Return whether a manifest gives the digest of its initial state instead of leaving it to signing."""
+    state = raw.get("state")
+    return isinstance(state, Mapping) and state.get("theta0", AUTO) != AUTO
+
+
+def _data_paths(raw: Mapping[str, Any]) -> list[str]:
+    """Return the data paths of a manifest that has not been validated yet."""
+    table = raw.get("data")
+    if not isinstance(table, Mapping):
+        return []
+    fields = [table[key] for key in ("path", "val_path") if isinstance(table.get(key), str)]
+    return fields if table.get("source") == "text" else [path for field in fields for path in split_paths(field)]

@@ -1,0 +1,96 @@
+"""What an organiser is told about a manifest and its data. The command line imports this module at its start."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from atoll.node.monitor.console import several
+from atoll.protocol.base.printable import printable
+from atoll.protocol.base.units import human_bytes
+
+if TYPE_CHECKING:
+    from atoll.node.data.survey import Survey
+    from atoll.protocol.rules.manifest import Manifest
+
+    from .manifest_defaults import Tables
+
+
+@dataclass
+class Notes:
+    """What a step has to tell the user. It names no next step, because that depends on the command."""
+
+    lines: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+    def add(self, other: Notes) -> None:
+        self.lines += other.lines
+        self.warnings += other.warnings
+
+
+def model_lines(manifest: Manifest, tables: Tables) -> list[str]:
+    """Describe the model, its training settings and the gaps in its protection."""
+    from atoll.node.models.catalog import spec_of
+
+    from .protection import describe_protection
+    from .stage_drafts import describe_stages
+
+    model, inner = spec_of(tables.model), tables.inner
+    frozen = model.total_parameters - model.parameters
+    size = f"{model.parameters:,} " + (f"trained and {frozen:,} frozen parameters" if frozen else "parameters")
+    lines = [printable(f"model: {size}, {model.summary}"), *describe_stages(manifest)]
+    if manifest.model.get("source") == "module":
+        lines.append("training: each peer's own loop, which joins with atoll.join(address, model)")
+    else:
+        rate = inner.lr if inner.optimizer == "muon" else inner.adamw_lr
+        budget = manifest.round.every * manifest.budget.rounds if manifest.round.by == "tokens" else 0
+        length = f", about {budget:,.0f} tokens" if budget else ""
+        lines.append(f"training: {inner.optimizer} with a peak learning rate of {rate:g}, batch {inner.batch}{length}")
+    return lines + describe_protection(manifest)
+
+
+def data_line(tables: Tables) -> str:
+    """Describe the data that a manifest pins."""
+    if (data := tables.data).source == "private":
+        return "data: private, each node brings its own files"
+    return f"data: {data.source}, {several(data.count or 0, 'file')}, hash {(data.files or '')[:16]}…"
+
+
+def data_use(manifest: Manifest, file: Path | None = None, peers: int | None = None) -> Notes:
+    """Return the epochs of a run with ``peers`` nodes, and warnings about too many and about wrongly trained tokens."""
+    from atoll.node.models.files import looking_in
+    from atoll.protocol.sync.files import files_beside
+
+    from .data_checks import data_warnings, run_epochs
+
+    folder = None if file is None else files_beside(file)
+    with contextlib.nullcontext() if folder is None else looking_in(folder):
+        lines, warnings = run_epochs(manifest, peers, folder)
+        warnings += data_warnings(manifest, folder)
+    return Notes(lines, [f"{file}: {warning}" if file else warning for warning in warnings])
+
+
+def summary(survey: Survey) -> str:
+    """Return a few lines that describe a data set."""
+    lines, skipped = totals(survey), survey.selection.skipped
+    if skipped:
+        some = "; ".join(f"{name} ({reason})" for name, reason in list(skipped.items())[:3])
+        lines.append(printable(f"skipped {several(len(skipped), 'file')}: {some}{'; …' * (len(skipped) > 3)}"))
+    if survey.first is not None:
+        lines.append(f"first document: {survey.first[:70]!r}{'…' * (len(survey.first) > 70)}")
+    return "\n".join(lines)
+
+
+def totals(survey: Survey) -> list[str]:
+    """Return the size of each split of a data set, and what is lost of it."""
+    from .data_checks import broken_rows, survey_warnings
+
+    lines = []
+    for split, title in (("train", "training data"), ("validation", "validation data")):
+        files, count = [file for file in survey.selection.files if file.split == split], survey.count(split)
+        documents = "" if count is None else f"{several(count, 'document')} in "
+        amount = f"{documents}{several(len(files), 'file')}, {human_bytes(sum(file.size for file in files))}"
+        lines.append(f"{title}: {amount if files else 'held out from the training data'}")
+    return lines + [printable(f"warning: {line}") for line in (*broken_rows(survey), *survey_warnings(survey))]

@@ -1,0 +1,205 @@
+"""Turns the options of ``atoll plan`` and ``atoll host`` into a plan, and the plan into a draft."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from pathlib import Path
+from typing import Any
+
+from atoll.node.organiser.drafts.data_checks import check_length, describe_epochs, tokens_for
+from atoll.node.organiser.drafts.flags import EXAMPLE_FLAGS
+from atoll.node.organiser.drafts.new_draft import Draft, DraftOptions, check_output, write_draft
+from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.organiser.drafts.scaling import TOKENS_PER_PARAMETER
+from atoll.protocol.base.errors import ResourceError, UsageError
+from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
+
+from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, given_settings, report, units
+from .machines import FIELDS, Machine, make_machine, read_machines
+from .models import can_be_cut
+from .prediction import MFU, Job, Prediction
+from .search import choose
+
+HOSTED_LINK = {"up": "20Mbit", "down": "100Mbit"}
+"""The volunteers' link in a plan of ``atoll host`` that names none."""
+HOSTED_EPOCHS = 3.0
+"""The length of its fine-tuning runs without ``--tokens``, as in transformers' Trainer."""
+
+
+@dataclass(frozen=True)
+class PlanOptions:
+    """The options of ``atoll plan``, which describes the others.
+
+    Args:
+        given: The options that set manifest fields.
+        machine: The options that are :data:`.machines.FIELDS`.
+        machines: Unequal machines, or their file.
+    """
+
+    given: RunSettings
+    machine: Mapping[str, Any]
+    machines: Sequence[Machine] | Path | None = None
+    parameters: int | None = None
+    layers: int | None = None
+    width: int | None = None
+    tokens: int | None = None
+    epochs: float | None = None
+    rtt: str = RTT
+    mfu: float | None = None
+    step_time: str | None = None
+    mtbf: str | None = None
+    downtime: str = DOWNTIME
+    relay_rate: str | None = None
+    output: Path | None = None
+    force: bool = False
+    plot: Path | None = None
+
+    @classmethod
+    def read(cls, arguments: Mapping[str, Any]) -> PlanOptions:
+        """Return the options for arguments of the command, by parameter name. Raises :class:`UsageError`."""
+        values = {name: value for name, value in arguments.items() if value is not None}
+        machine = {key: values[name] for key in FIELDS if (name := "nodes" if key == "count" else key) in values}
+        own = {field.name: values[field.name] for field in fields(cls) if field.name in values}
+        return cls(RunSettings.read(values, values.get("settings")), machine, **own)
+
+    @property
+    def has_data(self) -> bool:
+        return bool(self.given.values.keys() & {"data.path", "data.source"})
+
+    @property
+    def is_tuned(self) -> bool:
+        choice = self.given.model
+        return choice.lora is not None or (choice.model is not None and not choice.from_scratch)
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The chosen settings with their prediction. ``epoch`` is the tokens in one pass over the data, if known."""
+
+    options: PlanOptions
+    found: Prediction
+    epoch: int | None
+    warnings: list[str]
+
+    @property
+    def is_written(self) -> bool:
+        return self.options.output is not None and self.found.fits
+
+    def lines(self) -> list[str]:
+        """Return the report. A draft states the epochs itself."""
+        epochs = [] if self.epoch is None or self.is_written else describe_epochs(self.found.job.tokens, self.epoch)[0]
+        return report.to_text(self.found) + epochs
+
+    def draft_options(self) -> DraftOptions:
+        """Return the settings of the planned run, for ``make_draft``."""
+        options, found = self.options, self.found
+        is_counted = "count" in options.machine or options.machines is not None
+        given, tokens = given_settings.planned(options.given, found, is_counted=is_counted)
+        return DraftOptions(given, tokens, found.replicas * found.settings.stages)
+
+
+def plan_for_host(options: PlanOptions) -> Plan:
+    """Return the plan of ``atoll host``, which assumes volunteers with home connections behind NAT.
+
+    This gives the manifest of a new run without a file::
+
+        options = PlanOptions.read({"preset": "150m", "nodes": 8, "up": "10Mbit", "data": ["private"]})
+        manifest = make_draft(plan_for_host(options).draft_options()).manifest
+    """
+    if "up" not in options.machine:
+        options = replace(options, machine={**HOSTED_LINK, **options.machine})
+    if options.relay_rate is None and options.machines is None:  # A rate implies NAT. Listed machines state their own.
+        options = replace(options, relay_rate=RELAY_RATE)
+    if options.is_tuned and options.tokens is None and options.epochs is None and "data.path" in options.given.values:
+        options = replace(options, epochs=HOSTED_EPOCHS)
+    return make_plan(options)
+
+
+def make_plan(options: PlanOptions) -> Plan:
+    """Choose the settings of a run, and predict its speed. This writes nothing. Raises :class:`AtollError`."""
+    given, has_output = options.given, options.output is not None
+    fixed, model, lora = given_settings.fixed(given), given.model.model, given.model.lora
+    _check(options, fixed)
+    kinds = _machines(options)
+    shape = given_settings.shape(given, options.parameters, options.layers, options.width)
+    shape, epoch, lost = given_settings.with_data(given, shape) if options.has_data else (shape, None, [])
+    tokens = options.tokens if options.epochs is None else tokens_for(options.epochs, epoch)
+    if options.is_tuned and tokens is None:
+        raise UsageError("--tokens: missing; fine-tuning has no usual budget, so give one such as 50M, or --epochs")
+    job = Job(
+        shape, tuple(kinds), tokens or TOKENS_PER_PARAMETER * shape.trained,
+        optimizer=given.values.get("inner.optimizer", "adamw" if model or lora else "muon"),
+        silence=given.values.get("round.silence", Job.silence),
+        pace=given.values.get("round.pace", Job.pace if given.allows("round.pace") else "slowest"),
+        relay=units.read_rate(RELAY_RATE if options.relay_rate is None else options.relay_rate, "--relay-rate"),
+        is_pretrained=model is not None or lora is not None, mfu=options.mfu or MFU,
+        rtt=units.read_seconds(options.rtt, "--rtt", may_be_zero=True),
+        step_time=None if options.step_time is None else units.read_seconds(options.step_time, "--step-time"),
+        mtbf=math.inf if options.mtbf is None else units.read_seconds(options.mtbf, "--mtbf"),
+        downtime=units.read_seconds(options.downtime, "--downtime", may_be_zero=True), **given_settings.guards(given),
+    )  # fmt: skip
+    if given.values.get("access.admit") == "ticket" and "max_group" not in fixed and job.nodes > MAX_TICKET_GROUP * 0.8:
+        fixed["max_group"] = MAX_TICKET_GROUP
+    may_cut = can_be_cut(model, lora)
+    if not may_cut and fixed.get("stages", 1) > 1:
+        raise UsageError(f"--stages: the architecture of {model} cannot be cut into stages; the nearest is 1")
+    plan = Plan(options, choose(job, fixed, may_cut=may_cut), epoch, [] if has_output else lost)
+    plan.warnings.extend(given_settings.check(given, plan.found, is_written=has_output))
+    if epoch is not None and not plan.is_written:
+        plan.warnings.extend(describe_epochs(job.tokens, epoch)[1])
+    return plan
+
+
+def write_plan(plan: Plan) -> Draft | None:
+    """Write the plot and, if the model fits, the draft that the options ask for. Raises :class:`AtollError`."""
+    output, plot = plan.options.output, plan.options.plot
+    if plot is not None:
+        try:
+            report.plot(plan.found, plot)
+        except OSError as error:
+            raise ResourceError(f"--plot: cannot write {plot}: {error.strerror}; name another file") from None
+    if output is None or not plan.found.fits:
+        return None
+    draft = write_draft(output, plan.draft_options())
+    if not plan.options.has_data:
+        draft.notes.warnings.append("the manifest trains on Python's own sources; choose data with --data")
+    return draft
+
+
+def _check(options: PlanOptions, fixed: Mapping[str, Any]) -> None:
+    """Raise :class:`UsageError` if options are invalid or contradict each other."""
+    choice, mfu, plot = options.given.model, options.mfu, options.plot
+    if sum(source is not None for source in (choice.preset, choice.model, options.parameters)) != 1:
+        raise UsageError("choose the model with one of --preset 150m, --model NAME and --parameters 12B")
+    if options.output is not None:
+        if options.parameters is not None:
+            raise UsageError("-o: a manifest needs an actual model; give --preset or --model instead of --parameters")
+        check_output(options.output, options.force)
+    if choice.from_scratch and (choice.model is None or choice.lora is not None):
+        raise UsageError("--from-scratch needs --model, and excludes --lora")
+    if mfu is not None and not 0.001 <= mfu <= 1:
+        raise UsageError(f"--mfu: expected a share from 0.001 to 1, such as 0.35, found {mfu:g}")
+    if options.step_time is not None and "batch" not in fixed:
+        raise UsageError("--step-time: give the --batch with which it was measured")
+    if plot is not None and plot.suffix.lower() != ".png":
+        raise UsageError(f"--plot: the plot is a PNG file; the nearest name is {plot.parent / plot.stem}.png")
+    check_length(epochs=options.epochs, tokens=options.tokens)
+    has_flags = (options.given.values.keys() - options.given.assigned) & set(EXAMPLE_FLAGS.values())
+    if not options.has_data and (has_flags or options.epochs is not None):
+        raise UsageError("--epochs, --columns, --chat-template and --loss-on describe the data; give --data too")
+
+
+def _machines(options: PlanOptions) -> Sequence[Machine]:
+    """Return the listed machines, or else the one kind that the options describe."""
+    kinds, values = options.machines, {**options.machine, **({"nat": True} if options.relay_rate else {})}
+    if kinds is None:
+        names = {key: "--" + key.replace("_", "-") for key in FIELDS} | {"count": "--nodes"}
+        return [make_machine({"count": DEFAULT_NODES, **values}, names)]
+    if "count" in values:
+        raise UsageError("--nodes: the file of --machines has a count for each kind of machine; leave out --nodes")
+    kinds = read_machines(kinds, values) if isinstance(kinds, Path) else kinds
+    if options.step_time is not None and len({(kind.gpu, kind.gpus) for kind in kinds}) > 1:
+        raise UsageError("--step-time: one time cannot hold for unequal GPUs; set tflops for each machine instead")
+    return kinds
