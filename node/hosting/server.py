@@ -8,10 +8,13 @@ import json
 import subprocess
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from atoll.protocol.base.child_process import command, die_with_parent, exit_text, kill
+from atoll.node.monitor.events import EVENT_FILE, last_event
+from atoll.protocol.base.child_process import command, die_with_parent, exit_text, keep_running, kill
+from atoll.protocol.base.disk import temporary_folder
 from atoll.protocol.base.errors import AtollError, ResourceError
 from atoll.protocol.phases.log import FILE, FOLDER
 from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
@@ -22,6 +25,8 @@ LEAVE_WITHIN = 12.0
 """Seconds for a process to end after SIGTERM."""
 RESTART_AFTER = (10.0, 1800.0)
 """The least and the most seconds before an observer that has failed is started again."""
+TICKET_SECONDS, TICKET_TIMEOUT = 10 * 365 * 86400.0, 20.0
+"""How long the observer's ticket lasts, and the seconds for the bootstrap peer to answer."""
 LOOK_EVERY = 2.0
 STDERR = 2
 """Where the observer prints, because standard output may hold JSON."""
@@ -45,12 +50,15 @@ class Server:
 
 
 async def serve(server: Server, on_serving: Callable[[dict[str, Any]], None], warn: Callable[[str], None]) -> int:
-    """Run the server until it is cancelled or its bootstrap peer ends, and return that peer's exit code.
+    """Run the server until it is cancelled or its bootstrap peer fails, and return that peer's exit code.
 
     Args:
         server: What to start.
         on_serving: Receives the output of ``atoll bootstrap --json``.
         warn: Prints a warning.
+
+    Raises:
+        ResourceError: Another process has stopped or killed the bootstrap peer, which never finishes by itself.
     """
     async with _running(server, ["bootstrap", "--json", *server.bootstrap], subprocess.PIPE) as bootstrap:
         assert bootstrap.stdout is not None
@@ -67,47 +75,57 @@ async def serve(server: Server, on_serving: Callable[[dict[str, Any]], None], wa
                 observing.cancel()
                 with contextlib.suppress(asyncio.CancelledError):
                     await observing
-        if (code := await bootstrap.wait()) < 0:
-            raise ResourceError(f"the bootstrap peer {exit_text(code, '')}; start `atoll host` again")
+        if (code := await bootstrap.wait()) <= 0:
+            raise ResourceError(f"the bootstrap peer {_cause(code)}; start `atoll host` again")
         return code
 
 
 async def _invite_observer(server: Server, address: RunAddress, warn: Callable[[str], None]) -> None:
     """In a run with tickets, issue one for the observer while the owner's key is here."""
     if not server.has_tickets or server.key is None or server.folder.invitation.exists():
-        return None
-    words = ["ticket", "issue", str(address), f"--key={server.key}", "--label=observer", "--expires=10y", "--json"]
-    async with _running(server, words, subprocess.PIPE) as process:
-        output, _ = await process.communicate()
-    if process.returncode:
-        return warn("the observer got no ticket; start `atoll host` again")
-    server.folder.write(server.folder.invitation.name, f"{json.loads(output)['invitation']}\n", is_secret=True)
-    return None
+        return
+    from atoll.node.organiser.tickets import open_office
+
+    try:
+        with temporary_folder("atoll-ticket-") as scratch:
+            opening = open_office(str(address), server.key, scratch, TICKET_TIMEOUT, quiet=True, with_names=False)
+            async with opening as office:
+                row = await office.issue(uses=1, seconds=TICKET_SECONDS, label="observer")
+    except AtollError as error:
+        warn(f"the observer got no ticket: {error}; start `atoll host` again")
+    else:
+        server.folder.write(server.folder.invitation.name, f"{row['invitation']}\n", is_secret=True)
 
 
 async def _observe(server: Server, address: RunAddress, warn: Callable[[str], None]) -> None:
     """Keep an observer running. Nothing that happens to it disturbs the bootstrap peer."""
-    folder, pause, loop = server.folder, RESTART_AFTER[0], asyncio.get_running_loop()
+    folder = server.folder
     while server.observer is not None:
         await _until(lambda: not server.has_tickets or folder.invitation.exists())
-        began, phases = loop.time(), _phases_written(folder)
-        try:
-            invitation = RunAddress.parse(read_address(f"@{folder.invitation}")) if server.has_tickets else address
-            text = RunAddress(address.run_id, address.peers, invitation.invitation).with_secret()
-            file = folder.write("observer/address", f"{text}\n", is_secret=True)
-            words = ["observe", f"@{file}", f"--state={file.parent}", "--log=plain", *server.observer]
-            async with _running(server, words, STDERR) as process:
-                code = await process.wait()
-            cause = exit_text(code, "")
-        except AtollError as error:
-            code, cause = error.exit_code, f"cannot start: {error}"
-        if code == 0:  # The run is over, until its owner extends it.
-            await _until(lambda seen=phases: _phases_written(folder) != seen)  # type: ignore[misc]
-            continue
-        pause = RESTART_AFTER[0] if loop.time() - began > RESTART_AFTER[1] else pause
-        warn(f"the observer {cause}. It restarts in {pause:.0f} s; --no-observer turns it off")
-        await asyncio.sleep(pause)
-        pause = min(2 * pause, RESTART_AFTER[1])
+        phases, run_once = _phases_written(folder), partial(_observe_once, server, address)
+        await keep_running(run_once, RESTART_AFTER, lambda message: warn(f"{message}; --no-observer turns it off"))
+        # The run is over, until its owner extends it.
+        await _until(lambda seen=phases: _phases_written(folder) != seen)  # type: ignore[misc]
+
+
+async def _observe_once(server: Server, address: RunAddress) -> str | None:
+    """Run one observer. Return None if it reports that the run is over, and otherwise how it has ended."""
+    try:
+        invited = RunAddress.parse(read_address(f"@{server.folder.invitation}")) if server.has_tickets else address
+        text = RunAddress(address.run_id, address.peers, invited.invitation).with_secret()
+        file = server.folder.write("observer/address", f"{text}\n", is_secret=True)
+        earlier = last_event(file.parent / EVENT_FILE, ["exit"])
+        words = ["observe", f"@{file}", f"--state={file.parent}", "--log=plain", *(server.observer or ())]
+        async with _running(server, words, STDERR) as process:
+            code = await process.wait()
+    except AtollError as error:
+        return f"the observer cannot start: {error}"
+    report = last_event(file.parent / EVENT_FILE, ["exit"])
+    return None if report != earlier and report.get("finished") else f"the observer {_cause(code)}"
+
+
+def _cause(code: int) -> str:
+    return exit_text(code, "") if code else "was stopped by another process"
 
 
 async def _until(condition: Callable[[], bool]) -> None:

@@ -455,10 +455,10 @@ def started(session: Session, name: str, device: str) -> None:
 
 
 def log_exit(session: Session) -> None:
-    """Log the ``exit`` event of a peer that has not failed."""
+    """Log the ``exit`` event of a peer that has not failed. ``finished`` tells the run's end from a signal."""
     is_stopped = ending().signal is None and session.phase.state == "stopped"
     reason = "the run is over, because its organiser has stopped it" if is_stopped else ending().reason
-    session.event("exit", code=ending().code, reason=reason)
+    session.event("exit", code=ending().code, reason=reason, finished=ending().signal is None)
 
 
 @contextlib.contextmanager

@@ -27,6 +27,7 @@ from atoll.node.data.apart import check_apart
 from atoll.node.models.config import DataConfig
 from atoll.node.monitor.console import several
 from atoll.node.monitor.divergence import describe_divergence
+from atoll.node.monitor.events import last_event
 from atoll.node.monitor.terminal import LastingConsole
 from atoll.node.monitor.watch import logger_arguments
 from atoll.protocol.base.errors import AtollError, NonFinite, ResourceError, StateError
@@ -300,9 +301,8 @@ def _measure(run: _Run, draft: Path) -> Costs:
     evaluation, imports = 0.0, 0.0
     for helper in helpers:
         run.family.children.pop(helper.name)
-        if helper.code != 0:
+        if (found := helper.result()) is None:
             raise relayed(helper)
-        found = json.loads(helper.output.read_text("utf-8", "replace").splitlines()[-1])
         steps.append(found["step"])
         evaluation, imports = max(evaluation, found.get("evaluation", 0.0)), max(imports, found["imports"])
         run.bars.update(found.get("ngram", {}))
@@ -379,6 +379,7 @@ def _watch(run: _Run, header: table.Header, manifest: Manifest, plan: Plan) -> b
                     run.say(
                         f"the run is complete, but some nodes did not exit within {LEAVE_PATIENCE:.0f} s; stopping them"
                     )
+                    run.announced.update(child.name for child in nodes)
                     run.family.stop([c.name for c in nodes], run.interrupts, number=signal.SIGTERM)
 
 
@@ -433,10 +434,13 @@ def _collect(run: _Run) -> None:
 
 def _tell_deaths(run: _Run, live: Live | None) -> None:
     for name, child in run.family.children.items():
-        if child.code and name not in run.announced and run.ledger.divergence() is None:
+        if (code := child.code) is not None and name not in run.announced and run.ledger.divergence() is None:
             run.announced.add(name)
-            words = child.last_words() if child.code > 0 else ""
-            run.say(f"{name} ended: {table.exit_text(child.code)}{': ' + words if words else ''}; the run goes on")
+            if code:
+                words = child.last_words() if code > 0 else ""
+                run.say(f"{name} ended: {table.exit_text(code)}{': ' + words if words else ''}; the run goes on")
+            elif not last_event(child.tail.path, ["exit"]).get("finished"):  # SIGTERM also gives exit code 0.
+                run.say(f"{name} was stopped; the run goes on")
 
 
 # ---------------------------------------------------------------------- after

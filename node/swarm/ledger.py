@@ -254,7 +254,7 @@ class Ledger:
         row.warning = str(event.get("message", ""))
 
     def _on_exit(self, row: NodeRow, event: Event, t: float) -> None:
-        row.state = "finished" if _whole(event.get("code")) == 0 else "gone"
+        row.state = "finished" if _whole(event.get("code")) == 0 and event.get("finished", True) else "gone"
         row.exit_code = _whole(event.get("code"))
         row.exit_reason = str(event.get("reason", ""))
 
@@ -264,7 +264,7 @@ class Ledger:
         """Record that a source's process exited, whatever its log says. A negative ``code`` is a signal."""
         row = self.rows.setdefault(source, NodeRow(source))
         row.exit_code = code
-        row.state = "finished" if code == 0 else "dead"
+        row.state = "dead" if code else "finished" if row.state == "finished" else "gone"
 
     @property
     def round(self) -> int | None:

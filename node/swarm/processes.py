@@ -7,6 +7,7 @@ the children SIGTERM. If a child is killed, the swarm adopts and ends its p2p da
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import select
 import signal
@@ -88,6 +89,14 @@ class Child:
         if self.code is None:
             kill_tree(self.process.pid)
             self.process.wait()
+
+    def result(self) -> dict[str, Any] | None:
+        """Return the last JSON object in the output of a process that has succeeded. Libraries may print after it."""
+        for line in reversed(self.output.read_bytes().splitlines() if self.code == 0 else []):
+            with contextlib.suppress(ValueError):
+                if isinstance(found := json.loads(line), dict):
+                    return found
+        return None
 
     def last_words(self) -> str:
         """Return the last error message in the output, or else the last non-empty line."""

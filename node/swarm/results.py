@@ -61,12 +61,11 @@ def write_sample(
     family.kill()
     family.children.pop("sample")
     try:
-        if child.code != 0:
+        if (found := child.result()) is None:
             return None
-        text = json.loads(child.output.read_text("utf-8", "replace").splitlines()[-1])["text"]
         path = out / "sample.txt"
-        path.write_text(text + "\n", "utf-8")
+        path.write_text(found["text"] + "\n", "utf-8")
         shutil.rmtree(folder)
-    except (OSError, ValueError, KeyError, IndexError):
+    except (OSError, ValueError, KeyError):
         return None
     return path

@@ -3,8 +3,8 @@
 A child runs in a session of its own, so Ctrl-C reaches only its parent. Its standard input is a socket, on which both
 sides send msgspec structs as JSON lines. :class:`ChildProcess` and :class:`BlockingChild` are the parent's end of that
 channel, and :class:`Parent` is the child's. :func:`call` and :func:`answer` serve a child that computes one value.
-A message with many bytes can travel as an empty line and a binary frame instead. Callers decide when to restart
-a child.
+A message with many bytes can travel as an empty line and a binary frame instead. :func:`keep_running` restarts a
+child.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self, TypeVar, overload
 
@@ -88,6 +88,27 @@ def kill(process: asyncio.subprocess.Process) -> None:
         # Process.kill() polls first, which would take the exit code away from asyncio's watcher.
         with contextlib.suppress(ProcessLookupError):
             os.kill(process.pid, signal.SIGKILL)
+
+
+async def keep_running(
+    run_once: Callable[[], Awaitable[str | None]], delays: tuple[float, float], warn: Callable[[str], None]
+) -> None:
+    """Start a child again and again, until it has finished.
+
+    Args:
+        run_once: Runs one process, and returns a sentence about its end, or None if its work is done. Exit code 0 does
+            not show that, because a service also exits with it after SIGTERM. An exception ends the restarts.
+        delays: The least and the most seconds before a restart. The delay doubles each time, and returns to the least
+            after a process that has lived for longer than the most.
+        warn: Receives the sentence and the delay before each restart.
+    """
+    clock, (least, most) = asyncio.get_running_loop().time, delays
+    delay, began = least, clock()
+    while (cause := await run_once()) is not None:
+        delay = least if clock() - began > most else delay
+        warn(f"{cause}. It restarts in {delay:.0f} s")
+        await asyncio.sleep(delay)
+        delay, began = min(2 * delay, most), clock()
 
 
 async def tail(stream: asyncio.StreamReader | None) -> str:

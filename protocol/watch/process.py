@@ -76,6 +76,8 @@ async def _page(board: Board, listener: int | None) -> AsyncIterator[None]:
         server_header=False, limit_concurrency=MAX_CONNECTIONS,
     )  # fmt: skip
     server = uvicorn.Server(config)
+    # uvicorn would replace the handler of SIGTERM, and stop the page while the process lives on.
+    server.capture_signals = contextlib.nullcontext  # type: ignore[method-assign,assignment]
     serving = asyncio.create_task(server.serve([socket.socket(fileno=listener)]))
     try:
         yield

@@ -13,7 +13,7 @@ from typing import Any, Self
 
 import msgspec
 
-from atoll.protocol.base.child_process import ChildProcess
+from atoll.protocol.base.child_process import ChildProcess, exit_text, keep_running
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.base.shutdown import ending
@@ -199,19 +199,19 @@ class Watch:
 
     async def _supervise(self, settings: Settings, output: Path, log: Events) -> None:
         """Keep a monitor process running until :meth:`_close` has ended it."""
-        pause = RESTART_AFTER[0]
-        while True:
+
+        async def run_once() -> str | None:
             try:
                 code = await self._run_process(settings, output, log)
                 if self._process is None:
-                    return
-                cause = f"ended with code {code}; its output is in {output}"
+                    return None
+                cause = f"{exit_text(code, '')}; its output is in {output}"
             except OSError as error:
                 cause = f"could not start: {error}"
             self._process = None
-            log("warning", source=SOURCE, message=f"the monitor process {cause}. It restarts in {pause:.0f} s")
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, RESTART_AFTER[1])
+            return f"the monitor process {cause}"
+
+        await keep_running(run_once, RESTART_AFTER, lambda message: log("warning", source=SOURCE, message=message))
 
     async def _run_process(self, settings: Settings, output: Path, log: Events) -> int:
         listener = () if settings.listener is None else (settings.listener,)

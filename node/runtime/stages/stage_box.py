@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import math
 import os
 import shutil
@@ -17,7 +18,7 @@ from dataclasses import replace
 from typing import Any
 
 from atoll.node.monitor.console import several
-from atoll.protocol.base.child_process import ChildProcess, exit_text
+from atoll.protocol.base.child_process import ChildProcess, exit_text, keep_running
 from atoll.protocol.base.errors import (
     AtollError,
     Banned,
@@ -52,7 +53,7 @@ STOP_WITHIN = 9.0
 FINISH_WITHIN = 60.0
 """Seconds after the first node's end for which the box waits for another node to notice that the run is over."""
 RESTART_AFTER = 1.0, 300.0
-"""The least and the most seconds before a node is started again. The delay doubles while it ends within the most."""
+"""The least and the most seconds before a node is started again."""
 FIRST_TRIES = 3
 """How often a node that has never trained may crash before the box gives up."""
 
@@ -179,23 +180,20 @@ class _Node:
         if previous is not None:
             previous.cancel()
             await asyncio.gather(previous, return_exceptions=True)
-        clock, delay, tries = asyncio.get_running_loop().time, RESTART_AFTER[0], 0
+        tries = itertools.count(1)
         label = f"node {self._index} of this box (stage {self._options.stage}, {self._options.device})"
-        while True:
-            began, tries = clock(), tries + 1
+
+        async def run_once() -> str | None:
             outcome = await self._live_once()
-            if outcome is None:
-                return
             if isinstance(outcome, AtollError):
                 if not (self._has_trained and _may_pass(outcome)):
                     raise type(outcome)(f"{label}: {outcome}")
-                outcome = f"has failed: {outcome}"
-            elif not self._has_trained and tries >= FIRST_TRIES:
+                return f"{label} has failed: {outcome}"
+            if outcome is not None and not self._has_trained and next(tries) >= FIRST_TRIES:
                 raise ResourceError(f"{label} {outcome}")
-            delay = RESTART_AFTER[0] if clock() - began > RESTART_AFTER[1] else delay
-            self._session.event("warning", message=f"{label} {outcome}. It starts again in {delay:.0f} s")
-            await asyncio.sleep(delay)
-            delay = min(2 * delay, RESTART_AFTER[1])
+            return outcome and f"{label} {outcome}"
+
+        await keep_running(run_once, RESTART_AFTER, lambda message: self._session.event("warning", message=message))
 
     async def _live_once(self) -> AtollError | str | None:
         """Run one process. Return its error, the rest of a sentence about its death, or None if the run is over."""
