@@ -25,23 +25,23 @@ from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.messages import Body, Commit, hash_of
 from atoll.protocol.wire.transport import PeerId
 
-from .commit_inbox import Incoming
-from .context import Core
-from .island_control import Training
-from .island_update import HandingOver, Stake
-from .leader_election import Succession
-from .recent_commits import Ends
-from .restore_state import Restoring
-from .round_trigger import Timing
-from .save_checkpoint import Saving
-from .save_progress import Keeping
+from .commit_inbox import CommitInbox
+from .context import Context
+from .island_control import IslandControl
+from .island_update import IslandUpdate, Stake
+from .leader_election import LeaderElection
+from .recent_commits import RecentCommits
+from .restore_state import StateRestorer
+from .round_trigger import RoundTrigger
+from .save_checkpoint import CheckpointSaver
+from .save_progress import ProgressSaver
 
 Floats = NDArray[np.float32]
 CROWD = 4.0
 """The largest factor by which the timeout for a commit's chunks grows when many peers fetch them at once."""
 
 
-class Applying:
+class CommitApplier:
     """Applies commits, whether or not this peer was a member of their round.
 
     Args:
@@ -50,16 +50,16 @@ class Applying:
 
     def __init__(
         self,
-        core: Core,
-        training: Training,
-        handing: HandingOver,
-        saving: Saving,
-        keeping: Keeping,
-        succession: Succession,
-        timing: Timing,
-        incoming: Incoming,
-        restoring: Restoring,
-        ends: Ends,
+        core: Context,
+        training: IslandControl,
+        handing: IslandUpdate,
+        saving: CheckpointSaver,
+        keeping: ProgressSaver,
+        succession: LeaderElection,
+        timing: RoundTrigger,
+        incoming: CommitInbox,
+        restoring: StateRestorer,
+        ends: RecentCommits,
         *,
         arrived: Callable[[], Awaitable[None]],
     ) -> None:
@@ -249,3 +249,6 @@ class Applying:
             lost, self._keeping.carried = True, False
         stake = Stake(me, None if lost else frozen, limbo.brought if limbo is not None else None, lost)
         await self.apply(commit_id, commit, chunks, stake, seconds)
+
+
+Applying = CommitApplier  # The released name.

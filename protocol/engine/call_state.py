@@ -12,8 +12,8 @@ from atoll.protocol.wire.control_messages import Call, Sealed
 from atoll.protocol.wire.messages import hash_of, seal_bytes
 from atoll.protocol.wire.transport import PeerId
 
-from .context import Core
-from .leader_election import Succession
+from .context import Context
+from .leader_election import LeaderElection
 
 
 @dataclass
@@ -24,10 +24,10 @@ class Invitation:
     call: Call
 
 
-class Engagement:
+class CallState:
     """Tracks the single matchmaking that a peer takes part in at a time."""
 
-    def __init__(self, core: Core, succession: Succession) -> None:
+    def __init__(self, core: Context, succession: LeaderElection) -> None:
         self._core = core
         self._succession = succession
         self._refuse = core.refuse
@@ -132,3 +132,6 @@ class Engagement:
             self.sealed.set_result(sealed)
             if self._core.flights.several:
                 self._core.agenda.wake.set()
+
+
+Engagement = CallState  # The released name.

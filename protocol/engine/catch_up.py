@@ -18,18 +18,18 @@ from atoll.protocol.sync.server import Declined
 from atoll.protocol.wire.messages import Body, Head, better, hash_of
 from atoll.protocol.wire.transport import PeerId
 
-from .apply_commit import Applying
-from .commit_inbox import Incoming
-from .context import Core
-from .head_tracker import Heads
-from .island_control import Training
-from .island_update import HandingOver
-from .recent_commits import Ends
-from .restore_state import Restoring
-from .round_runner import Rounds
-from .round_trigger import Timing
-from .save_checkpoint import Saving
-from .save_progress import Keeping
+from .apply_commit import CommitApplier
+from .commit_inbox import CommitInbox
+from .context import Context
+from .head_tracker import HeadTracker
+from .island_control import IslandControl
+from .island_update import IslandUpdate
+from .recent_commits import RecentCommits
+from .restore_state import StateRestorer
+from .round_runner import RoundRunner
+from .round_trigger import RoundTrigger
+from .save_checkpoint import CheckpointSaver
+from .save_progress import ProgressSaver
 
 T = TypeVar("T")
 
@@ -37,7 +37,7 @@ MAX_DONORS = 8
 """The most peers that are asked at once for missing state."""
 
 
-class CatchingUp:
+class CatchUp:
     """Verifies better heads that other peers claim, and switches to them.
 
     Args:
@@ -46,18 +46,18 @@ class CatchingUp:
 
     def __init__(
         self,
-        core: Core,
-        heads: Heads,
-        timing: Timing,
-        training: Training,
-        handing: HandingOver,
-        keeping: Keeping,
-        incoming: Incoming,
-        restoring: Restoring,
-        saving: Saving,
-        applying: Applying,
-        ends: Ends,
-        rounds: Rounds,
+        core: Context,
+        heads: HeadTracker,
+        timing: RoundTrigger,
+        training: IslandControl,
+        handing: IslandUpdate,
+        keeping: ProgressSaver,
+        incoming: CommitInbox,
+        restoring: StateRestorer,
+        saving: CheckpointSaver,
+        applying: CommitApplier,
+        ends: RecentCommits,
+        rounds: RoundRunner,
         *,
         arrived: Callable[[], Awaitable[None]],
     ) -> None:
@@ -459,3 +459,6 @@ def _having(plan: Plan, head: Head) -> list[PeerId]:
     """Return the serving peers that claim ``head`` or a later head of the plan."""
     heads = {head.id, plan.head.id, *(other.id for other in plan.path if other.height >= head.height)}
     return [peer for peer, best in plan.offered.items() if best.id in heads]
+
+
+CatchingUp = CatchUp  # The released name.

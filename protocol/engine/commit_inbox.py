@@ -13,18 +13,18 @@ from atoll.protocol.wire.control_messages import Ballot, Committed
 from atoll.protocol.wire.messages import Body, Commit, Head, Vote, better, hash_of
 from atoll.protocol.wire.transport import PeerId
 
-from .call_state import Engagement
-from .context import Core
-from .head_tracker import Heads
+from .call_state import CallState
+from .context import Context
+from .head_tracker import HeadTracker
 
 COMMITS = 16
 """The most commits on our head that are kept until one of them is applied."""
 
 
-class Incoming:
+class CommitInbox:
     """The inbox of received commits: those that build on our head, and a few further ahead."""
 
-    def __init__(self, core: Core, heads: Heads, engagement: Engagement) -> None:
+    def __init__(self, core: Context, heads: HeadTracker, engagement: CallState) -> None:
         self._core = core
         self._heads = heads
         self._engagement = engagement
@@ -260,3 +260,6 @@ class Incoming:
 def _signers(commit: Commit) -> list[PeerId]:
     members = commit.body.seal.members
     return [PeerId(members[vote.member].peer) for vote in commit.votes]
+
+
+Incoming = CommitInbox  # The released name.

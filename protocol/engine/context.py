@@ -33,7 +33,7 @@ from .link_report import LinkReport
 
 
 @dataclass(eq=False, kw_only=True)
-class Core:
+class Context:
     """Services and state shared by one peer's components. ``island`` is None for a peer that does not train."""
 
     transport: Transport
@@ -175,3 +175,6 @@ class Core:
 
     def refuse(self, peer: PeerId, reason: str, fault: Fault = Fault.HOSTILE) -> None:
         self.events.refuse(peer, reason, fault)
+
+
+Core = Context  # The released name.

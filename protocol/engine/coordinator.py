@@ -16,33 +16,33 @@ from atoll.protocol.wire.control_messages import Busy, Call, Enter, Heard, Refus
 from atoll.protocol.wire.messages import Member, hash_of, seal_bytes
 from atoll.protocol.wire.transport import PeerId
 
-from .call_state import Engagement
-from .catch_up import CatchingUp
-from .commit_inbox import Incoming
-from .context import Core
-from .head_tracker import Heads
-from .island_control import Training
-from .leader_election import Succession
-from .peer_progress import Reports
-from .round_runner import Rounds
-from .round_trigger import Due, Timing
+from .call_state import CallState
+from .catch_up import CatchUp
+from .commit_inbox import CommitInbox
+from .context import Context
+from .head_tracker import HeadTracker
+from .island_control import IslandControl
+from .leader_election import LeaderElection
+from .peer_progress import PeerProgress
+from .round_runner import RoundRunner
+from .round_trigger import Due, RoundTrigger
 
 
-class Coordinating:
+class Coordinator:
     """Runs the matchmaking for rounds that this peer coordinates."""
 
     def __init__(
         self,
-        core: Core,
-        heads: Heads,
-        succession: Succession,
-        reports: Reports,
-        timing: Timing,
-        training: Training,
-        engagement: Engagement,
-        incoming: Incoming,
-        rounds: Rounds,
-        catching_up: CatchingUp,
+        core: Context,
+        heads: HeadTracker,
+        succession: LeaderElection,
+        reports: PeerProgress,
+        timing: RoundTrigger,
+        training: IslandControl,
+        engagement: CallState,
+        incoming: CommitInbox,
+        rounds: RoundRunner,
+        catching_up: CatchUp,
     ) -> None:
         self._core = core
         self._heads = heads
@@ -102,117 +102,28 @@ class Coordinating:
 
     async def call(self, due: Due) -> None:
         """Invite peers, collect their answers, seal the roster and take part in the round."""
-        rules, now = self._manifest.round, self._transport.now()
+        now = self._transport.now()
         idle = self._succession.idle_before(self._me)
         live = self._reports.live()
         live.pop(self._me, None)
-        chosen = self._succession.rosters.in_turn(live, self._core.fragment)
-        if due is Due.LEASES:
-            chosen.sort(key=lambda peer: (live[peer].leased > 0, not self._timing.may_call_for(peer, now)))
-        elif len(chosen) >= rules.max_group:
-            chosen = self._with_newcomers(chosen, live, now)
-        chosen = chosen[: rules.max_group - 1]
-        if due is Due.LEASES:
-            for peer, report in [*((peer, live[peer]) for peer in chosen), (self._me, self._reports.own())]:
-                if not report.leased:
-                    self._timing.called_for(peer, now)
-        spare = [p for p in self._core.directory.candidates() if p not in live and not self._messenger.failing(p)]
-        leases = due is Due.LEASES
-        awaited = {peer for peer in chosen if peer not in self._timing.deaf}
-        fragment = self._layout.due(self._core.head.outer_step) if leases else self._core.fragment
-        nonce, head = self._transport.nonce(), self._core.head
-        seen = Shown(self._manifest, self._layout, self._signer)
-        calling = Calling(nonce, self._core.next_round, head, awaited, leases, fragment=fragment, seen=seen)
-        self._engagement.begin_call(calling)
-        call = Call(nonce, calling.round, fragment, head, leases)
-        called = [*chosen, *spare[: rules.max_group - 1 - len(chosen)]]
-        self._messenger.post_all(called, call)
+        chosen = self._choose(due, live, now)
+        calling, call = self._invite(chosen, live, leases=due is Due.LEASES)
         own: tuple[Member, Snapshot] | None = None
         self._timing.rest(now)
         speaking = asyncio.get_running_loop().create_task(self._speak(calling))
         try:
             own = await self._training.enter(call)
-            frozen = self._transport.now()
-            # On a large island one sequence can take longer than the failure timeout, and a peer answers only after it.
-            slowest = max((report.step_time for report in live.values()), default=0.0)
-            window = now + min(self._silence + 2 * slowest, 2 * self._silence)
-            # Freezing a large model takes longer, both here and at the invited peers.
-            window = max(window, self._transport.now() + self._silence / 2)
-            if call.leases:
-                window = now + self._silence / 2
-            while not calling.complete() and self._transport.now() < window and not self._core.stopping:
-                calling.changed.clear()
-                await self._rounds.land_beside()
-                if self._incoming.overtakes(call.base, call.fragment) or self._gives_way(calling):
-                    break
-                for peer in calling.expected - calling.answered:
-                    if peer in calling.busy and calling.busy[peer] in self._succession.sealless:
-                        calling.answer(peer)  # The peer joined a coordinator that we expect never to seal.
-                    # Silence counts from the peer's last message, which may predate the invitation.
-                    dead = self._messenger.silent_for(peer, float("-inf")) > self._silence
-                    # Wait briefly even for peers that misled us, so that we learn whether they are in another round.
-                    heard = self._transport.now() - now > self._silence / 5
-                    if dead or self._messenger.failing(peer) or (heard and peer in self._succession.misleading):
-                        calling.answer(peer)
-                    # A slow peer's answer may be stuck behind the traffic of the last round.
-                    is_late = self._transport.now() - frozen > self._silence / 5 + live[peer].step_time
-                    if is_late and peer in self._succession.slow and self._is_quorum(calling, own[0]):
-                        calling.answer(peer)
-                try:
-                    async with asyncio.timeout(self._silence / 10):
-                        await calling.changed.wait()
-                except TimeoutError:
-                    self._messenger.post_all(list(calling.busy), call)
-            else:
-                for peer in calling.expected - calling.answered - calling.busy.keys():
-                    # A peer that is heard but does not answer is still invited, but is not awaited for a while. One
-                    # that fell silent may be suspended or cut off, which is no reason to back off from it.
-                    if self._messenger.heard(peer) > (now + window) / 2:
-                        self._timing.deaf.add(peer)
+            await self._collect(calling, call, own[0], live, now)
             self._engagement.end_call()
             if self._gives_way(calling, over=True):
                 return
             # Only now, because if we had yielded, that would show that another peer did send invitations.
             self._succession.pass_over(idle)
-            for peer in calling.busy:
-                if peer in calling.expected and peer not in calling.answered:
-                    self._succession.misleading.add(peer)  # This lasts until the peer accepts an invitation.
-            calling.seen.add(self._core.flights.seen())
-            if any(self._incoming.merge(ballot) for ballot in calling.seen.ballots()):
-                return
-            if (
-                not self._is_quorum(calling, own[0])
-                or self._incoming.overtakes(call.base, call.fragment)
-                or self._core.stopping
-            ):
-                # Peers that report tokens and then bring none must not keep their seats in the next call.
-                for peer in chosen:
-                    if peer not in calling.entered or not (leases or calling.entered[peer].weight):
-                        self._succession.rosters.had_turn(peer, fragment)
-                self._succession.void(self._me)
-                return
-            if (
-                await self._left_behind(len(calling.entered) + 1)
-                or self._incoming.overtakes(call.base, call.fragment)
-                or self._core.stopping
-            ):
-                return
-            seal = make_seal(
-                calling, own[0], coordinator=self._me, manifest=self._manifest, layout=self._layout,
-                unfit=self._rounds.unfit(), leases=leases, rank=self._core.replica.rank, is_relayed=self._is_relayed,
-                slack=self._timing.slack(),
-            )  # fmt: skip
-            sealed = Sealed(seal, self._signer.sign(seal_bytes(hash_of(seal))))
-            inside = [PeerId(member.peer) for member in seal.members]
-            self._messenger.post_all(inside, sealed)
-            for peer in calling.entered:
-                if peer not in inside:
-                    self._messenger.post(peer, Release(calling.nonce))
-            calling.entered.clear()
-            speaking.cancel()
-            snapshot = own[1]
-            own = None
-            await self._rounds.run(sealed, snapshot)
+            if await self._may_seal(calling, call, own[0], chosen):
+                sealed = self._seal(calling, own[0])
+                speaking.cancel()
+                snapshot, own = own[1], None
+                await self._rounds.run(sealed, snapshot)
         except ResourceError as error:
             # Withdraw explicitly, or the others would keep waiting for this peer, which is alive and first in order.
             self._taken_back = calling.nonce
@@ -225,6 +136,110 @@ class Coordinating:
             if own is not None:
                 await self._training.withdraw(call)
             self._engagement.be_free()
+
+    def _choose(self, due: Due, live: dict[PeerId, Report], now: float) -> list[PeerId]:
+        """Return the live peers whose turn it is, as many as fit in a group with us."""
+        max_group = self._manifest.round.max_group
+        chosen = self._succession.rosters.in_turn(live, self._core.fragment)
+        if due is Due.LEASES:
+            chosen.sort(key=lambda peer: (live[peer].leased > 0, not self._timing.may_call_for(peer, now)))
+        elif len(chosen) >= max_group:
+            chosen = self._with_newcomers(chosen, live, now)
+        chosen = chosen[: max_group - 1]
+        if due is Due.LEASES:
+            for peer, report in [*((peer, live[peer]) for peer in chosen), (self._me, self._reports.own())]:
+                if not report.leased:
+                    self._timing.called_for(peer, now)
+        return chosen
+
+    def _invite(self, chosen: list[PeerId], live: dict[PeerId, Report], *, leases: bool) -> tuple[Calling, Call]:
+        """Invite the chosen peers, and offer the remaining seats to peers that have not reported."""
+        spare = [p for p in self._core.directory.candidates() if p not in live and not self._messenger.failing(p)]
+        awaited = {peer for peer in chosen if peer not in self._timing.deaf}
+        fragment = self._layout.due(self._core.head.outer_step) if leases else self._core.fragment
+        nonce, head = self._transport.nonce(), self._core.head
+        seen = Shown(self._manifest, self._layout, self._signer)
+        calling = Calling(nonce, self._core.next_round, head, awaited, leases, fragment=fragment, seen=seen)
+        self._engagement.begin_call(calling)
+        call = Call(nonce, calling.round, fragment, head, leases)
+        self._messenger.post_all([*chosen, *spare][: self._manifest.round.max_group - 1], call)
+        return calling, call
+
+    async def _collect(
+        self, calling: Calling, call: Call, own: Member, live: dict[PeerId, Report], began: float
+    ) -> None:
+        """Wait until the awaited peers have answered, their time is up, or the call has become pointless."""
+        frozen = self._transport.now()
+        # On a large island one sequence can take longer than the failure timeout, and a peer answers only after it.
+        slowest = max((report.step_time for report in live.values()), default=0.0)
+        window = began + min(self._silence + 2 * slowest, 2 * self._silence)
+        # Freezing a large model takes longer, both here and at the invited peers.
+        window = began + self._silence / 2 if call.leases else max(window, frozen + self._silence / 2)
+        while not calling.complete() and self._transport.now() < window and not self._core.stopping:
+            calling.changed.clear()
+            await self._rounds.land_beside()
+            if self._incoming.overtakes(call.base, call.fragment) or self._gives_way(calling):
+                return
+            for peer in calling.expected - calling.answered:
+                if peer in calling.busy and calling.busy[peer] in self._succession.sealless:
+                    calling.answer(peer)  # The peer joined a coordinator that we expect never to seal.
+                # Silence counts from the peer's last message, which may predate the invitation.
+                dead = self._messenger.silent_for(peer, float("-inf")) > self._silence
+                # Wait briefly even for peers that misled us, so that we learn whether they are in another round.
+                heard = self._transport.now() - began > self._silence / 5
+                if dead or self._messenger.failing(peer) or (heard and peer in self._succession.misleading):
+                    calling.answer(peer)
+                # A slow peer's answer may be stuck behind the traffic of the last round.
+                is_late = self._transport.now() - frozen > self._silence / 5 + live[peer].step_time
+                if is_late and peer in self._succession.slow and self._is_quorum(calling, own):
+                    calling.answer(peer)
+            try:
+                async with asyncio.timeout(self._silence / 10):
+                    await calling.changed.wait()
+            except TimeoutError:
+                self._messenger.post_all(list(calling.busy), call)
+        for peer in calling.expected - calling.answered - calling.busy.keys():
+            # A peer that is heard but does not answer is still invited, but is not awaited for a while. One that fell
+            # silent may be suspended or cut off, which is no reason to back off from it.
+            if self._messenger.heard(peer) > (began + window) / 2:
+                self._timing.deaf.add(peer)
+
+    async def _may_seal(self, calling: Calling, call: Call, own: Member, chosen: list[PeerId]) -> bool:
+        """Act on what the answers have shown, and return whether the peers that joined should have their round."""
+
+        def is_outdated() -> bool:
+            return self._incoming.overtakes(call.base, call.fragment) or self._core.stopping
+
+        for peer in calling.busy:
+            if peer in calling.expected and peer not in calling.answered:
+                self._succession.misleading.add(peer)  # This lasts until the peer accepts an invitation.
+        calling.seen.add(self._core.flights.seen())
+        if any(self._incoming.merge(ballot) for ballot in calling.seen.ballots()):
+            return False
+        if not self._is_quorum(calling, own) or is_outdated():
+            # Peers that report tokens and then bring none must not keep their seats in the next call.
+            for peer in chosen:
+                if peer not in calling.entered or not (call.leases or calling.entered[peer].weight):
+                    self._succession.rosters.had_turn(peer, call.fragment)
+            self._succession.void(self._me)
+            return False
+        return not (await self._left_behind(len(calling.entered) + 1) or is_outdated())
+
+    def _seal(self, calling: Calling, own: Member) -> Sealed:
+        """Sign the roster, send it to its members, and release the peers that it leaves out."""
+        seal = make_seal(
+            calling, own, coordinator=self._me, manifest=self._manifest, layout=self._layout,
+            unfit=self._rounds.unfit(), leases=calling.leases, rank=self._core.replica.rank,
+            is_relayed=self._is_relayed, slack=self._timing.slack(),
+        )  # fmt: skip
+        sealed = Sealed(seal, self._signer.sign(seal_bytes(hash_of(seal))))
+        inside = [PeerId(member.peer) for member in seal.members]
+        self._messenger.post_all(inside, sealed)
+        for peer in calling.entered:
+            if peer not in inside:
+                self._messenger.post(peer, Release(calling.nonce))
+        calling.entered.clear()
+        return sealed
 
     def _is_quorum(self, calling: Calling, own: Member) -> bool:
         """Return whether the peers that have joined make a valid roster with us."""
@@ -280,3 +295,6 @@ class Coordinating:
         if peer == self._me:
             return has_relay(self._core.transport.addresses())
         return self._core.directory.relayed(peer)
+
+
+Coordinating = Coordinator  # The released name.

@@ -10,14 +10,14 @@ from atoll.protocol.wire.messages import GENESIS, Head, better
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId
 
-from .context import Core
+from .context import Context
 from .split_watch import SplitWatch
 
 
-class Heads:
+class HeadTracker:
     """The heads that other peers claim, and how far this peer trusts each claim."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Context) -> None:
         self._core = core
         self._guide = core.guide
         self._flights = core.flights
@@ -170,3 +170,6 @@ class Heads:
         for table in (self.claimed, self.ahead, self._mute):
             table.pop(peer, None)
         self.doubts.discard(peer)
+
+
+Heads = HeadTracker  # The released name.

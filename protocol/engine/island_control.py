@@ -19,15 +19,15 @@ from atoll.protocol.rules.round_slots import place
 from atoll.protocol.wire.control_messages import Call
 from atoll.protocol.wire.messages import GENESIS, Body, Member
 
-from .context import Core
+from .context import Context
 
 Floats = NDArray[np.float32]
 
 
-class Training:
+class IslandControl:
     """Drives the island on behalf of rounds, and tracks whether it is frozen or training ahead of one."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Context) -> None:
         self._core = core
         self._transport = core.transport
         self._manifest = core.manifest
@@ -368,3 +368,6 @@ class Training:
             return None
         self._flights.lower(moved, spent, of)
         return moved
+
+
+Training = IslandControl  # The released name.

@@ -19,8 +19,8 @@ from atoll.protocol.diloco.overlap import STRETCH, Merge, Overlap, left
 from atoll.protocol.rules.commits import contributed, number_of
 from atoll.protocol.wire.messages import Body
 
-from .context import Core
-from .island_control import Training
+from .context import Context
+from .island_control import IslandControl
 
 Floats = NDArray[np.float32]
 
@@ -67,11 +67,11 @@ class Way:
     all its steps and tokens, or a slow member would always look ready and would outweigh the others."""
 
 
-class HandingOver:
+class IslandUpdate:
     """Passes commits to the island. Without overlap the island is frozen meanwhile, and with overlap it keeps
     training."""
 
-    def __init__(self, core: Core, training: Training) -> None:
+    def __init__(self, core: Context, training: IslandControl) -> None:
         self._core = core
         self._training = training
         self._layout = core.layout
@@ -272,3 +272,6 @@ def _moved_along(theta: Floats, before: Floats, now: Floats) -> None:
         part = slice(at, at + STRETCH)
         theta[part] += now[part] - before[part]
         release(theta[part], now[part], before[part])
+
+
+HandingOver = IslandUpdate  # The released name.

@@ -10,18 +10,18 @@ from atoll.protocol.rules.leader_order import put_back, rank
 from atoll.protocol.wire.messages import Seal
 from atoll.protocol.wire.transport import PeerId
 
-from .context import Core
-from .head_tracker import Heads
+from .context import Context
+from .head_tracker import HeadTracker
 from .past_rosters import PastRosters
 
 UNFAIR_FOR = 64
 """The outer steps for which a coordinator that sealed an early or narrow roster may lead only in its turn."""
 
 
-class Succession:
+class LeaderElection:
     """Orders the candidates for coordinator, and backs off from those that failed in that role."""
 
-    def __init__(self, core: Core, heads: Heads) -> None:
+    def __init__(self, core: Context, heads: HeadTracker) -> None:
         self._core = core
         self._heads = heads
         self._transport = core.transport
@@ -262,3 +262,6 @@ class Succession:
             else:
                 believed = True
         return believed
+
+
+Succession = LeaderElection  # The released name.

@@ -16,13 +16,13 @@ from atoll.protocol.wire.control_messages import Busy, Call, Enter, Refuse, Seal
 from atoll.protocol.wire.messages import MAX_ROUND_GAP, Member, Seal
 from atoll.protocol.wire.transport import PeerId
 
-from .call_state import Engagement, Invitation
-from .context import Core
-from .head_tracker import Heads
-from .island_control import Training
-from .leader_election import Succession
-from .round_runner import Rounds
-from .round_trigger import Timing
+from .call_state import CallState, Invitation
+from .context import Context
+from .head_tracker import HeadTracker
+from .island_control import IslandControl
+from .leader_election import LeaderElection
+from .round_runner import RoundRunner
+from .round_trigger import RoundTrigger
 
 GIVEN_UP = 2
 """How many invitations a coordinator may abandon on one base, however quickly, before each counts against it."""
@@ -31,18 +31,18 @@ GIVES_UP = 2.5
 for the answers, unless its inner steps take longer, and half of one to check better heads."""
 
 
-class EnteringCalls:
+class RoundMember:
     """Handles invitations from other coordinators."""
 
     def __init__(
         self,
-        core: Core,
-        heads: Heads,
-        succession: Succession,
-        timing: Timing,
-        training: Training,
-        engagement: Engagement,
-        rounds: Rounds,
+        core: Context,
+        heads: HeadTracker,
+        succession: LeaderElection,
+        timing: RoundTrigger,
+        training: IslandControl,
+        engagement: CallState,
+        rounds: RoundRunner,
     ) -> None:
         self._core = core
         self._heads = heads
@@ -270,3 +270,6 @@ class EnteringCalls:
 
     def forget(self, peer: PeerId) -> None:
         self._parked.pop(peer, None)
+
+
+EnteringCalls = RoundMember  # The released name.

@@ -13,7 +13,7 @@ from atoll.protocol.wire.messages import Seal
 from atoll.protocol.wire.ticket import MAX_SPEED
 from atoll.protocol.wire.transport import PeerId
 
-from .context import Core
+from .context import Context
 
 SURPLUS, SURPLUS_ROUNDS = 1.5, 3
 """A node tells its user once it has trained this multiple of its allowance in so many rounds in a row."""
@@ -22,7 +22,7 @@ SURPLUS, SURPLUS_ROUNDS = 1.5, 3
 class PastRosters:
     """Knows each peer's allowance and last turn, so that reported tokens neither start rounds nor win seats."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Context) -> None:
         self._core = core
         self._rules = core.manifest.round
         self._speeds: dict[PeerId, int] = {}

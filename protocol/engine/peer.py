@@ -2,7 +2,7 @@
 
 It implements docs/spec/protocol.md, A round, on any transport, store and island. A single task, :meth:`Peer._main`,
 makes all decisions about the peer's state, one at a time. Message handlers only record information and wake that task.
-Each concern has its own component, and all share a :class:`.context.Core`. A component receives the lower components
+Each concern has its own component, and all share a :class:`.context.Context`. A component receives the lower components
 that it needs, and reaches higher ones only through callbacks.
 """
 
@@ -61,25 +61,25 @@ from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.peer_records import Record, State
 from atoll.protocol.wire.transport import PeerId, Standing, Transport
 
-from .apply_commit import Applying
-from .call_state import Engagement
-from .catch_up import CatchingUp
-from .commit_inbox import Incoming
-from .context import Core
-from .coordinator import Coordinating
-from .head_tracker import Heads
-from .island_control import Training
-from .island_update import HandingOver
-from .leader_election import Succession
-from .member import EnteringCalls
-from .peer_progress import Reports
-from .progress_reporter import Reporting
-from .recent_commits import Ends
-from .restore_state import Restoring
-from .round_runner import Rounds
-from .round_trigger import Timing
-from .save_checkpoint import Saving
-from .save_progress import Keeping
+from .apply_commit import CommitApplier
+from .call_state import CallState
+from .catch_up import CatchUp
+from .commit_inbox import CommitInbox
+from .context import Context
+from .coordinator import Coordinator
+from .head_tracker import HeadTracker
+from .island_control import IslandControl
+from .island_update import IslandUpdate
+from .leader_election import LeaderElection
+from .member import RoundMember
+from .peer_progress import PeerProgress
+from .progress_reporter import ProgressReporter
+from .recent_commits import RecentCommits
+from .restore_state import StateRestorer
+from .round_runner import RoundRunner
+from .round_trigger import RoundTrigger
+from .save_checkpoint import CheckpointSaver
+from .save_progress import ProgressSaver
 
 LINGER = 30.0
 """The seconds that a peer waits at the end of the run for the others to reach its head."""
@@ -196,7 +196,7 @@ class Peer:
             transport.now, self._held_up, every=self._silence / 5, most=self._silence / 2
         )  # fmt: skip
         self._tasks = Tasks()
-        self._core = core = Core(
+        self._core = core = Context(
             transport=transport, signer=signer, manifest=manifest, layout=self.layout,
             codec=get_codec(manifest.codec.format), store=store, island=island, reachable=reachable,
             events=self._events, nonce=nonce, messenger=self.messenger, directory=self.directory, guide=self.guide,
@@ -204,37 +204,37 @@ class Peer:
             flights=self._flights, rates=rates, tasks=self._tasks, agenda=agenda, witnesses=witnesses,
         )  # fmt: skip
         self._agenda = agenda
-        self._heads = heads = Heads(core)
-        self._succession = succession = Succession(core, heads)
-        self._training = training = Training(core)
-        self._reports = reports = Reports(core, training)
-        self._timing = timing = Timing(core, heads, succession, reports, training)
-        self._reporting = reporting = Reporting(core, heads, reports, succession, timing)
-        self._keeping = keeping = Keeping(core, training, timing, every=keep_every)
-        self._engagement = engagement = Engagement(core, succession)
-        self._incoming = incoming = Incoming(core, heads, engagement)
-        self._restoring = restoring = Restoring(core, heads, theta0)
+        self._heads = heads = HeadTracker(core)
+        self._succession = succession = LeaderElection(core, heads)
+        self._training = training = IslandControl(core)
+        self._reports = reports = PeerProgress(core, training)
+        self._timing = timing = RoundTrigger(core, heads, succession, reports, training)
+        self._reporting = reporting = ProgressReporter(core, heads, reports, succession, timing)
+        self._keeping = keeping = ProgressSaver(core, training, timing, every=keep_every)
+        self._engagement = engagement = CallState(core, succession)
+        self._incoming = incoming = CommitInbox(core, heads, engagement)
+        self._restoring = restoring = StateRestorer(core, heads, theta0)
         self.donor.initial = InitialOffer(transport, restoring.fresh, store.reaches_start)
-        self._ends = ends = Ends(core)
-        handing = HandingOver(core, training)
-        self._saving = saving = Saving(core, handing, in_use=self.donor.in_use)
-        self._applying = applying = Applying(
+        self._ends = ends = RecentCommits(core)
+        handing = IslandUpdate(core, training)
+        self._saving = saving = CheckpointSaver(core, handing, in_use=self.donor.in_use)
+        self._applying = applying = CommitApplier(
             core, training, handing, saving, keeping, succession, timing, incoming, restoring, ends,
             arrived=self._new_head,
         )  # fmt: skip
-        self._rounds = rounds = Rounds(
+        self._rounds = rounds = RoundRunner(
             core, training, heads, succession, reports, timing, reporting, engagement, incoming, applying, ends,
             landed=self._prober.poke,
         )  # fmt: skip
         self.on_proof: Callable[[bytes], None] = lambda proof: None
         """Called with this peer's first proof that a reducer has lied (:mod:`atoll.protocol.averaging.proofs`)."""
         rounds.checks.on_proof = lambda proof: self.on_proof(proof)
-        self._entering = EnteringCalls(core, heads, succession, timing, training, engagement, rounds)
-        self._catching_up = CatchingUp(
+        self._entering = RoundMember(core, heads, succession, timing, training, engagement, rounds)
+        self._catching_up = CatchUp(
             core, heads, timing, training, handing, keeping, incoming, restoring, saving, applying, ends, rounds,
             arrived=self._new_head,
         )  # fmt: skip
-        self._coordinating = Coordinating(
+        self._coordinating = Coordinator(
             core, heads, succession, reports, timing, training, engagement, incoming, rounds, self._catching_up
         )  # fmt: skip
 

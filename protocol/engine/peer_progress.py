@@ -8,14 +8,14 @@ from atoll.protocol.diloco.round_schedule import PAUSED
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.transport import PeerId
 
-from .context import Core
-from .island_control import Training
+from .context import Context
+from .island_control import IslandControl
 
 
-class Reports:
+class PeerProgress:
     """Stores the latest report of each peer, and builds this peer's own."""
 
-    def __init__(self, core: Core, training: Training) -> None:
+    def __init__(self, core: Context, training: IslandControl) -> None:
         self._core = core
         self._training = training
         self._transport = core.transport
@@ -81,3 +81,6 @@ class Reports:
 
     def forget(self, peer: PeerId) -> None:
         self.heard.pop(peer, None)
+
+
+Reports = PeerProgress  # The released name.

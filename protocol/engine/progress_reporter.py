@@ -14,11 +14,11 @@ from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import GENESIS, Head, better
 from atoll.protocol.wire.peer_records import State
 
-from .context import Core
-from .head_tracker import Heads
-from .leader_election import Succession
-from .peer_progress import Reports
-from .round_trigger import Timing
+from .context import Context
+from .head_tracker import HeadTracker
+from .leader_election import LeaderElection
+from .peer_progress import PeerProgress
+from .round_trigger import RoundTrigger
 
 REPORT_EVERY = 2.0
 """The seconds between two reports to the first candidate."""
@@ -31,10 +31,12 @@ PATIENCE = 12
 each warning."""
 
 
-class Reporting:
+class ProgressReporter:
     """Sends this peer's reports, and keeps its displayed state up to date."""
 
-    def __init__(self, core: Core, heads: Heads, reports: Reports, succession: Succession, timing: Timing) -> None:
+    def __init__(
+        self, core: Context, heads: HeadTracker, reports: PeerProgress, succession: LeaderElection, timing: RoundTrigger
+    ) -> None:
         self._core = core
         self._heads = heads
         self._reports = reports
@@ -241,3 +243,6 @@ class Reporting:
             "better one appears, so start every peer that may have it. If all have lost it, the run must begin "
             f"again: {anew}",
         )
+
+
+Reporting = ProgressReporter  # The released name.

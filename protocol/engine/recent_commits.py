@@ -8,13 +8,13 @@ from atoll.protocol.wire.control_messages import Committed
 from atoll.protocol.wire.messages import Commit, hash_of
 from atoll.protocol.wire.transport import PeerId
 
-from .context import Core
+from .context import Context
 
 
-class Ends:
+class RecentCommits:
     """The newest commits that this process applied. It keeps as many as rounds may be in flight."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Context) -> None:
         self._core = core
         self._transport = core.transport
         self._flights = core.flights
@@ -56,3 +56,6 @@ class Ends:
         if any(member.peer == peer for member in commit.body.seal.members):
             self._told[peer] = now
             self._core.messenger.post(peer, Committed(commit))
+
+
+Ends = RecentCommits  # The released name.

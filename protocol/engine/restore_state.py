@@ -18,20 +18,20 @@ from atoll.protocol.storage.commit_log import LogEntry
 from atoll.protocol.storage.store import LOST
 from atoll.protocol.wire.messages import GENESIS, Commit, Head
 
-from .context import Core
-from .head_tracker import Heads
+from .context import Context
+from .head_tracker import HeadTracker
 
 Floats = NDArray[np.float32]
 
 
-class Restoring:
+class StateRestorer:
     """Builds and rebuilds the replica.
 
     Args:
         theta0: Builds the initial weights (float32, one element per model parameter), or a phase's base state.
     """
 
-    def __init__(self, core: Core, heads: Heads, theta0: Callable[[], Floats | GlobalState]) -> None:
+    def __init__(self, core: Context, heads: HeadTracker, theta0: Callable[[], Floats | GlobalState]) -> None:
         self._core = core
         self._heads = heads
         self._theta0 = theta0
@@ -197,3 +197,6 @@ class Restoring:
         mine.adopt(scratch.state, scratch.position, scratch.rank)
         await self.settle()
         return True
+
+
+Restoring = StateRestorer  # The released name.

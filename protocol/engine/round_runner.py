@@ -28,18 +28,18 @@ from atoll.protocol.wire.control_messages import Ballot, Doubt, Ping, Reassign, 
 from atoll.protocol.wire.messages import Head, decode, hash_of, seal_bytes
 from atoll.protocol.wire.transport import PeerId, Stream
 
-from .apply_commit import Applying
-from .call_state import Engagement
-from .commit_inbox import Incoming
-from .context import Core
-from .head_tracker import Heads
-from .island_control import Training
+from .apply_commit import CommitApplier
+from .call_state import CallState
+from .commit_inbox import CommitInbox
+from .context import Context
+from .head_tracker import HeadTracker
+from .island_control import IslandControl
 from .island_update import Stake
-from .leader_election import Succession
-from .peer_progress import Reports
-from .progress_reporter import Reporting
-from .recent_commits import Ends
-from .round_trigger import Timing
+from .leader_election import LeaderElection
+from .peer_progress import PeerProgress
+from .progress_reporter import ProgressReporter
+from .recent_commits import RecentCommits
+from .round_trigger import RoundTrigger
 
 Floats = NDArray[np.float32]
 RoundMessage = Ping | Receipt | Reassign | Doubt | Ballot | Voided
@@ -56,7 +56,7 @@ EARLY_FOR = 4
 """Failure timeouts for which such messages are buffered. By then the seal has arrived or never will."""
 
 
-class Rounds:
+class RoundRunner:
     """Starts rounds, routes messages and streams to them, and applies their results.
 
     Args:
@@ -65,17 +65,17 @@ class Rounds:
 
     def __init__(
         self,
-        core: Core,
-        training: Training,
-        heads: Heads,
-        succession: Succession,
-        reports: Reports,
-        timing: Timing,
-        reporting: Reporting,
-        engagement: Engagement,
-        incoming: Incoming,
-        applying: Applying,
-        ends: Ends,
+        core: Context,
+        training: IslandControl,
+        heads: HeadTracker,
+        succession: LeaderElection,
+        reports: PeerProgress,
+        timing: RoundTrigger,
+        reporting: ProgressReporter,
+        engagement: CallState,
+        incoming: CommitInbox,
+        applying: CommitApplier,
+        ends: RecentCommits,
         *,
         landed: Callable[[], None],
     ) -> None:
@@ -445,3 +445,6 @@ def _copied(theta: Floats, part: ChunkLayout, vectors: Vectors) -> Floats | None
         return vectors.copy(theta, part.stretches())
     except REFUSED:
         return None
+
+
+Rounds = RoundRunner  # The released name.

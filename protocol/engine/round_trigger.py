@@ -14,11 +14,11 @@ from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import MAX_ROUND_GAP
 from atoll.protocol.wire.transport import PeerId
 
-from .context import Core
-from .head_tracker import Heads
-from .island_control import Training
-from .leader_election import Succession
-from .peer_progress import Reports
+from .context import Context
+from .head_tracker import HeadTracker
+from .island_control import IslandControl
+from .leader_election import LeaderElection
+from .peer_progress import PeerProgress
 
 ALONE = 3
 """Failure timeouts that a peer waits, hearing nobody, before it makes a single-peer commit."""
@@ -37,10 +37,17 @@ class Due(Enum):
     LEASES = "leases"
 
 
-class Timing:
+class RoundTrigger:
     """Decides from the peers' reports whether this peer should start a round now."""
 
-    def __init__(self, core: Core, heads: Heads, succession: Succession, reports: Reports, training: Training) -> None:
+    def __init__(
+        self,
+        core: Context,
+        heads: HeadTracker,
+        succession: LeaderElection,
+        reports: PeerProgress,
+        training: IslandControl,
+    ) -> None:
         self._core = core
         self._heads = heads
         self._succession = succession
@@ -262,3 +269,6 @@ class Timing:
     def forget(self, peer: PeerId) -> None:
         self._patience.pop(peer, None)
         self.deaf.discard(peer)
+
+
+Timing = RoundTrigger  # The released name.

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.sync.server import InUse
 
-from .context import Core
-from .island_update import HandingOver
+from .context import Context
+from .island_update import IslandUpdate
 
 REST = 9
 """If training had to wait for a checkpoint, the next one is delayed by this multiple of its duration. Otherwise a peer
@@ -19,14 +19,14 @@ HELD = 4
 disk."""
 
 
-class Saving:
+class CheckpointSaver:
     """Writes checkpoints in the background.
 
     Args:
         in_use: Returns what other peers are downloading, from a given outer step on. That data is kept a little longer.
     """
 
-    def __init__(self, core: Core, handing: HandingOver, *, in_use: Callable[[int], InUse]) -> None:
+    def __init__(self, core: Context, handing: IslandUpdate, *, in_use: Callable[[int], InUse]) -> None:
         self._core = core
         self._handing = handing
         self._in_use = in_use
@@ -95,3 +95,6 @@ class Saving:
                 await self._transport.offload_writing(self._store.save_residual, commit_id, residual)
         except REFUSED as error:
             self._events("warning", message=f"the residual was not saved: {error}")
+
+
+Saving = CheckpointSaver  # The released name.

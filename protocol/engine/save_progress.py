@@ -12,21 +12,21 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.wire.messages import Body
 
-from .context import Core
-from .island_control import Training
-from .round_trigger import Timing
+from .context import Context
+from .island_control import IslandControl
+from .round_trigger import RoundTrigger
 
 Floats = NDArray[np.float32]
 
 
-class Keeping:
+class ProgressSaver:
     """Periodically saves what the island has trained since the last commit, and restores it after a restart.
 
     Args:
         every: The seconds between two saves. 0 disables saving.
     """
 
-    def __init__(self, core: Core, training: Training, timing: Timing, *, every: float) -> None:
+    def __init__(self, core: Context, training: IslandControl, timing: RoundTrigger, *, every: float) -> None:
         self._core = core
         self._training = training
         self._timing = timing
@@ -122,3 +122,6 @@ class Keeping:
         count, mine = len(body.seal.members), self._core.me
         earlier = {i for i, m in enumerate(body.seal.members) if m.peer == mine and m.nonce != self._core.nonce}
         return any(not earlier.isdisjoint(members_in(entry.contributors, count)) for entry in body.chunks)
+
+
+Keeping = ProgressSaver  # The released name.

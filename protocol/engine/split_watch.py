@@ -13,7 +13,7 @@ from atoll.protocol.sync.fetcher import Plan
 from atoll.protocol.wire.messages import Head, better
 from atoll.protocol.wire.transport import PeerId
 
-from .context import Core
+from .context import Context
 
 ROUNDS, TIMEOUTS = 3, 4
 """A chain counts as stopped if it has not grown for this many of our own rounds plus this many failure timeouts."""
@@ -24,7 +24,7 @@ RECENT = 8
 class SplitWatch:
     """Decides whether to postpone the switch to a better fork that no node within reach trains on."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Context) -> None:
         self._core = core
         self._step = -1
         self._stepped_at = 0.0
