@@ -15,7 +15,8 @@ from blake3 import blake3
 
 from atoll.protocol.base.errors import TransportError
 from atoll.protocol.base.printable import printable
-from atoll.protocol.wire.transport import PeerId, Stream, Transport
+from atoll.protocol.wire.requests import ask, serve_requests
+from atoll.protocol.wire.transport import PeerId, Transport
 
 PROTOCOL = "batches/1"
 STEPS = 16
@@ -50,7 +51,9 @@ class BatchCheck:
 
     async def run(self, peers: Callable[[], Mapping[str, str]]) -> None:
         """Serve the hashes, and compare them until a peer with the same ones is found. ``peers`` gives their names."""
-        await self._transport.serve(PROTOCOL, self._handle)
+        await serve_requests(
+            self._transport, PROTOCOL, bytes, self._reply, admits=self._admits, limit=1, timeout=TIMEOUT
+        )
         while True:
             await asyncio.sleep(0.2)
             names, now = peers(), self._transport.now()
@@ -68,26 +71,15 @@ class BatchCheck:
 
     async def _count_shared(self, peer: PeerId) -> int:
         frame = b""
-        with contextlib.suppress(TransportError, TimeoutError):
-            stream = await self._transport.open(peer, PROTOCOL, timeout=TIMEOUT)
-            try:
-                async with asyncio.timeout(TIMEOUT):
-                    await stream.send(b"?")
-                    frame = await stream.receive(STEPS * HASH_BYTES)
-            finally:
-                await stream.close()
+        with contextlib.suppress(TransportError):
+            frame = await ask(self._transport, peer, PROTOCOL, b"?", bytes, limit=STEPS * HASH_BYTES, timeout=TIMEOUT)
         pause = self._pauses[peer] = min(2 * self._pauses.get(peer, 0.2), ASK_AGAIN)
         self._due[peer] = self._transport.now() + pause
         theirs = {bytes(frame[at : at + HASH_BYTES]) for at in range(0, len(frame), HASH_BYTES)}
         return len(theirs & self._as_sent_by(peer))
 
-    async def _handle(self, stream: Stream) -> None:
-        if self._admits(stream.peer):
-            with contextlib.suppress(TransportError, TimeoutError):
-                async with asyncio.timeout(TIMEOUT):
-                    await stream.receive(1)
-                    await stream.send(b"".join(self._as_sent_by(self._transport.peer_id)))
-                    await stream.receive(0)  # Wait for the other side to close, or the frame could be lost.
+    async def _reply(self, peer: PeerId, request: bytes) -> bytes:
+        return b"".join(self._as_sent_by(self._transport.peer_id))
 
     def _as_sent_by(self, peer: PeerId) -> set[bytes]:
         return {blake3(peer.encode() + value).digest(HASH_BYTES) for value in self.hashes}

@@ -10,16 +10,17 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from atoll.protocol.averaging.replica import Replica
-from atoll.protocol.base.errors import AtollError, PeerMisbehaved, PeerSlow, StreamClosed
+from atoll.protocol.base.errors import AtollError, PeerMisbehaved
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.allotments import cursor_after
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, base_at
 from atoll.protocol.wire.cursor import MAX_CURSOR_BYTES, Cursor
-from atoll.protocol.wire.messages import NO_DIGEST, Body, Head, Natural, decode, encode, hash_of, head_of
+from atoll.protocol.wire.messages import NO_DIGEST, Body, Head, Natural, encode, hash_of, head_of
+from atoll.protocol.wire.requests import anybody, ask, serve_requests
 from atoll.protocol.wire.transition import Base
-from atoll.protocol.wire.transport import PeerId, Stream, Transport
+from atoll.protocol.wire.transport import PeerId, Transport
 
 from .history import History
 from .reader import Key
@@ -164,16 +165,11 @@ async def serve_points(transport: Transport, find: Callable[[int | None], Awaita
     """Start answering :func:`ask_points` with ``find``, one request at a time."""
     turn = asyncio.Lock()
 
-    async def handle(stream: Stream) -> None:
-        with contextlib.suppress(TimeoutError, StreamClosed, PeerMisbehaved):
-            async with asyncio.timeout(PATIENCE):
-                (outer_step,) = decode(await stream.receive(16), tuple[Natural | None])
-                async with turn:
-                    found = await find(outer_step)
-                await stream.send(encode(found))
-                await stream.receive(16)  # Wait for the other side to close, or the answer could be lost.
+    async def reply(peer: PeerId, request: tuple[int | None]) -> bytes:
+        async with turn:
+            return encode(await find(request[0]))
 
-    await transport.serve(PROTOCOL, handle)
+    await serve_requests(transport, PROTOCOL, tuple[Natural | None], reply, admits=anybody, limit=16, timeout=PATIENCE)
 
 
 async def ask_points(transport: Transport, peer: PeerId, outer_step: int | None = None) -> RestorePoints:
@@ -182,12 +178,7 @@ async def ask_points(transport: Transport, peer: PeerId, outer_step: int | None 
     Raises:
         TransportError: The peer does not answer, or is no archive of a steerable run.
     """
-    stream = await transport.open(peer, PROTOCOL, timeout=PATIENCE / 6)
-    try:
-        async with asyncio.timeout(PATIENCE):
-            await stream.send(encode([outer_step]))
-            return decode(await stream.receive((1 << 16) + MAX_CURSOR_BYTES), RestorePoints, peer)
-    except TimeoutError:
-        raise PeerSlow(f"{peer} did not list the states that it can restore within {PATIENCE:.0f} s") from None
-    finally:
-        await stream.close()
+    request, limit = encode([outer_step]), (1 << 16) + MAX_CURSOR_BYTES
+    return await ask(
+        transport, peer, PROTOCOL, request, RestorePoints, limit=limit, timeout=PATIENCE, open_timeout=PATIENCE / 6
+    )

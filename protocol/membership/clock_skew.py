@@ -14,15 +14,15 @@ correction larger than a record's lifetime.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
-from atoll.protocol.base.errors import PeerMisbehaved, StreamClosed, TransportError
-from atoll.protocol.wire.messages import Ratio, decode, encode
-from atoll.protocol.wire.transport import PeerId, Stream, Transport
+from atoll.protocol.base.errors import TransportError
+from atoll.protocol.wire.messages import Ratio, encode
+from atoll.protocol.wire.requests import anybody, ask_over, serve_requests
+from atoll.protocol.wire.transport import PeerId, Transport
 
 PROTOCOL = "clock/1"
 FRAME_LIMIT = 64
@@ -146,17 +146,10 @@ class ClockWatch:
         transport = self._transport
         try:
             stream = await transport.open(peer, PROTOCOL, timeout=PATIENCE)
+            began = transport.now()
+            answer = await ask_over(stream, encode(Tell(transport.wall())), Tell, limit=FRAME_LIMIT, timeout=PATIENCE)
         except TransportError:
             return None
-        try:
-            async with asyncio.timeout(PATIENCE):
-                began = transport.now()
-                await stream.send(encode(Tell(transport.wall())))
-                answer = decode(await stream.receive(FRAME_LIMIT), Tell, peer)
-        except (TransportError, TimeoutError):
-            return None
-        finally:
-            await stream.close()
         took = transport.now() - began
         if took > PATIENCE or not _possible(answer.wall):
             return None  # a late answer means that this process stalled, and half of the stall would be the error
@@ -165,15 +158,8 @@ class ClockWatch:
 
 async def serve_clock(transport: Transport) -> None:
     """Answer time requests from any peer."""
-    await transport.serve(PROTOCOL, _handler(transport))
 
+    async def reply(peer: PeerId, request: Tell) -> bytes:
+        return encode(Tell(transport.wall()))
 
-def _handler(transport: Transport) -> Callable[[Stream], Awaitable[None]]:
-    async def handle(stream: Stream) -> None:
-        with contextlib.suppress(StreamClosed, TimeoutError, PeerMisbehaved):
-            async with asyncio.timeout(PATIENCE):
-                decode(await stream.receive(FRAME_LIMIT), Tell, stream.peer)
-                await stream.send(encode(Tell(transport.wall())))
-                await stream.receive(FRAME_LIMIT)  # wait for the other side to close, or the answer could be lost
-
-    return handle
+    await serve_requests(transport, PROTOCOL, Tell, reply, admits=anybody, limit=FRAME_LIMIT, timeout=PATIENCE)

@@ -18,9 +18,10 @@ import msgspec
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import TransportError
 from atoll.protocol.base.printable import printable
-from atoll.protocol.wire.messages import Peer, decode, encode
+from atoll.protocol.wire.messages import Peer, encode
 from atoll.protocol.wire.peer_records import MAX_NAME, Record
-from atoll.protocol.wire.transport import PeerId, Stream, Transport
+from atoll.protocol.wire.requests import ask, serve_requests
+from atoll.protocol.wire.transport import PeerId, Transport
 
 PROTOCOL = "names/1"
 NAMES_FILE = "names.json"
@@ -81,18 +82,15 @@ async def serve_names(transport: Transport, folder: Path, admits: Callable[[Peer
     """Start sending the names in a state folder to the peers that ask and are admitted."""
     busy_until = -math.inf
 
-    async def handle(stream: Stream) -> None:
+    async def reply(peer: PeerId, request: None) -> bytes | None:
         nonlocal busy_until
-        if not admits(stream.peer) or busy_until - transport.now() > BURST:
-            return
+        if busy_until - transport.now() > BURST:
+            return None
         frame = encode(read_names([folder]))
         busy_until = max(busy_until, transport.now()) + 0.1 + len(frame) / BYTES_PER_SECOND
-        with contextlib.suppress(TransportError, TimeoutError):
-            async with asyncio.timeout(TIMEOUT):
-                await stream.send(frame)
-                await stream.receive(0)  # Wait for the other side to close, or the response could be lost.
+        return frame
 
-    await transport.serve(PROTOCOL, handle)
+    await serve_requests(transport, PROTOCOL, None, reply, admits=admits, limit=0, timeout=TIMEOUT)
 
 
 async def fetch_names(transport: Transport, peers: Iterable[PeerId], timeout: float = TIMEOUT) -> dict[str, str]:
@@ -104,15 +102,12 @@ async def fetch_names(transport: Transport, peers: Iterable[PeerId], timeout: fl
         timeout: Seconds to wait for them.
     """
 
-    async def ask(peer: PeerId) -> dict[str, str]:
+    async def names_of(peer: PeerId) -> dict[str, str]:
         with contextlib.suppress(TransportError, TimeoutError):
             async with asyncio.timeout(timeout):
-                stream = await transport.open(peer, PROTOCOL, timeout=timeout)
-                try:
-                    return _cleaned(decode(await stream.receive(MAX_BYTES), dict[Peer, str], peer))
-                finally:
-                    await stream.close()
+                found = await ask(transport, peer, PROTOCOL, None, dict[Peer, str], limit=MAX_BYTES, timeout=timeout)
+                return _cleaned(found)
         return {}
 
-    answers = await asyncio.gather(*(ask(peer) for peer in peers if peer != transport.peer_id))
+    answers = await asyncio.gather(*(names_of(peer) for peer in peers if peer != transport.peer_id))
     return {peer: name for answer in reversed(answers) for peer, name in answer.items()}

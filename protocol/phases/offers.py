@@ -13,14 +13,14 @@ from typing import Annotated
 
 import msgspec
 
-from atoll.protocol.base.errors import PeerSlow, TransportError
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import base_at
 from atoll.protocol.wire.cursor import MAX_CURSOR_BYTES
-from atoll.protocol.wire.messages import NO_DIGEST, Digest, decode, encode
+from atoll.protocol.wire.messages import NO_DIGEST, Digest, encode
+from atoll.protocol.wire.requests import anybody, ask, serve_requests
 from atoll.protocol.wire.transition import Base
-from atoll.protocol.wire.transport import PeerId, Stream, Transport
+from atoll.protocol.wire.transport import PeerId, Transport
 
 from .log import PhaseLog
 
@@ -54,7 +54,10 @@ class OfferServer:
         self._reading = asyncio.Lock()
 
     async def start(self) -> None:
-        await self._transport.serve(PROTOCOL, self._serve)
+        # The owner asks under an identity that no access list names.
+        await serve_requests(
+            self._transport, PROTOCOL, _Request, self._reply, admits=anybody, limit=64, timeout=TIMEOUT
+        )
 
     @contextlib.asynccontextmanager
     async def offering(self, peer: Peer) -> AsyncIterator[None]:
@@ -85,14 +88,9 @@ class OfferServer:
         has_start = not chain.phase or self._has_base(chain)
         return [base_at(chain, chain.start.head, NO_DIGEST, 0, 0)] * has_start + found
 
-    async def _serve(self, stream: Stream) -> None:
-        with contextlib.suppress(TransportError, TimeoutError):
-            async with asyncio.timeout(TIMEOUT):
-                request = decode(await stream.receive(64), _Request, stream.peer)
-                async with self._reading:  # Rounds need the other threads.
-                    bases = await self._offers(request.chain)
-                await stream.send(encode(_Offers(bases)))
-                await stream.receive(0)  # Wait for the other side to close, or the answer could be lost.
+    async def _reply(self, peer: PeerId, request: _Request) -> bytes:
+        async with self._reading:  # Rounds need the other threads.
+            return encode(_Offers(await self._offers(request.chain)))
 
 
 def _logged(peer: Peer) -> list[Base]:
@@ -108,13 +106,6 @@ def _logged(peer: Peer) -> list[Base]:
 
 async def ask_offers(transport: Transport, peer: PeerId, chain: bytes, timeout: float) -> list[Base]:
     """Return the states of a chain that a peer claims it can serve. Raises :class:`TransportError`."""
-    stream = await transport.open(peer, PROTOCOL, timeout=timeout)
-    try:
-        async with asyncio.timeout(timeout):
-            await stream.send(encode(_Request(chain)))
-            found = decode(await stream.receive((256 + MAX_CURSOR_BYTES) * (MAX_OFFERS + 2)), _Offers, peer)
-    except TimeoutError:
-        raise PeerSlow(f"{peer} did not say which states it has") from None
-    finally:
-        await stream.close()
+    limit = (256 + MAX_CURSOR_BYTES) * (MAX_OFFERS + 2)
+    found = await ask(transport, peer, PROTOCOL, encode(_Request(chain)), _Offers, limit=limit, timeout=timeout)
     return [base for base in found.bases if base.chain == chain]

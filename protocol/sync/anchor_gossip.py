@@ -20,7 +20,7 @@ import msgspec
 
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.disk import REFUSED
-from atoll.protocol.base.errors import PeerMisbehaved, StreamClosed, TransportError
+from atoll.protocol.base.errors import PeerMisbehaved, TransportError
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.rules.manifest import Manifest
@@ -30,7 +30,8 @@ from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.anchor import Anchor, SealedAnchor, could_hold, newer, open_anchor, peek
 from atoll.protocol.wire.delegation import MAX_DELEGATED, Delegated, SealedDelegated, open_delegated, peek_delegated
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import Head, better, decode, encode
+from atoll.protocol.wire.messages import Head, better, encode
+from atoll.protocol.wire.requests import answer_over, ask
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
 PROTOCOL = "anchor/1"
@@ -192,13 +193,12 @@ class Anchors:
         await self._transport.serve(DELEGATED_PROTOCOL, partial(self._serve, kind=BringDelegated))
 
     async def _serve(self, stream: Stream, kind: Kind = Bring) -> None:
+        async def reply(peer: PeerId, request: Bring | BringDelegated) -> bytes:
+            self._take(kind, request.sealed, peer)
+            return encode(kind(self._held(kind)))
+
         try:
-            async with asyncio.timeout(PATIENCE):
-                self._take(kind, await _receive(stream, kind), stream.peer)
-                await stream.send(encode(kind(self._held(kind))))
-                await stream.receive(FRAME_LIMIT)  # wait for the other side to close, or the answer could be lost
-        except (StreamClosed, TimeoutError):
-            pass
+            await answer_over(stream, kind, reply, limit=kind.limit, timeout=PATIENCE)
         except PeerMisbehaved as error:
             self._refused(stream.peer, str(error))
 
@@ -225,25 +225,18 @@ class Anchors:
         return answer == self._held(kind)
 
 
-async def _receive(stream: Stream, kind: Kind) -> bytes:
-    frame = await stream.receive(kind.limit)
-    if kind is Bring:
-        return decode(frame, Bring, stream.peer).sealed
-    return decode(frame, BringDelegated, stream.peer).sealed
-
-
 async def newest_anchor(
     transport: Transport, signer: Signer, manifest: Manifest, peers: Sequence[PeerId], known: Anchor | None = None
 ) -> Anchor | None:
     """Ask peers for their anchors of both kinds, and return the newest valid one, or ``known`` if that is newer."""
     anchors = Anchors(transport, signer, manifest, adopted=lambda *_: None, refused=lambda *_: None)
 
-    async def ask(peer: PeerId) -> None:
+    async def learn_from(peer: PeerId) -> None:
         with contextlib.suppress(TransportError):
             anchors.learn(await exchange(transport, peer, b""), peer)
             anchors.learn_delegated(await exchange(transport, peer, b"", kind=BringDelegated), peer)
 
-    await asyncio.gather(*map(ask, peers))
+    await asyncio.gather(*map(learn_from, peers))
     return anchors.newest if anchors.newest is not None and newer(anchors.newest, known) else known
 
 
@@ -255,15 +248,11 @@ async def exchange(
     Raises:
         TransportError: The peer does not answer, or its answer is malformed.
     """
-    stream = await transport.open(peer, kind.protocol, timeout=timeout)
-    try:
-        async with asyncio.timeout(timeout):
-            await stream.send(encode(kind(sealed)))
-            return await _receive(stream, kind)
-    except TimeoutError:
-        raise TransportError(f"{peer} did not answer an anchor exchange in {timeout:.0f} s") from None
-    finally:
-        await stream.close()
+    request = encode(kind(sealed))
+    answer: Bring | BringDelegated = await ask(
+        transport, peer, kind.protocol, request, kind, limit=kind.limit, timeout=timeout
+    )
+    return answer.sealed
 
 
 class AnchorTracker:

@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar, NamedTuple, Protocol
 
 from atoll.protocol.base.errors import (
@@ -23,6 +24,7 @@ from atoll.protocol.base.errors import (
 from atoll.protocol.storage.anchor_proofs import Lineage
 from atoll.protocol.storage.commit_log import LogEntry
 from atoll.protocol.wire.messages import NO_DIGEST, Head, decode, encode
+from atoll.protocol.wire.requests import answer_over
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
 from .client import SLOWEST, Declined, T, ask, expect, fetch_manifest, manifest_of, receive_response, send_request
@@ -484,15 +486,10 @@ def manifest_handler(toml: bytes) -> Callable[[Stream], Awaitable[None]]:
     """Return a :data:`MANIFEST_PROTOCOL` handler that serves a signed manifest to any peer that asks."""
     frame = encode(Data(toml))
 
-    async def handle(stream: Stream) -> None:
-        try:
-            async with asyncio.timeout(20.0):
-                decode(await stream.receive(REQUEST_LIMIT), GetManifest, stream.peer)
-        except TimeoutError:
-            return
-        await _say_and_wait(stream, frame)
+    async def reply(peer: PeerId, request: GetManifest) -> bytes:
+        return frame
 
-    return handle
+    return partial(answer_over, kind=GetManifest, reply=reply, limit=REQUEST_LIMIT, timeout=20.0)
 
 
 async def serve_manifest(transport: Transport, toml: bytes) -> None:

@@ -13,7 +13,7 @@ from typing import Self
 import msgspec
 
 from atoll.protocol.base.disk import replace_file
-from atoll.protocol.base.errors import AtollError, PeerMisbehaved, StreamClosed, TransportError
+from atoll.protocol.base.errors import AtollError, TransportError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.membership.names import NameBook, fetch_names, read_names
 from atoll.protocol.phases.gossip import PhaseGossip
@@ -21,9 +21,10 @@ from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.connection import can_connect
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import Natural, decode, encode
+from atoll.protocol.wire.messages import Natural, encode
 from atoll.protocol.wire.peer_records import Record
-from atoll.protocol.wire.transport import PeerId, Stream, Transport
+from atoll.protocol.wire.requests import ask, serve_requests
+from atoll.protocol.wire.transport import PeerId, Transport
 
 from .credits import CREDITS_FILE, Credits, Ledger, Tally, read_tallies
 
@@ -67,7 +68,10 @@ class CreditKeeper:
 
     async def __aenter__(self) -> Self:
         self._tallies = self._saved = await aside(partial(read_tallies, self._folder))
-        await self._transport.serve(PROTOCOL, self._handle)
+        kind = tuple[Natural, Tally]
+        await serve_requests(
+            self._transport, PROTOCOL, kind, self._reply, admits=self._admits, limit=REQUEST_LIMIT, timeout=PATIENCE
+        )
         self._task = asyncio.create_task(self._run())
         return self
 
@@ -123,19 +127,17 @@ class CreditKeeper:
             own = own if self._is_archive else asked
         await self._save(own.tallies)
 
-    async def _handle(self, stream: Stream) -> None:
-        if not self._log.admits(stream.peer) and stream.peer not in (self._log.first.owner, *self._gossip.bootstrap):
-            return
-        with contextlib.suppress(TimeoutError, StreamClosed, PeerMisbehaved):
-            async with asyncio.timeout(PATIENCE):
-                stage, goal = decode(await stream.receive(REQUEST_LIMIT), tuple[Natural, Tally], stream.peer)
-                async with self._answering:
-                    if (own := self._tallies.get(stage)) is None:
-                        return
-                    frame = encode(await aside(partial(_nearest, self._ledger(), goal, own)))
-                    await asyncio.sleep(max(len(frame) / BYTES_PER_SECOND, 0.05))
-                await stream.send(frame)
-                await stream.receive(0)  # Wait for the other side to close, or the response could be lost.
+    def _admits(self, peer: PeerId) -> bool:
+        return self._log.admits(peer) or peer in (self._log.first.owner, *self._gossip.bootstrap)
+
+    async def _reply(self, peer: PeerId, request: tuple[int, Tally]) -> bytes | None:
+        stage, goal = request
+        async with self._answering:
+            if (own := self._tallies.get(stage)) is None:
+                return None
+            frame = encode(await aside(partial(_nearest, self._ledger(), goal, own)))
+            await asyncio.sleep(max(len(frame) / BYTES_PER_SECOND, 0.05))
+        return frame
 
 
 def _at_newest(ledger: Ledger, phase: Phase, tallies: dict[int, Tally]) -> dict[int, Tally]:
@@ -192,12 +194,9 @@ async def ask_credits(
 
 
 async def _ask(transport: Transport, peer: PeerId, stage: int, goal: Tally) -> Tally | None:
-    with contextlib.suppress(TransportError, TimeoutError):
-        stream = await transport.open(peer, PROTOCOL, timeout=PATIENCE / 2)
-        try:
-            async with asyncio.timeout(PATIENCE):
-                await stream.send(encode((stage, msgspec.structs.replace(goal, counts={}))))
-                return decode(await stream.receive(RESPONSE_LIMIT), Tally, peer)
-        finally:
-            await stream.close()
+    request = encode((stage, msgspec.structs.replace(goal, counts={})))
+    with contextlib.suppress(TransportError):
+        return await ask(
+            transport, peer, PROTOCOL, request, Tally, limit=RESPONSE_LIMIT, timeout=PATIENCE, open_timeout=PATIENCE / 2
+        )
     return None

@@ -8,16 +8,17 @@ import math
 import statistics
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, cast, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 import msgspec
 
 from atoll.protocol.base.aio import Wakeup
-from atoll.protocol.base.errors import AtollError, TransportError
+from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.printable import printable
-from atoll.protocol.wire.messages import GENESIS, Head, decode, encode
+from atoll.protocol.wire.messages import GENESIS, Head, encode
 from atoll.protocol.wire.peer_records import MAX_NAME, State
-from atoll.protocol.wire.transport import PeerId, Stream, Transport
+from atoll.protocol.wire.requests import serve_requests
+from atoll.protocol.wire.transport import PeerId, Transport
 
 from . import messages
 from .links import Link
@@ -93,7 +94,10 @@ class Feed:
 
     async def start(self) -> None:
         """Start answering requests."""
-        await self._transport.serve(messages.PROTOCOL, self._handle)
+        limit, timeout = messages.REQUEST_LIMIT, messages.TIMEOUT
+        await serve_requests(
+            self._transport, messages.PROTOCOL, Request, self._reply, admits=self._accept, limit=limit, timeout=timeout
+        )
 
     def report_on(self, chain: int, store: Store, phase: int = 0) -> None:
         """Tell monitors about another chain from now on, because the peer has taken a stage or entered a phase."""
@@ -216,31 +220,30 @@ class Feed:
                 size += len(data)
         return found
 
-    async def _handle(self, stream: Stream) -> None:
-        if not self._admits(stream.peer) or self._busy_until - self._transport.now() > BURST:
-            return
-        self._spend(1 / REQUESTS_PER_SECOND)
-        with contextlib.suppress(TransportError, TimeoutError):
-            async with asyncio.timeout(messages.TIMEOUT):
-                request = decode(await stream.receive(messages.REQUEST_LIMIT), cast(Any, Request), stream.peer)
-                response: Status | Commits
-                if isinstance(request, GetStatus):
-                    response = self.status(request)
-                    self._remember(stream.peer, response.count)
-                elif self._is_reading:
-                    return
-                else:
-                    self._is_reading = True
-                    try:
-                        response = await self.commits(request.above)
-                    finally:
-                        self._is_reading = False
-                if self._busy_until - self._transport.now() > BURST:
-                    return
-                frame = encode_status(response) if isinstance(response, Status) else encode(response)
-                self._spend(len(frame) / BYTES_PER_SECOND)
-                await stream.send(frame)
-                await stream.receive(0)  # Wait for the other side to close, or the response could be lost.
+    def _accept(self, peer: PeerId) -> bool:
+        """Return whether a peer is served now, and if so count its request."""
+        if is_served := self._admits(peer) and self._busy_until - self._transport.now() <= BURST:
+            self._spend(1 / REQUESTS_PER_SECOND)
+        return is_served
+
+    async def _reply(self, peer: PeerId, request: Request) -> bytes | None:
+        response: Status | Commits
+        if isinstance(request, GetStatus):
+            response = self.status(request)
+            self._remember(peer, response.count)
+        elif self._is_reading:
+            return None
+        else:
+            self._is_reading = True
+            try:
+                response = await self.commits(request.above)
+            finally:
+                self._is_reading = False
+        if self._busy_until - self._transport.now() > BURST:
+            return None
+        frame = encode_status(response) if isinstance(response, Status) else encode(response)
+        self._spend(len(frame) / BYTES_PER_SECOND)
+        return frame
 
     def _spend(self, seconds: float) -> None:
         self._busy_until = max(self._busy_until, self._transport.now()) + seconds

@@ -24,9 +24,10 @@ from atoll.protocol.pipeline.census import COMPUTING, LOADING, Census, read_reco
 from atoll.protocol.pipeline.network import chain_transports
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.wire import requests
 from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import GENESIS, better, decode, encode
+from atoll.protocol.wire.messages import GENESIS, better, encode
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId, Transport
 
@@ -345,13 +346,7 @@ async def ask(transport: Transport, peer: PeerId, request: Request, kind: type[T
     """Send one request, and return the response, which must be a ``kind`` of at most ``limit`` bytes.
 
     Raises:
-        TransportError: The peer is unreachable, does not serve ``watch/1`` or sent an invalid response.
-        TimeoutError: The peer did not answer in time.
+        TransportError: The peer is unreachable or slow, does not serve ``watch/1`` or sent an invalid response.
     """
-    stream = await transport.open(peer, messages.PROTOCOL, timeout=messages.TIMEOUT)
-    try:
-        async with asyncio.timeout(messages.TIMEOUT):
-            await stream.send(encode(request))
-            return decode(await stream.receive(limit), kind, peer)
-    finally:
-        await stream.close()
+    frame = encode(request)
+    return await requests.ask(transport, peer, messages.PROTOCOL, frame, kind, limit=limit, timeout=messages.TIMEOUT)

@@ -19,10 +19,11 @@ from typing import Annotated, Protocol
 
 import msgspec
 
-from atoll.protocol.base.errors import AtollError, PeerMisbehaved, TransportError
+from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.stall_detector import HoldUps
 from atoll.protocol.wire.connection import is_circuit
-from atoll.protocol.wire.messages import decode, encode
+from atoll.protocol.wire.messages import encode
+from atoll.protocol.wire.requests import answer_over, ask
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from .dialback import who_answers
@@ -138,14 +139,11 @@ class DialBack:
 
     async def answer(self, stream: Stream, seen: str) -> None:
         """Answer the request on ``stream``, whose connection comes from the IP address ``seen``."""
-        try:
-            async with asyncio.timeout(PATIENCE):
-                question = decode(await stream.receive(FRAME_LIMIT), Dial, stream.peer)
-                await stream.send(encode(Dialled(await self._try(stream.peer, seen, question.ports), seen)))
-                await stream.receive(FRAME_LIMIT)  # wait for the other side to close, or the answer could be lost
-        except (TransportError, TimeoutError) as error:
-            if isinstance(error, PeerMisbehaved):
-                raise
+
+        async def reply(peer: PeerId, question: Dial) -> bytes:
+            return encode(Dialled(await self._try(peer, seen, question.ports), seen))
+
+        await answer_over(stream, Dial, reply, limit=FRAME_LIMIT, timeout=PATIENCE)
 
     async def _try(self, peer: PeerId, seen: str, ports: Collection[int]) -> bool | None:
         now = self._clock()
@@ -443,12 +441,8 @@ class ReachabilityWatch:
     async def _ask(self, peer: PeerId) -> Answer | None:
         try:
             async with asyncio.timeout(PATIENCE):
-                stream = await self._transport.open(peer, PROTOCOL, timeout=PATIENCE)
-                try:
-                    await stream.send(encode(Dial(self.ports)))
-                    answer = decode(await stream.receive(FRAME_LIMIT), Dialled, peer)
-                finally:
-                    await stream.close()
+                dial = encode(Dial(self.ports))
+                answer = await ask(self._transport, peer, PROTOCOL, dial, Dialled, limit=FRAME_LIMIT, timeout=PATIENCE)
         except (AtollError, TimeoutError):
             return None  # for example, an older version without this protocol
         if not answer.seen:

@@ -6,16 +6,15 @@ a fixed name. It reveals nothing new, because libp2p already lists a peer's prot
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Annotated
 
 import msgspec
 
-from atoll.protocol.base.errors import PeerMisbehaved, StreamClosed
 from atoll.protocol.wire.messages import decode, encode
-from atoll.protocol.wire.transport import Stream
+from atoll.protocol.wire.requests import answer_over
+from atoll.protocol.wire.transport import PeerId, Stream
 
 STREAMS = 5
 """The version number in the names of all other protocols."""
@@ -42,13 +41,10 @@ class Serves(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 def which_handler(run: str) -> Callable[[Stream], Awaitable[None]]:
     """Return a stream handler that answers with ``run``, the first 16 hex digits of our run id."""
 
-    async def handle(stream: Stream) -> None:
-        with contextlib.suppress(StreamClosed, TimeoutError, PeerMisbehaved):
-            async with asyncio.timeout(PATIENCE):
-                await stream.send(encode(Serves(STREAMS, run)))
-                await stream.receive(FRAME_LIMIT)  # wait for the other side to close, or the answer could be lost
+    async def reply(peer: PeerId, request: None) -> bytes:
+        return encode(Serves(STREAMS, run))
 
-    return handle
+    return partial(answer_over, kind=None, reply=reply, limit=FRAME_LIMIT, timeout=PATIENCE)
 
 
 async def ask_which(stream: Stream, run: str) -> str:
