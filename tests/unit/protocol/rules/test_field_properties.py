@@ -1,0 +1,96 @@
+"""The properties of manifest fields. Existing runs and their ids depend on them, so entries may only be added."""
+
+from __future__ import annotations
+
+from atoll.node.organiser.drafts.run_settings import WITH_ROBUST
+from atoll.node.organiser.drafts.settings import NEW_RUN
+from atoll.node.organiser.steering.changes import BELONGING
+from atoll.protocol.rules.manifest import OPTIONAL
+from atoll.protocol.rules.phases import FIXED
+from atoll.protocol.rules.versions import FEATURES, Feature
+
+
+def test_the_omitted_values():
+    assert dict(OPTIONAL) == {
+        ("round", "by"): "steps",
+        ("round", "every"): 0,
+        ("round", "weights"): "tokens",
+        ("round", "average"): "mean",
+        ("round", "stale"): "keep",
+        ("round", "eager"): 0.5,
+        ("round", "max_age"): 0,
+        ("round", "least_steps"): 0,
+        ("round", "robust"): False,
+        ("round", "check"): False,
+        ("round", "allowance"): 0,
+        ("round", "pace"): "slowest",
+        ("outer", "group_scaling"): False,
+        ("codec", "version"): 1,
+        ("codec", "density"): 64,
+        ("codec", "rank"): 0,
+        ("codec", "window"): 0,
+        ("codec", "kept"): 0,
+        ("state", "embeddings"): (),
+        ("state", "columns"): (),
+        ("state", "buffers"): 0,
+        ("access", "steerable"): False,
+        ("access", "banned"): (),
+    }
+
+
+def test_the_first_versions():
+    expected = [
+        Feature(2, "state", "buffers"),
+        Feature(3, "inner", "decay", "wsd"),
+        Feature(3, "round", "robust"),
+        Feature(3, "outer", "group_scaling"),
+        Feature(3, "access", "admit", "ticket"),
+        Feature(3, "stages", "count"),
+        Feature(4, "access", "steerable"),
+        Feature(4, "access", "banned"),
+        Feature(4, "round", "pace", "majority"),
+        Feature(4, "round", "allowance"),
+        Feature(4, "round", "check"),
+        Feature(4, "stages", "count", above=32),
+        Feature(4, "model", "layer_hashes"),
+        Feature(4, "codec", "density", usual=64),
+        Feature(4, "data", "examples"),
+        Feature(4, "data", "epoch_units", is_any_value=True),
+        Feature(4, "model", "multimodal", is_any_value=True),
+        Feature(4, "model", "processor_hash", is_any_value=True),
+        Feature(4, "model", "router_aux_loss_coef", is_any_value=True),
+        Feature(4, "model", "pretrained_hash", is_any_value=True),
+        Feature(4, "inner", "schedule_start"),
+        Feature(4, "inner", "schedule_done"),
+    ]
+    assert sorted(FEATURES, key=str) == sorted(expected, key=str)
+
+
+def test_the_values_of_new_runs():
+    assert NEW_RUN == {
+        "round.robust": True,
+        "round.check": True,
+        "round.allowance": 1,
+        "round.pace": "majority",
+        "outer.group_scaling": True,
+    }
+    assert sorted(WITH_ROBUST) == ["round.allowance", "round.check"]
+
+
+def test_the_fields_that_belong_to_a_choice():
+    assert {choice: " ".join(sorted(keys)) for choice, keys in BELONGING.items()} == {
+        "codec.name": "codec.density codec.kept codec.rank codec.version codec.window round.least_steps",
+        "round.by": "round.every round.grace round.least_steps",
+        "round.merge": "round.eager round.mix",
+        "round.stale": "round.max_age",
+        "round.average": "state.embeddings",
+        "outer.optimizer": "outer.period",
+        "access.admit": "access.peers",
+    }
+
+
+def test_the_fields_that_a_live_run_keeps():
+    assert " ".join(sorted(FIXED)) == (
+        "access.steerable model name owner round.fragments round.packing stages.count stages.parameters state.buffers "
+        "state.chunk state.parameters"
+    )
