@@ -9,14 +9,15 @@ a later version. Fields that protocol version 1 lacks default to None and are th
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from functools import cache
 from typing import Any, Literal, Self
 
-from pydantic import BaseModel, Field, model_validator
+from pydantic import Field, model_validator
 from pydantic.fields import FieldInfo
 
 from atoll.protocol.base.errors import ManifestError
+from atoll.protocol.rules.field_marks import fields_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.manifest_file import render_toml
 
@@ -322,14 +323,10 @@ def to_toml(manifest: Manifest, auto: Collection[tuple[str, str]] = (), keep: Co
 def manifest_fields() -> Mapping[str, FieldInfo]:
     """Return every field that a manifest can have, by its dotted name. ``[model]`` has those of both kinds."""
     own: dict[str, Any] = {"model": (ModelConfig, HFModelConfig), "data": (DataConfig,), "inner": (InnerConfig,)}
-
-    def fields(model: type[BaseModel], prefix: str) -> Iterator[tuple[str, FieldInfo]]:
-        for name, field in model.model_fields.items():
-            for kind in own.get(prefix + name, [field.annotation]):
-                is_table = isinstance(kind, type) and issubclass(kind, BaseModel)
-                yield from fields(kind, f"{prefix}{name}.") if is_table else [(prefix + name, field)]
-
-    return dict(fields(Manifest, ""))
+    found: dict[str, FieldInfo] = {}
+    for key, field in fields_of(Manifest):
+        found.update([pair for kind in own[key] for pair in fields_of(kind, f"{key}.")] if key in own else {key: field})
+    return found
 
 
 def descriptions() -> dict[str, dict[str, str]]:

@@ -15,7 +15,7 @@ import shlex
 from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property, partial
 from types import MappingProxyType
-from typing import Any, ClassVar, Self
+from typing import Annotated, Any, ClassVar, Self
 
 from blake3 import blake3
 from pydantic import (
@@ -45,6 +45,7 @@ from atoll.protocol.wire.ticket import is_seat_of, member_speed
 from atoll.protocol.wire.transition import Base
 from atoll.protocol.wire.transport import PeerId
 
+from .field_marks import Fixed, Written
 from .manifest_checks import (
     MAX_FRAGMENTS,
     MAX_NORMS,
@@ -91,7 +92,7 @@ from .manifest_sections import (
 )
 from .position import START, Position
 from .stages import StageSchedule, StagesSection, check_stages, model_digest, stage_folder, stage_run_id, stage_tables
-from .versions import NEWEST_PROTOCOL, PROTOCOL, check_version, lowest_version
+from .versions import NEWEST_PROTOCOL, PROTOCOL, TYPED_TABLES, check_version, lowest_version
 
 __all__ = [
     "AUTO",
@@ -145,29 +146,10 @@ LATER = (("round", "fragments"), ("round", "packing"), ("state", "layers"))
 """
 OPTIONAL: Mapping[tuple[str, str], Any] = MappingProxyType(
     {
-        ("round", "by"): "steps",
-        ("round", "every"): 0,
-        ("round", "weights"): "tokens",
-        ("round", "average"): "mean",
-        ("round", "stale"): "keep",
-        ("round", "eager"): 0.5,
-        ("round", "max_age"): 0,
-        ("round", "least_steps"): 0,
-        ("round", "robust"): False,
-        ("round", "check"): False,
-        ("round", "allowance"): 0,
-        ("round", "pace"): "slowest",
-        ("outer", "group_scaling"): False,
-        ("codec", "version"): 1,
-        ("codec", "density"): 64,
-        ("codec", "rank"): 0,
-        ("codec", "window"): 0,
-        ("codec", "kept"): 0,
-        ("state", "embeddings"): (),
-        ("state", "columns"): (),
-        ("state", "buffers"): 0,
-        ("access", "steerable"): False,
-        ("access", "banned"): (),
+        (section, key): field.default
+        for section, table in TYPED_TABLES.items()
+        for key, field in table.model_fields.items()
+        if not field.is_required() and not any(isinstance(mark, Written) for mark in field.metadata)
     }
 )
 """Fields that are omitted from the file and the canonical form if they have these default values."""
@@ -178,10 +160,12 @@ class Manifest(Section):
     """A run's manifest. Instances are immutable and always valid, but not necessarily signed."""
 
     protocol: int = Field(description="version of the protocol")
-    name: str = Field(min_length=1, max_length=64, description="display name of the run")
-    owner: str = Field(default="", max_length=128, description="peer id of the signer; empty until signed")
+    name: Annotated[str, Fixed()] = Field(min_length=1, max_length=64, description="display name of the run")
+    owner: Annotated[str, Fixed()] = Field(
+        default="", max_length=128, description="peer id of the signer; empty until signed"
+    )
     signature: str = Field(default="", pattern=_HEX, description="the owner's signature, hex; empty until signed")
-    model: Table = Field(description="the model; read by the node")
+    model: Annotated[Table, Fixed()] = Field(description="the model; read by the node")
     data: Table = Field(description="the training data; read by the node")
     inner: Table = Field(description="the inner optimizer; read by the node")
     round: RoundSection = Field(description="how long a round is and who takes part")
@@ -439,11 +423,11 @@ class Manifest(Section):
             inner: The ``[inner]`` table.
             **sections: Values for the typed tables, such as ``round`` and ``outer``.
         """
-        raw: dict[str, Any] = {"protocol": lowest_version({**sections, "inner": inner}), "name": name}
-        raw |= {"model": model or {}, "data": data or {}, "inner": inner or {}}
+        raw: dict[str, Any] = {"name": name, "model": model or {}, "data": data or {}, "inner": inner or {}}
         for section, values in cls.SUGGESTED.items():
             raw[section] = {**values, **sections.pop(section, {})}
         raw |= sections
+        raw.setdefault("protocol", lowest_version(raw))
         raw["codec"] = with_version(raw["codec"])
         chunk = suggested_chunk(parameters, raw["round"].get("fragments"))
         raw["state"] = {"parameters": parameters, "theta0": theta0, "chunk": chunk} | raw["state"]
@@ -501,7 +485,7 @@ class Manifest(Section):
                 if key != "layers" or not values[section][key]:
                     del values[section][key]
         for (section, key), usual in OPTIONAL.items():
-            if values[section].get(key) == usual:
+            if key in values.get(section, ()) and values[section][key] == usual:
                 del values[section][key]
         return values
 

@@ -1,4 +1,7 @@
-"""The typed tables of a manifest. Each one validates its own fields and the rules between them."""
+"""The typed tables of a manifest. Each one validates its own fields and the rules between them.
+
+The marks in the annotations are explained in :mod:`.field_marks`.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +31,8 @@ from atoll.protocol.diloco.round_schedule import By
 from atoll.protocol.diloco.staleness import Rule
 from atoll.protocol.wire.identity import public_key_of
 from atoll.protocol.wire.messages import MAX_CHUNKS, MAX_MEMBERS
+
+from .field_marks import BelongsTo, Fixed, NewRuns, Since, Written
 
 MAX_SAFE_INTEGER = 2**53
 """The largest allowed integer. Above it, the float64 numbers of the canonical form cannot represent every integer."""
@@ -140,12 +145,12 @@ class RoundSection(Section):
     """The ``[round]`` table: how long a round is and who takes part."""
 
     inner_steps: int = Field(ge=1, le=10**6, description="inner steps between two outer steps (H in the DiLoCo paper)")
-    fragments: int = Field(
+    fragments: Annotated[int, Fixed(), Written()] = Field(
         default=1,
         ge=1,
         description="number of model fragments, averaged in turn, each once per inner_steps; 1 is the whole model",
     )
-    packing: Literal["balanced", "strided"] = Field(
+    packing: Annotated[Literal["balanced", "strided"], Fixed(), Written()] = Field(
         default="balanced",
         description='how to form fragments: "balanced" groups tensors into equal sizes; "strided" assigns layers '
         "round-robin",
@@ -155,13 +160,13 @@ class RoundSection(Section):
         description='what starts a round: "steps" (a quorum has done inner_steps), "tokens" (all peers together have '
         '`every` unaveraged tokens) or "time" (`every` seconds after the last outer step)',
     )
-    every: float = Field(
+    every: Annotated[float, BelongsTo("round.by")] = Field(
         default=0,
         ge=0,
         le=MAX_SAFE_INTEGER,
         description='tokens (by = "tokens") or seconds (by = "time") between rounds',
     )
-    least_steps: int = Field(
+    least_steps: Annotated[int, BelongsTo("codec.name"), BelongsTo("round.by")] = Field(
         default=0, ge=0, le=10**6,
         description="minimum inner steps as they shrink with the estimated rank (codec.window); 0 keeps them fixed",
     )  # fmt: skip
@@ -173,7 +178,7 @@ class RoundSection(Section):
     silence: Annotated[float, SECONDS] = Field(
         ge=0.1, le=120, description="failure timeout: seconds of silence after which a peer counts as failed"
     )
-    grace: float = Field(
+    grace: Annotated[float, BelongsTo("round.by")] = Field(
         ge=0, le=1, description="how long to wait for late peers, as a fraction of the inner steps' duration"
     )
     overlap: int = Field(
@@ -183,8 +188,10 @@ class RoundSection(Section):
         description='how to merge overlapped steps: "carry" keeps them; "mix", "overwrite", "eager" and "delay" are '
         "other published rules"
     )
-    mix: float = Field(ge=0, lt=1, description='fraction of the local weights that merge = "mix" keeps')
-    eager: float = Field(
+    mix: Annotated[float, BelongsTo("round.merge")] = Field(
+        ge=0, lt=1, description='fraction of the local weights that merge = "mix" keeps'
+    )
+    eager: Annotated[float, BelongsTo("round.merge")] = Field(
         default=0.5, gt=0, le=1,
         description='fraction of a peer\'s own update that merge = "eager" applies before the average arrives',
     )  # fmt: skip
@@ -198,22 +205,22 @@ class RoundSection(Section):
         description='weight of a contribution in the average: "tokens", "tokens2/steps" (tokens squared / inner steps, '
         'arXiv 2604.21428) or "equal"',
     )
-    robust: bool = Field(
+    robust: Annotated[bool, Since(3), NewRuns(True)] = Field(
         default=False,
         description="limit each peer's influence: cap weights at twice the median, and clip outlying contributions",
     )
-    check: bool = Field(
+    check: Annotated[bool, Since(4), NewRuns(True, needs_robust=True)] = Field(
         default=False,
         description="with robust: members check the reducers before they vote, and commits name free riders",
     )
-    allowance: int = Field(
+    allowance: Annotated[int, Since(4), NewRuns(1, needs_robust=True)] = Field(
         default=0,
         ge=0,
         le=4,
         description="with robust: how many times the median member's work counts for a peer whose ticket grants no "
         "more; 0 believes claimed speeds, and lets the quorum count members that neither contribute nor vote",
     )
-    pace: Literal["slowest", "majority"] = Field(
+    pace: Annotated[Literal["slowest", "majority"], Since(4, "majority"), NewRuns("majority")] = Field(
         default="slowest",
         description='whose links a round waits for: the "slowest" member\'s, or those of the faster "majority", while '
         "slower members contribute a rotating share of the chunks",
@@ -226,7 +233,7 @@ class RoundSection(Section):
         'round with its tokens kept, "discount" its tokens by 1 + the rounds missed, or "drop" it and let its peer '
         "start afresh",
     )
-    max_age: int = Field(
+    max_age: Annotated[int, BelongsTo("round.stale")] = Field(
         default=0, ge=0, le=1024, description='rounds that a contribution may miss with stale = "drop"'
     )
     first_lease: Count = Field(description="sample units in a new peer's first data lease")
@@ -414,8 +421,10 @@ class OuterSection(Section):
     )
     lr: float = Field(gt=0, le=10, description="outer learning rate")
     momentum: float = Field(ge=0, lt=1, description='outer momentum; 0 with "sgd"')
-    period: int = Field(ge=1, le=1024, description='outer steps per momentum update of "delayed-nesterov"; 1 otherwise')
-    group_scaling: bool = Field(
+    period: Annotated[int, BelongsTo("outer.optimizer")] = Field(
+        ge=1, le=1024, description='outer steps per momentum update of "delayed-nesterov"; 1 otherwise'
+    )
+    group_scaling: Annotated[bool, Since(3), NewRuns(True)] = Field(
         default=False,
         description="scale each outer step by its group's share of the swarm's tokens, so that more than "
         "round.max_group nodes can train",
@@ -446,20 +455,22 @@ class CodecSection(Section):
         description='"float32", "float16", "int8", "int4" (blockwise; 7.5 times less traffic than "float32"), "sparse" '
         '(only the largest values; see density) or "lowrank" (matrices as factors)'
     )
-    version: int = Field(
+    version: Annotated[int, BelongsTo("codec.name")] = Field(
         default=1, ge=1, le=2**16,
         description="version of the codec's wire format, including averages: 2 for \"sparse\", 1 for the others",
     )  # fmt: skip
-    density: int = Field(
+    density: Annotated[int, Since(4, usual=KEPT), BelongsTo("codec.name")] = Field(
         default=KEPT,
         description='values of every 4096 that "sparse" sends: 64, 128 or 256. New runs get 256, which learns best',
     )
-    rank: int = Field(default=0, ge=0, description='rank of the "lowrank" factors; 0 with other codecs')
-    window: int = Field(
+    rank: Annotated[int, BelongsTo("codec.name")] = Field(
+        default=0, ge=0, description='rank of the "lowrank" factors; 0 with other codecs'
+    )
+    window: Annotated[int, BelongsTo("codec.name")] = Field(
         default=0, ge=0, le=10**6,
         description="outer steps per fragment between rank estimates, which are capped at rank; 0 disables them",
     )  # fmt: skip
-    kept: float = Field(
+    kept: Annotated[float, BelongsTo("codec.name")] = Field(
         default=0.0, ge=0, lt=1, description="fraction of the outer momentum's energy that the estimated rank must keep"
     )
     error_feedback: float = Field(
@@ -525,15 +536,15 @@ class CodecSection(Section):
 class StateSection(Section):
     """The ``[state]`` table: the shape of the global state and the digest of its initial value."""
 
-    parameters: int = Field(ge=1, le=2**40, description="number of elements in the flattened model")
-    chunk: int = Field(ge=64, le=2**22, description="elements in a chunk, a power of two")
-    layers: Layers = Field(
+    parameters: Annotated[int, Fixed()] = Field(ge=1, le=2**40, description="number of elements in the flattened model")
+    chunk: Annotated[int, Fixed()] = Field(ge=64, le=2**22, description="elements in a chunk, a power of two")
+    layers: Annotated[Layers, Written()] = Field(
         default=(),
         max_length=MAX_LAYERS,
         description="tensor sizes of each layer in flattened order, used to form fragments and to merge by "
         'tensor; empty with one fragment and average = "mean"',
     )
-    embeddings: Numbers = Field(
+    embeddings: Annotated[Numbers, BelongsTo("round.average")] = Field(
         default=(),
         max_length=MAX_LAYERS,
         description='indices (from 0, in flattened order) of tensors that use the mean even with average = "radial"',
@@ -541,7 +552,7 @@ class StateSection(Section):
     columns: Columns = Field(
         default=(), max_length=MAX_TENSORS, description='columns of each tensor; empty unless the codec is "lowrank"'
     )
-    buffers: int = Field(
+    buffers: Annotated[int, Since(2), Fixed()] = Field(
         default=0, ge=0, le=2**40,
         description="elements at the end of the flattened model, such as BatchNorm statistics, that are averaged "
         "without the outer optimizer and without error feedback",
@@ -584,14 +595,16 @@ class BudgetSection(Section):
 class AccessSection(Section):
     """The ``[access]`` table: who may take part."""
 
-    admit: Literal["open", "list", "ticket"] = Field(
+    admit: Annotated[Literal["open", "list", "ticket"], Since(3, "ticket")] = Field(
         description='"open" admits any peer, "list" only those listed, "ticket" those invited with `atoll ticket`'
     )
-    peers: Strings = Field(max_length=MAX_PEERS, description='peer ids to admit with admit = "list"')
-    steerable: bool = Field(
+    peers: Annotated[Strings, BelongsTo("access.admit")] = Field(
+        max_length=MAX_PEERS, description='peer ids to admit with admit = "list"'
+    )
+    steerable: Annotated[bool, Since(4), Fixed()] = Field(
         default=False, description="whether the owner can change, pause and rewind the live run with `atoll run`"
     )
-    banned: Strings = Field(
+    banned: Annotated[Strings, Since(4)] = Field(
         default=(), max_length=MAX_PEERS, description="peer ids that may not take part; `atoll run ban` adds them"
     )
 

@@ -19,16 +19,14 @@ from atoll.protocol.wire.cursor import Cursor, leased_at
 from atoll.protocol.wire.messages import NO_DIGEST, Head
 from atoll.protocol.wire.transition import MAX_MESSAGE, MAX_TRANSITIONS, Base, Kind, Transition
 
+from .field_marks import Fixed, marked
 from .manifest import Manifest
 from .stages import initial_digest_of, stage_run_id
 
 PhaseState = Literal["running", "paused", "stopped"]
 _STATES: dict[Kind, PhaseState] = {"pause": "paused", "stop": "stopped"}
 
-FIXED = (
-    "name", "owner", "model", "access.steerable", "round.fragments", "round.packing", "state.parameters",
-    "state.chunk", "state.buffers", "stages.count", "stages.parameters",
-)  # fmt: skip
+FIXED = tuple(key for key, _ in marked(Manifest, Fixed))
 """The fields and tables that are the same in all phases. :func:`check_change` has the further rules."""
 
 

@@ -14,6 +14,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from atoll.protocol.diloco.round_schedule import Schedule, Told
 
+from .field_marks import Fixed, Since, Written
 from .manifest_sections import Columns, RoundSection, Section, StateSection
 
 MAX_STAGES = 64
@@ -30,19 +31,25 @@ Digests = Annotated[
 class StagesSection(Section):
     """The ``[stages]`` table: how the model is divided between the peers of a lane. Other runs omit it."""
 
-    count: int = Field(default=1, ge=1, le=MAX_STAGES, description="number of pipeline stages; 1 is a whole model")
-    activations: Activations = Field(
+    count: Annotated[int, Since(3), Since(4, above=32), Fixed(), Written()] = Field(
+        default=1, ge=1, le=MAX_STAGES, description="number of pipeline stages; 1 is a whole model"
+    )
+    activations: Annotated[Activations, Written()] = Field(
         default="int8", description='how activations and their gradients travel: "int8", "bfloat16" or "float32"'
     )
-    micro_batch: int = Field(default=1, ge=1, le=1 << 16, description="sequences that travel through a lane together")
-    in_flight: int = Field(
+    micro_batch: Annotated[int, Written()] = Field(
+        default=1, ge=1, le=1 << 16, description="sequences that travel through a lane together"
+    )
+    in_flight: Annotated[int, Written()] = Field(
         default=1, ge=1, le=256,
         description="micro-batches in a lane at once; more of them hide more latency and take more memory",
     )  # fmt: skip
-    parameters: Columns = Field(
+    parameters: Annotated[Columns, Fixed(), Written()] = Field(
         default=(), max_length=MAX_STAGES, description="elements of the flattened model in each stage"
     )
-    theta0: Digests = Field(default=(), max_length=MAX_STAGES, description="digest of each stage's initial state")
+    theta0: Annotated[Digests, Written()] = Field(
+        default=(), max_length=MAX_STAGES, description="digest of each stage's initial state"
+    )
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:

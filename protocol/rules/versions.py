@@ -5,6 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from .field_marks import Since, marked
+from .manifest_sections import (
+    AccessSection,
+    BudgetSection,
+    CodecSection,
+    OuterSection,
+    RoundSection,
+    Section,
+    StateSection,
+)
+from .stages import StagesSection
+
 PROTOCOL = 1
 """The protocol version of a manifest that uses no newer feature, so that every release of atoll can join its run."""
 FILES_PROTOCOL = 2
@@ -47,21 +59,24 @@ class Feature(NamedTuple):
         return name if self.value is None else f'{name} = "{self.value}"'
 
 
+TYPED_TABLES: Mapping[str, type[Section]] = {
+    "round": RoundSection,
+    "outer": OuterSection,
+    "codec": CodecSection,
+    "state": StateSection,
+    "budget": BudgetSection,
+    "access": AccessSection,
+    "stages": StagesSection,
+}
 FEATURES: tuple[Feature, ...] = (
-    Feature(FILES_PROTOCOL, "state", "buffers"),
+    *(
+        Feature(since.version, section, key, since.value, usual=since.usual, above=since.above)
+        for section, table in TYPED_TABLES.items()
+        for key, since in marked(table, Since)
+    ),
+    # The node declares the other tables, but every peer must know their versions.
     Feature(3, "inner", "decay", "wsd"),
-    Feature(MERGING_PROTOCOL, "round", "robust"),
-    Feature(MERGING_PROTOCOL, "outer", "group_scaling"),
-    Feature(3, "access", "admit", "ticket"),
-    Feature(3, "stages", "count"),
-    Feature(4, "access", "steerable"),
-    Feature(4, "access", "banned"),
-    Feature(4, "round", "pace", "majority"),
-    Feature(4, "round", "allowance"),
-    Feature(4, "round", "check"),
-    Feature(4, "stages", "count", above=32),
     Feature(4, "model", "layer_hashes"),
-    Feature(4, "codec", "density", usual=64),
     Feature(4, "data", "examples"),
     Feature(4, "data", "epoch_units", is_any_value=True),
     Feature(4, "model", "multimodal", is_any_value=True),
@@ -74,12 +89,12 @@ FEATURES: tuple[Feature, ...] = (
 
 
 def lowest_version(tables: Mapping[str, Any]) -> int:
-    """Return the lowest protocol version that has every feature in the typed tables of a manifest."""
+    """Return the lowest protocol version that has every feature in the tables of a manifest."""
     return max((feature.version for feature in FEATURES if feature.is_used(tables)), default=PROTOCOL)
 
 
 def check_version(tables: Mapping[str, Any], version: int) -> None:
     """Raise :class:`ValueError` if the tables use a feature that protocol ``version`` lacks."""
-    for feature in FEATURES:
+    for feature in sorted(FEATURES, key=lambda feature: feature.version):
         if feature.version > version and feature.is_used(tables):
             raise ValueError(f"{feature} needs protocol = {feature.version}, found protocol = {version}")

@@ -15,6 +15,7 @@ from atoll.node.data.pinning import absolute, as_list, data_table
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
 from atoll.protocol.codecs.sparse import NEW_DENSITY
+from atoll.protocol.rules.field_marks import NewRuns, marked
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import FEATURES, NEWEST_PROTOCOL, lowest_version
 from atoll.protocol.sync.file_list import split_paths
@@ -33,7 +34,7 @@ from .unused_settings import warn
 NAMED_DATA = ("stdlib", "private")
 EXAMPLES_PROTOCOL = lowest_version({"data": {"examples": True}})
 STEERING_PROTOCOL = lowest_version({"access": {"steerable": True}})
-WITH_ROBUST = ("round.allowance", "round.check")
+WITH_ROBUST = tuple(key for key, new in marked(Manifest, NewRuns) if new.needs_robust)
 """The features of new runs that only robust merging uses."""
 _PATHS = ("data.path", "data.val_path")
 _EXAMPLE_KEYS = (*EXAMPLE_FLAGS.values(), "data.examples", "data.packing", "data.overlong")

@@ -20,6 +20,7 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
 from atoll.protocol.base.units import as_count, parse_duration
 from atoll.protocol.base.validation_errors import nearest
+from atoll.protocol.rules.field_marks import NewRuns, marked
 from atoll.protocol.rules.manifest import AUTO, Manifest
 from atoll.protocol.rules.manifest_sections import SECONDS
 
@@ -32,13 +33,7 @@ _FOLLOWING = {".".join(field) for field in (*DERIVED, *PINNED, *MODEL_PINS, *STA
 _OVERRIDABLE = ("round.", "state.chunk", "data.revision", "data.epoch_units", "model.cuts", "stages.in_flight")
 COMPUTED = {key for key in _FOLLOWING if not key.startswith(_OVERRIDABLE)} | {"owner", "signature", "state.buffers"}
 """The keys whose only right value is the one that signing computes."""
-NEW_RUN = {
-    "round.robust": True,
-    "round.check": True,
-    "round.allowance": 1,
-    "round.pace": "majority",
-    "outer.group_scaling": True,
-}
+NEW_RUN = {key: new.value for key, new in marked(Manifest, NewRuns)}
 """The features that a new manifest turns on, although a file that omits them has them off."""
 EVERY = "round.every"
 """The one key whose unit depends on another: ``round.by`` decides whether ``5m`` is tokens or minutes."""

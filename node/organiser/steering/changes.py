@@ -9,6 +9,7 @@ from typing import Any
 from atoll.node.models.data_config import SHARDED
 from atoll.node.models.module_config import is_module
 from atoll.protocol.base.errors import DataError, ManifestError, UsageError
+from atoll.protocol.rules.field_marks import BelongsTo, marked
 from atoll.protocol.rules.manifest import OPTIONAL, Manifest
 from atoll.protocol.rules.phases import FIXED, check_change
 from atoll.protocol.sync.file_list import split_paths
@@ -22,15 +23,8 @@ from ..drafts.run_settings import RunSettings
 from ..drafts.settings import as_tables, read_settings
 from ..drafts.stage_drafts import stage_problems
 
-BELONGING = {
-    "codec.name": ("codec.version", "codec.density", "codec.rank", "codec.window", "codec.kept", "round.least_steps"),
-    "round.by": ("round.every", "round.grace", "round.least_steps"),
-    "round.merge": ("round.mix", "round.eager"),
-    "round.stale": ("round.max_age",),
-    "round.average": ("state.embeddings",),
-    "outer.optimizer": ("outer.period",),
-    "access.admit": ("access.peers",),
-}
+_BELONGS = marked(Manifest, BelongsTo)
+BELONGING = {one.choice: tuple(key for key, other in _BELONGS if other == one) for _, one in _BELONGS}
 """For each choice, the fields that return to their defaults when it changes."""
 _OF_THE_FILES = ("source", "path", "val_path", "text_field", "columns", "tokens_per_byte")
 """The fields of ``[data]`` that describe particular files."""

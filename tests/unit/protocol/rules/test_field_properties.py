@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import pytest
+
 from atoll.node.organiser.drafts.run_settings import WITH_ROBUST
 from atoll.node.organiser.drafts.settings import NEW_RUN
 from atoll.node.organiser.steering.changes import BELONGING
-from atoll.protocol.rules.manifest import OPTIONAL
+from atoll.protocol.base.errors import ManifestError
+from atoll.protocol.rules.field_marks import fields_of
+from atoll.protocol.rules.manifest import OPTIONAL, Manifest
 from atoll.protocol.rules.phases import FIXED
-from atoll.protocol.rules.versions import FEATURES, Feature
+from atoll.protocol.rules.versions import FEATURES, TYPED_TABLES, Feature
+from atoll.protocol.wire.identity import Ed25519Signer
 
 
 def test_the_omitted_values():
@@ -94,3 +99,36 @@ def test_the_fields_that_a_live_run_keeps():
         "access.steerable model name owner round.fragments round.packing stages.count stages.parameters state.buffers "
         "state.chunk state.parameters"
     )
+
+
+def test_the_marks_of_every_table_are_read_and_name_fields():
+    keys = dict(fields_of(Manifest)).keys()
+    assert {key.partition(".")[0] for key in keys if "." in key} == TYPED_TABLES.keys()
+    assert BELONGING.keys() <= keys
+
+
+def make(**tables):
+    return Manifest.make("run", parameters=64 * 33 * 2, theta0="0" * 64, **tables)
+
+
+def tables_using(feature):
+    """Return the fewest settings that use a feature."""
+    if feature.section == "stages":
+        count = 33 if feature.above else 2
+        return {"stages": {"count": count, "parameters": [64 * 33 * 2 // count] * count, "theta0": ["0" * 64] * count}}
+    special = {
+        "density": {"name": "sparse", "density": 256},
+        "banned": {"banned": [Ed25519Signer.from_seed(bytes(32)).peer_id]},
+    }
+    is_boolean = OPTIONAL.get((feature.section, feature.key)) is False
+    value = 0 if feature.is_any_value else feature.value or (True if is_boolean else 1)
+    return {feature.section: special.get(feature.key, {feature.key: value})}
+
+
+@pytest.mark.parametrize("feature", FEATURES, ids=str)
+def test_a_manifest_gets_the_version_of_its_feature_and_no_older_one(feature):
+    tables, plain = tables_using(feature), make()
+    assert plain.protocol == 1
+    assert make(**tables).protocol == plain.replace(**tables).protocol == feature.version
+    with pytest.raises(ManifestError, match=f"{feature} needs protocol = {feature.version}"):
+        make(**tables).replace(protocol=feature.version - 1)

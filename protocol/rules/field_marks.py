@@ -1,0 +1,59 @@
+"""The properties of a manifest's fields, which are declared with them: ``robust: Annotated[bool, Since(3)]``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from pydantic import BaseModel
+from pydantic.fields import FieldInfo
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Since:
+    """The protocol version that the field needs. The other arguments are those of :class:`.versions.Feature`."""
+
+    version: int
+    value: str | None = None
+    usual: int | None = None
+    above: int | None = None
+
+
+@dataclass(frozen=True)
+class NewRuns:
+    """The value that a new manifest gets instead of the default. With ``needs_robust``, only if it is robust."""
+
+    value: Any
+    needs_robust: bool = False
+
+
+@dataclass(frozen=True)
+class BelongsTo:
+    """The field returns to its default when the field ``choice`` changes in a live run."""
+
+    choice: str
+
+
+class Fixed:
+    """A live run cannot change the field."""
+
+
+class Written:
+    """The run id covers the field even at its default. Others are then omitted, so that adding one changes no id."""
+
+
+def fields_of(model: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
+    """Yield the dotted name and the declaration of each field, with those of a typed table in place of the table."""
+    for name, field in model.model_fields.items():
+        if isinstance(kind := field.annotation, type) and issubclass(kind, BaseModel):
+            yield from fields_of(kind, f"{prefix}{name}.")
+        else:
+            yield prefix + name, field
+
+
+def marked(model: type[BaseModel], kind: type[T], prefix: str = "") -> list[tuple[str, T]]:
+    """Return each mark of one kind, with the dotted name of its field."""
+    return [(key, mark) for key, field in fields_of(model, prefix) for mark in field.metadata if isinstance(mark, kind)]
