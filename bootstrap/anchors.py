@@ -110,7 +110,7 @@ class AnchorKeeper:
         found: dict[PeerId, Record] = {}
         for bucket in range(BUCKETS):
             for peer, data in (await self._transport.dht.read(dht_key(run_id, bucket))).items():
-                if peer == own or not self._manifest.admits(peer):
+                if peer == own or not self._manifest.admits(peer, self._transport.passes):
                     continue
                 try:
                     found[peer] = open_record(data, self._signer, run_id, self._transport.wall(), peer)

@@ -158,7 +158,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             check_archive(options.archive, phases.newest.manifest, signer)
         await stack.enter_async_context(locked.mending(partial(_warn, log)))
         book = PeerBook(run.folder)
-        transport = await _open_transport(options, signer, log, book, phases.admits)
+        transport = await _open_transport(options, signer, log, book, phases)
         stack.push_async_callback(transport.close)
         from atoll.protocol.membership.admission import open_admission
         from atoll.protocol.phases.disks import FolderDisks
@@ -183,7 +183,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         if options.archive is not None:
             await stack.enter_async_context(CreditKeeper(gossip, signer, run.folder, is_archive=True))
         await stack.enter_async_context(ProofKeeper(gossip, signer, run.folder, is_bootstrap=True))
-        files = FileServer(transport, phases.admits)
+        files = FileServer(transport, partial(phases.admits, passes=transport.passes))
         for piece in shared:
             files.add(*piece)
         if run.files is not None:
@@ -260,12 +260,13 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
 
 
 async def _open_transport(
-    options: BootstrapOptions, signer: Ed25519Signer, log: EventLog, book: PeerBook, admits: Callable[[str], bool]
+    options: BootstrapOptions, signer: Ed25519Signer, log: EventLog, book: PeerBook, phases: PhaseLog
 ) -> HivemindTransport:
     from atoll.protocol.libp2p.transport import HivemindTransport
 
     run = options.run
-    gate = RecordGate(run.manifest.run_id, signer, admits=lambda peer: admits(peer) or peer == signer.peer_id)
+    gate = RecordGate(run.manifest.run_id, signer)
+    gate.admits = lambda peer: phases.admits(peer, gate.passes) or peer == signer.peer_id
 
     listen = _same_ports(run.folder, options.listen)
     if again := _were_there(run.folder, listen):

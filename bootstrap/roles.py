@@ -104,7 +104,7 @@ class Roles:
             lonely=keeper.lonely if keeper else lambda: False,
             corrected=lambda: None,
             warn=self.warn,
-            admits=manifest.admits,
+            admits=lambda peer: manifest.admits(peer, transport.passes),
         )
         duties: list[Duty] = []
         if keeper is not None or not is_running:

@@ -204,7 +204,9 @@ class RunArchive:
         self._past[chain.run_id] = GapCloser(
             transport, self._signer, chain, store, warn, self._sources, wants_averages=True
         )
-        server = HistoryServer(transport, store, admits=lambda p: self._log.admits(p) or p == chain.owner, warn=warn)
+        server = HistoryServer(
+            transport, store, admits=lambda p: self._log.admits(p, transport.passes) or p == chain.owner, warn=warn
+        )
         server.initial = InitialOffer(transport, store.history.initial, lambda: store.history.has_initial)
         await server.start()
 

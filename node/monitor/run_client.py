@@ -493,7 +493,7 @@ class RunClient:
             self._told = True
             return snapshot
         transport: Transport = self._transport
-        boxes = {record.peer: manifest.box_of(record.peer) for record in snapshot.records}
+        boxes = {record.peer: manifest.box_of(record.peer, transport.passes) for record in snapshot.records}
         snapshot = replace(snapshot, unit=unit_of(manifest), is_steerable=manifest.access.steerable, boxes=boxes)
         if self._log is not None and (phase := self._log.newest).number:
             manifest = phase.manifest
@@ -512,7 +512,7 @@ class RunClient:
         return replace(
             snapshot, anchor=anchor, sealed=sealed, quorum=manifest.round.quorum,
             capacity=capacity(manifest),
-            admitted=frozenset(record.peer for record in snapshot.records if manifest.admits(PeerId(record.peer))),
+            admitted=frozenset(one.peer for one in snapshot.records if manifest.admits(one.peer, transport.passes)),
             over=best.outer_step >= manifest.outer_steps,
             lone=await follower.lone_commits(best, snapshot.records, timeout),
             offenders=await follower.offenders(best, snapshot.records, timeout), riders=follower.free_riders(),

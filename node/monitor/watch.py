@@ -85,7 +85,7 @@ class NodeWatch(Watch):
         """
         with contextlib.closing(work):
             run, manifest, self._session = RunAddress.parse(address), session.manifest.first, session
-            admits = may_watch(manifest, phases, run)
+            admits = may_watch(manifest, phases, run, session.transport.passes)
             feed = self._feed = Feed(session.transport, session.store, admits, reachable=reachable)
             if self._resources is not None:
                 feed.on_event(self._resources)

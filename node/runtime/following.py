@@ -55,7 +55,7 @@ async def follow(
     async def enter(phase: Phase, transport: Transport) -> None:
         gc.collect()  # The previous phase's peer holds a copy of the model in reference cycles.
         manifest = session.manifest = phase.manifest
-        check_admitted(manifest, session.signer.peer_id, session.folder)
+        check_admitted(manifest, session.signer.peer_id, session.folder, session.transport.passes)
         if steering.data_of is not None:
             session.data = steering.data_of(manifest)
         session.inner = InnerConfig.from_table(manifest.inner)
@@ -67,7 +67,7 @@ async def follow(
     async def idle(phase: Phase) -> None:
         gc.collect()
         if phase.state == "paused":
-            check_not_banned(phase.manifest, session.signer.peer_id)
+            check_not_banned(phase.manifest, session.signer.peer_id, session.transport.passes)
         session.event("state", state="paused" if phase.state == "paused" else "finished", phase=phase.number)
         if on_idle is not None:
             await on_idle(phase)

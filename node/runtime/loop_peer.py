@@ -155,7 +155,9 @@ class LoopPeer:
             lambda message: session.event("warning", message=message),
         )
         tasks.append(self._spawn(lambda: self._answer_all(island)))
-        batches = self._batches = BatchCheck(session.transport, lambda peer: session.manifest.admits(peer), island.warn)
+        batches = self._batches = BatchCheck(
+            session.transport, lambda peer: session.manifest.admits(peer, session.transport.passes), island.warn
+        )
 
         async def on_head(position: Position, params: Floats) -> None:
             await island.set_head(position.head.outer_step, params)

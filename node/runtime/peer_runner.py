@@ -298,7 +298,8 @@ async def _watch_reachability(session: Session, peers: Sequence[Peer]) -> None:
         # A node of the same box proves nothing, and its silence would keep a small run from reaching a verdict.
         if peer in session.transport.local_peers:
             return False
-        return session.manifest.admits(peer) or session.transport.admission.is_bootstrap(peer)  # It needs no listing.
+        is_admitted = session.manifest.admits(peer, session.transport.passes)
+        return is_admitted or session.transport.admission.is_bootstrap(peer)  # It needs no listing.
 
     known = partial(list[PeerId], peers[0].directory.known)
     await ReachabilityWatch(session.transport, known, told, may_ask).run()

@@ -98,7 +98,10 @@ class ProgressReporter:
         """Read the tokens of this node or its box as on the leaderboard, where a token counts once for each stage."""
         session = self._session
         tallies = (await aside(partial(read_tallies, session.folder))).values()
-        own = sum(tally.counts.get(session.manifest.box_of(session.signer.peer_id), (0, 0))[0] for tally in tallies)
+        own = sum(
+            tally.counts.get(session.manifest.box_of(session.signer.peer_id, session.transport.passes), (0, 0))[0]
+            for tally in tallies
+        )
         total = max((tally.tokens for tally in tallies), default=0) * session.manifest.whole.stages.count
         self._credit = {"credited": own, "share": round(own / max(total, own, 1), 6)}
 

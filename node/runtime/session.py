@@ -45,6 +45,7 @@ from atoll.protocol.sync.server import manifest_of, serve_manifest
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.box import remember_box
 from atoll.protocol.wire.identity import Ed25519Signer, open_identity
+from atoll.protocol.wire.passes import Passes
 
 from .fetching.model_download import fetch_model
 from .names import public_name
@@ -188,7 +189,6 @@ async def open_session(
         locked = stack.enter_context(StateFolder(folder))
         signer, warning = open_identity(folder / IDENTITY_FILE)
         signer.box_pass = box_pass
-        remember_box(run.run_id, signer.peer_id, box_pass, lambda box: True)
         log = EventLog(folder / EVENT_FILE, signer.peer_id, echo=echo)
         stack.callback(log.close)
         if warning is not None:
@@ -210,11 +210,9 @@ async def open_session(
             manifest = kept = _kept_manifest(folder, run.run_id)
             admitted: list[PhaseLog] = [PhaseLog(manifest, signer)] if manifest is not None else []
             # A banned node still publishes its farewell, which its own gate must not report as invalid.
-            gate = RecordGate(
-                run.run_id,
-                signer,
-                admits=lambda peer: not admitted or admitted[0].admits(peer) or peer == signer.peer_id,
-            )
+            gate = RecordGate(run.run_id, signer)
+            gate.admits = lambda peer: not admitted or admitted[0].admits(peer, gate.passes) or peer == signer.peer_id
+            remember_box(gate.passes, run.run_id, signer.peer_id, box_pass, lambda box: True)
             often, known = PeerBook(folder).seeds()
             transport = await HivemindTransport.create(
                 identity_path=folder / IDENTITY_FILE, run_id=run.run_id, listen=list(listen),
@@ -250,14 +248,14 @@ async def open_session(
             if phases.newest.error is not None:
                 raise phases.newest.error
             manifest = phases.newest.manifest
-            check_admitted(manifest, signer.peer_id, folder)
+            check_admitted(manifest, signer.peer_id, folder, transport.passes)
             source = DataConfig.from_table(manifest.data) if local_data is None else local_data(manifest)
             await serve_manifest(transport, to_toml(first).encode())
             store = open_store(stack, folder, first if first.stage_manifests else manifest, log)
             # Save the manifest only now, because opening the store rejects the folder of another run.
             if kept is None:
                 replace_file(folder / MANIFEST_FILE, to_toml(first).encode())
-            files = FileServer(transport, phases.admits)
+            files = FileServer(transport, partial(phases.admits, passes=transport.passes))
             await files.start()
             await stack.enter_async_context(CreditKeeper(gossip, signer, folder))
             inner = InnerConfig.from_table(manifest.inner)
@@ -277,10 +275,10 @@ async def open_session(
         yield session
 
 
-def check_admitted(manifest: Manifest, peer: str, folder: Path) -> None:
+def check_admitted(manifest: Manifest, peer: str, folder: Path, passes: Passes) -> None:
     """Raise :class:`NetworkError` if this peer is banned, or the manifest's access list leaves it out."""
-    check_not_banned(manifest, peer)
-    if not manifest.admits(peer):
+    check_not_banned(manifest, peer, passes)
+    if not manifest.admits(peer, passes):
         address = "" if manifest.access.steerable else "the new address and "
         raise NetworkError(
             f"the run {manifest.name} admits only listed peers, and {peer} is not among them; ask its organiser to add "

@@ -157,7 +157,7 @@ class Peer:
             self._events("warning", message=message)
 
         self.messenger = Messenger(
-            transport, self._receive, silence=self._silence, admits=manifest.admits, refused=self._refuse,
+            transport, self._receive, silence=self._silence, admits=self._admits, refused=self._refuse,
             limit=message_limit(self.layout.count), lost=self._wake.set,
         )  # fmt: skip
         self.directory = Directory(
@@ -165,7 +165,7 @@ class Peer:
             told=self._told, forgotten=self._forget,
         )  # fmt: skip
         self.donor = Donor(
-            transport, store, admits=lambda peer: manifest.admits(peer) or peer == manifest.owner,
+            transport, store, admits=lambda peer: self._admits(peer) or peer == manifest.owner,
             busy=lambda: self._flights.busy, recent=self._flights.recent, member=self._flights.has,
             refused=self._refuse, warn=warn,
         )  # fmt: skip
@@ -175,7 +175,7 @@ class Peer:
             publish=self.directory.publish_anew, refused=self._refuse,
         )  # fmt: skip
         self.clock = ClockWatch(
-            transport, lonely=self.directory.lonely, corrected=self.directory.anew, admits=manifest.admits, warn=warn
+            transport, lonely=self.directory.lonely, corrected=self.directory.anew, admits=self._admits, warn=warn
         )
         self.fetcher = Fetcher(
             transport,
@@ -189,7 +189,7 @@ class Peer:
         )
         self._prober = Prober(
             transport, rates, room=self._room, partners=self._partners,
-            known=lambda peer: manifest.admits(peer) and peer in self.directory.known, refused=self._refuse,
+            known=lambda peer: self._admits(peer) and peer in self.directory.known, refused=self._refuse,
             events=self._events,
         )  # fmt: skip
         self._hold_ups = HoldUps(
@@ -552,12 +552,19 @@ class Peer:
             anchored=self.guide.holds(self.head.id),
         )  # fmt: skip
 
+    def _admits(self, peer: PeerId) -> bool:
+        """Return whether a peer may take part. A valid roster vouches for a node whose record we have not yet read."""
+        return self.manifest.admits(peer, self.transport.passes) or self._is_member(peer)
+
+    def _is_member(self, peer: PeerId) -> bool:
+        return self._flights.has(peer) or self._ends.has(peer)
+
     def _standing(self, peer: PeerId) -> Standing:
-        if not self.manifest.admits(peer):
+        if not self._admits(peer):
             return Standing.STRANGER
         # Members of the last round keep their priority between rounds, or throwaway identities could take every stream
         # slot.
-        if self._flights.has(peer) or self._ends.has(peer):
+        if self._is_member(peer):
             return Standing.MEMBER
         return Standing.KNOWN if peer in self.directory.known else Standing.UNKNOWN
 

@@ -159,7 +159,8 @@ class RoundRunner:
         """Serve an incoming reduce stream. Its first frame carries the roster, and may arrive before the coordinator's
         seal."""
         peer = stream.peer
-        if not self._manifest.admits(peer):
+        # The pass of a box's node may come only with the roster, which :meth:`_check_hello` validates.
+        if not (self._manifest.has_boxes or self._manifest.admits(peer)):
             self._refuse(peer, "the manifest does not admit this peer")
             return
         try:

@@ -146,6 +146,8 @@ class HivemindTransport(Transport):
             keys = [dht_key(run_id, bucket) for bucket in range(BUCKETS)]
         self._corrected = 0.0
         self._validator = validator
+        if isinstance(validator, RecordGate):
+            self.passes = validator.passes
         self.dht = self._dht = HivemindDht(
             run_id, self.peer_id, keys=keys, validator=validator, client=client_mode,
             seeds=[item.peer for item in bootstrap_peers], allows=lambda peer, use: self.admission.allows(peer, use),

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Literal
 from weakref import WeakValueDictionary
@@ -130,7 +131,8 @@ class TicketAdmission(Admission):
         self, transport: Transport, signer: Signer, manifest: Manifest, bootstrap_peers: Sequence[PeerId],
         file: TicketFile, events: Events,
     ) -> None:  # fmt: skip
-        super().__init__(manifest.admits, (peer for peer in bootstrap_peers if peer != transport.peer_id))
+        admits = partial(manifest.admits, passes=transport.passes)
+        super().__init__(admits, (peer for peer in bootstrap_peers if peer != transport.peer_id))
         self._transport = transport
         self._signer = signer
         self._manifest = manifest
@@ -178,7 +180,7 @@ class TicketAdmission(Admission):
         self._admits = admits
 
     def _is_seated(self, peer: str) -> bool:
-        now, box = self.now(), self._manifest.box_of(peer)
+        now, box = self.now(), self._manifest.box_of(peer, self._transport.passes)
         return self.book.admits(peer, now) or (box != peer and self.book.admits(box, now))
 
     def allows(self, peer: PeerId, service: str) -> bool:
@@ -412,7 +414,7 @@ class TicketAdmission(Admission):
         """Return why a peer is refused, or None and the seat to answer with."""
         shown = hello.seat if hello.seat is not None else hello.claim
         if isinstance(shown, Pass):
-            remember_box(self._manifest.first.run_id, peer, encode(shown), self.admits)
+            remember_box(self._transport.passes, self._manifest.first.run_id, peer, encode(shown), self.admits)
         if shown is None or isinstance(shown, Pass):
             return (None if self.admits(peer) else "missing"), self._seat
         claim = shown.claim if isinstance(shown, Seat) else shown
@@ -543,7 +545,7 @@ async def open_admission(
         NetworkError: No bootstrap peer answered.
     """
     if manifest.access.admit != "ticket":
-        transport.admission = Admission(manifest.admits, bootstrap_peers)
+        transport.admission = Admission(partial(manifest.admits, passes=transport.passes), bootstrap_peers)
     else:
         file = TicketFile(folder, manifest.first.run_id)
         admission = TicketAdmission(transport, signer, manifest, bootstrap_peers, file, events)

@@ -246,7 +246,7 @@ class Directory:
             pause = min(2 * pause, longest) if self.known else READ_EVERY[0]
 
     def _take(self, peer: PeerId, data: bytes) -> None:
-        if peer == self._transport.peer_id or not self._manifest.admits(peer):
+        if peer == self._transport.peer_id or not self._manifest.admits(peer, self._transport.passes):
             return
         if not self._transport.admission.admits(peer):
             return

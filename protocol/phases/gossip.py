@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Annotated, Self, TypeVar
 
 import msgspec
@@ -190,10 +191,11 @@ class PhaseGossip:
             with contextlib.suppress(OSError):
                 if self._disk is not None:
                     self.log.load(self._disk.read(FILE), lambda message: self.events("warning", message=message))
+            admits = partial(self.log.admits, passes=self.transport.passes)
             if isinstance(self.transport.admission, TicketAdmission):
-                self.transport.admission.restrict(self.log.admits)
+                self.transport.admission.restrict(admits)
             else:
-                self.transport.admission = Admission(self.log.admits, self._given)
+                self.transport.admission = Admission(admits, self._given)
             await self._note()
             await self.transport.serve(PROTOCOL, self._serve)
             self._tasks.spawn(self._run(), name="phases").add_done_callback(lambda _: self._changes.pulse())

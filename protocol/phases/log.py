@@ -14,6 +14,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Commit, encode
+from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.transition import Announcement, Transition, ending_id, open_sealed
 
 FOLDER = "phases"
@@ -62,9 +63,9 @@ class PhaseLog:
     def _announcement_ids(self) -> list[bytes]:
         return sorted(self._announcements, key=lambda key: (self._announcements[key].time, key))
 
-    def admits(self, peer: str) -> bool:
+    def admits(self, peer: str, passes: Passes) -> bool:
         """Return whether the access list and the bans of the newest phase leave ``peer`` free to take part."""
-        return self.newest.manifest.admits(peer)
+        return self.newest.manifest.admits(peer, passes)
 
     def has_ended(self, chain: Manifest) -> bool:
         """Return whether a chain of the newest phase is known to have taken its last outer step."""

@@ -201,7 +201,7 @@ def _arranged(counts: Sequence[int], spares: Mapping[str, range], *, may_stay: b
 async def take_census(transport: Transport, verifier: Verifier, manifest: Manifest) -> Census:
     """Read the records of all chains, and learn their peers' addresses. Invalid records are ignored."""
     read = await asyncio.gather(*(read_records(transport, verifier, chain.run_id) for chain in manifest.chains))
-    found = [[record for record in records if manifest.admits(record.peer)] for records, _ in read]
+    found = [[record for record in records if manifest.admits(record.peer, transport.passes)] for records, _ in read]
     # A node that has moved may have left a record in its previous stage.
     newest: dict[str, float] = {}
     for record in (record for records in found for record in records if record.state in (*LOADING, *COMPUTING)):

@@ -222,7 +222,7 @@ class Forming:
         return is_accepted
 
     async def _answer(self, stream: Stream) -> None:
-        if not self._manifest.admits(stream.peer) or stream.peer in self._hostile:
+        if not self._manifest.admits(stream.peer, self._transport.passes) or stream.peer in self._hostile:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(2 * self._silence):

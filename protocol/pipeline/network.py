@@ -60,7 +60,7 @@ class ScopedTransport(Transport):
     def __init__(self, base: Transport, prefix: str) -> None:
         self._base, self._prefix = base, prefix
         self.peer_id, self.dht, self.random = base.peer_id, base.dht, base.random
-        self.admission, self.caps = base.admission, base.caps
+        self.admission, self.passes, self.caps = base.admission, base.passes, base.caps
         self._streams: dict[Stream, None] = {}
         self._handlers: dict[str, Callable[[Stream], Awaitable[None]]] = {}
         self._standing: Callable[[PeerId], Standing] | None = None

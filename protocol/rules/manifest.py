@@ -38,9 +38,10 @@ from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.diloco.radial import Radial
 from atoll.protocol.diloco.round_schedule import Schedule
 from atoll.protocol.diloco.staleness import Stale
-from atoll.protocol.wire.box import known_box, open_pass, split_pass
+from atoll.protocol.wire.box import open_pass, split_pass
 from atoll.protocol.wire.identity import Signer, verify
 from atoll.protocol.wire.messages import MAX_MEMBERS, NO_DIGEST, Head, Member
+from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.ticket import is_seat_of, member_speed
 from atoll.protocol.wire.transition import Base
 from atoll.protocol.wire.transport import PeerId
@@ -535,13 +536,13 @@ class Manifest(Section):
     def __hash__(self) -> int:
         return hash((self.run_id, self.signature))
 
-    def admits(self, peer: str) -> bool:
+    def admits(self, peer: str, passes: Passes | None = None) -> bool:
         """Return whether the manifest alone leaves ``peer`` free to take part.
 
         In a run with tickets this is true of every peer that is not banned, and ``Transport.admission`` decides.
-        A node of a box shares the box's fate once this process has seen its pass.
+        A node of a box shares the box's fate if its pass is among ``passes``, which are ``Transport.passes``.
         """
-        return self._admits(peer, self.box_of(peer))
+        return self._admits(peer, self.box_of(peer, passes))
 
     def admits_member(self, member: Member) -> bool:
         """Return whether ``member`` may be in a roster. The answer is the same on every peer and at all times."""
@@ -562,9 +563,9 @@ class Manifest(Section):
         """Whether the nodes of one machine may join as a box, which needs stages and protocol version 4."""
         return self.whole.protocol >= 4 and self.whole.stages.count > 1
 
-    def box_of(self, peer: str) -> str:
-        """Return the box whose pass ``peer`` has shown to this process, or else ``peer`` itself."""
-        return known_box(self.first.run_id, peer) if self.has_boxes else peer
+    def box_of(self, peer: str, passes: Passes | None) -> str:
+        """Return the box of ``peer`` if the run has boxes and ``passes`` name one, or else ``peer`` itself."""
+        return passes.box_of(peer) if passes is not None and self.has_boxes else peer
 
     @cached_property
     def _admitted(self) -> frozenset[str]:
@@ -660,8 +661,8 @@ class StageManifest(Manifest):
     def schedule(self) -> Schedule:
         return StageSchedule(**vars(self._parent.schedule))
 
-    def admits(self, peer: str) -> bool:
-        return self._parent.admits(peer)
+    def admits(self, peer: str, passes: Passes | None = None) -> bool:
+        return self._parent.admits(peer, passes)
 
     def admits_member(self, member: Member) -> bool:
         return self._parent.admits_member(member)

@@ -17,6 +17,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.cursor import Cursor, leased_at
 from atoll.protocol.wire.messages import NO_DIGEST, Head
+from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.transition import MAX_MESSAGE, MAX_TRANSITIONS, Base, Kind, Transition
 
 from .field_marks import Fixed, marked
@@ -254,9 +255,9 @@ def phase_of(chain: Manifest) -> Phase:
     return whole._phase if isinstance(whole, PhaseManifest) else Phase.first_of(whole)
 
 
-def check_not_banned(manifest: Manifest, peer: str) -> None:
+def check_not_banned(manifest: Manifest, peer: str, passes: Passes | None = None) -> None:
     """Raise :class:`Banned`, with the organiser's reason, if ``manifest`` bans ``peer`` or its box."""
-    peer = peer if peer in manifest.access.banned else manifest.box_of(peer)
+    peer = peer if peer in manifest.access.banned else manifest.box_of(peer, passes)
     if peer in manifest.access.banned:
         ban = phase_of(manifest).bans[peer]
         why = f", with the reason: {ban.reason}" if ban.reason else ", and gave no reason"

@@ -128,7 +128,10 @@ class CreditKeeper:
         await self._save(own.tallies)
 
     def _admits(self, peer: PeerId) -> bool:
-        return self._log.admits(peer) or peer in (self._log.first.owner, *self._gossip.bootstrap)
+        return self._log.admits(peer, self._transport.passes) or peer in (
+            self._log.first.owner,
+            *self._gossip.bootstrap,
+        )
 
     async def _reply(self, peer: PeerId, request: tuple[int, Tally]) -> bytes | None:
         stage, goal = request

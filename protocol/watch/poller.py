@@ -204,7 +204,13 @@ class Poller:
         for chain, follower in enumerate(self._followers):
             found |= {PeerId(peer): chain for peer in (follower.commits[-1].members if follower.commits else ())}
         found |= {peer: chain for peer, (chain, _) in self._records.items() if admits(peer)}
-        peers = dict([pair for pair in found.items() if pair[0] != own and self._manifest.admits(pair[0])][:MAX_KNOWN])
+        peers = dict(
+            [
+                pair
+                for pair in found.items()
+                if pair[0] != own and self._manifest.admits(pair[0], self._transport.passes)
+            ][:MAX_KNOWN]
+        )
         if self._feed is not None:
             peers[own] = self._feed.chain
         for peer in self._polled.keys() - peers.keys():
@@ -310,7 +316,7 @@ class Poller:
         head = record.head if record and record.head.outer_step > told.head.outer_step else told.head
         step = head.outer_step if head.height or told.state == "serving" else self._phase.outer_step
         row = PeerRow(peer, printable(told.name), told.state, told.reachable, step, head.weight)
-        if (box := self._manifest.box_of(peer)) != peer:
+        if (box := self._manifest.box_of(peer, self._transport.passes)) != peer:
             row = replace(row, box=box)
         has_stage = self._manifest.stage_manifests and self._phase.state == "running" and not polled.is_observer
         if has_stage and told.state in (*LOADING, *COMPUTING):

@@ -105,7 +105,14 @@ class ProofKeeper:
         rows = {row.peer: row for row in (*lies.read_lies(folder), lie)}
         tokens = {peer: credit.tokens for peer, credit in Credits(read_tallies(folder)).contributors().items()}
         kept, room = list[LieRow](), lies.MAX_BYTES
-        for peer in sorted(rows, key=lambda peer: (not self._log.admits(peer), -tokens.get(peer, 0), peer == lie.peer)):
+        for peer in sorted(
+            rows,
+            key=lambda peer: (
+                not self._log.admits(peer, self._transport.passes),
+                -tokens.get(peer, 0),
+                peer == lie.peer,
+            ),
+        ):
             size = len(data) if peer == lie.peer else proof_path(folder, peer).stat().st_size
             if size <= room and len(kept) < lies.MAX_PROOFS:
                 kept.append(rows[peer])
@@ -155,7 +162,7 @@ class ProofKeeper:
                     await stream.send(encode(list(self._lies.values())))
             if not isinstance(request, GetLies):
                 # A proof contains contributions, so only the list is public.
-                is_admitted = self._log.admits(peer) or peer in self._gossip.bootstrap
+                is_admitted = self._log.admits(peer, self._transport.passes) or peer in self._gossip.bootstrap
                 if not is_admitted or peer in self._transferring or len(self._transferring) >= TRANSFERS:
                     return
                 self._transferring.add(peer)

@@ -25,6 +25,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Member
+from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .feed import Feed
@@ -111,7 +112,7 @@ class Watch:
         """
         options, run = self._options, RunAddress.parse(address)
         options.recruiting.check(manifest)
-        await serve_names(transport, folder, may_watch(manifest, phases, run))
+        await serve_names(transport, folder, may_watch(manifest, phases, run, transport.passes))
         if not options.is_enabled:
             yield
             return
@@ -227,13 +228,13 @@ class Watch:
             await process.close()
 
 
-def may_watch(manifest: Manifest, phases: PhaseLog | None, run: RunAddress) -> Callable[[PeerId], bool]:
+def may_watch(manifest: Manifest, phases: PhaseLog | None, run: RunAddress, passes: Passes) -> Callable[[PeerId], bool]:
     """Return the test for who gets reports and names: bootstrap peers do, even if an access list omits them."""
     bootstrap_peers = frozenset(run.peer_ids)
 
     def admits(peer: PeerId) -> bool:
         added = any(text.endswith(f"/p2p/{peer}") for text in phases.newest.bootstrap) if phases else False
-        return (phases or manifest).admits(peer) or peer in bootstrap_peers or added
+        return (phases or manifest).admits(peer, passes) or peer in bootstrap_peers or added
 
     return admits
 

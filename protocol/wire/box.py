@@ -16,21 +16,15 @@ from atoll.protocol.base.errors import PeerMisbehaved
 
 from .identity import Signer, verify
 from .messages import Member, Peer, Signature, decode, encode
+from .passes import Passes
 from .transport import PeerId
 
 MAX_NODES = 64
 """The most nodes in a box."""
 MAX_PASS = 160
 """The most bytes in an encoded pass."""
-MAX_REMEMBERED = 1 << 16
-"""The most nodes whose boxes a process remembers."""
 _PAIR = b"\x92"
 """The first byte of an array of two elements. An encoded seat begins differently."""
-
-_boxes: dict[tuple[bytes, str], str] = {}
-"""The box of each run id and node."""
-_nodes: dict[tuple[bytes, str, int], str] = {}
-"""The node at each run id, box and index, oldest first."""
 
 
 class Pass(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="pass"):
@@ -91,21 +85,8 @@ def box_of_member(member: Member) -> str:
 # --- for admission
 
 
-def remember_box(run_id: bytes, peer: str, data: bytes, admits: Callable[[PeerId], bool]) -> None:
-    """Note the box of a peer that has itself shown the pass ``data``, if it is genuine and ``admits`` accepts the box.
-
-    All parts of a process share what is noted. A box has one node for each index, so a new one replaces the old one.
-    """
+def remember_box(passes: Passes, run_id: bytes, peer: str, data: bytes, admits: Callable[[PeerId], bool]) -> None:
+    """Note the box of a peer that has itself shown the pass ``data``, if it is genuine and ``admits`` takes the box."""
     found = open_pass(run_id, peer, data)
-    if found is None or not found.index or (run_id, found.box) in _boxes or not admits(PeerId(found.box)):
-        return
-    place = run_id, found.box, found.index
-    for old in (place, *([next(iter(_nodes))] if len(_nodes) >= MAX_REMEMBERED else [])):
-        if (key := (old[0], _nodes.pop(old, ""))) in _boxes and _boxes[key] == old[1]:
-            del _boxes[key]
-    _nodes[place], _boxes[run_id, peer] = peer, found.box
-
-
-def known_box(run_id: bytes, peer: str) -> str:
-    """Return the box that :func:`remember_box` has noted for a peer, or else the peer itself."""
-    return _boxes.get((run_id, peer), peer)
+    if found is not None and found.index and passes.box_of(found.box) == found.box and admits(PeerId(found.box)):
+        passes.add(peer, found.box, found.index)

@@ -21,9 +21,10 @@ from atoll.protocol.base.printable import repair_text
 
 from .address import is_multiaddr
 from .anchor import SealedAnchor
-from .box import MAX_PASS, known_box, remember_box
+from .box import MAX_PASS, remember_box
 from .identity import Signer
 from .messages import Digest, Head, Natural, Peer, Ratio, Signature, decode, encode
+from .passes import Passes
 from .record_bucket import CLOCK_SLACK, Term
 from .transport import PeerId
 
@@ -253,6 +254,8 @@ class RecordGate:
         """Maps the id of each of the run's DHT keys to its bucket."""
         self._runs = dict.fromkeys(self.protected, run_id)
         self.admits = admits
+        self.passes = Passes()
+        """The passes in the records. A transport that uses this gate takes them as its own."""
         self._verifier = verifier
         self._verified: OrderedDict[bytes, Term] = OrderedDict()
         self._capacity = cache
@@ -269,12 +272,12 @@ class RecordGate:
             record = _parse(value)[1]
         except PeerMisbehaved:
             return True  # It names no box, and :meth:`term` rejects it.
-        if (shown := pass_in(record)) and known_box(self.run_id, peer) == peer:
+        if (shown := pass_in(record)) and self.passes.box_of(peer) == peer:
             try:
                 _check(value, self._verifier, record.run, peer)
             except PeerMisbehaved:
                 return False
-            remember_box(self.run_id, peer, shown, admits)
+            remember_box(self.passes, self.run_id, peer, shown, admits)
         return True
 
     def term(self, key: bytes, peer: PeerId, value: bytes) -> Term | None:

@@ -12,9 +12,12 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from enum import Enum
+from functools import cached_property
 from typing import NewType, ParamSpec, TypeVar
 
 from atoll.protocol.base.rates import UNCAPPED, Caps
+
+from .passes import Passes
 
 PeerId = NewType("PeerId", str)
 """A libp2p peer id in base58 text (``12D3KooW…``). Ed25519 ids carry the public key."""
@@ -193,12 +196,20 @@ class Transport(ABC):
 
     peer_id: PeerId
     dht: Dht
-    admission = Admission()
-    """Who may take part. :func:`atoll.protocol.membership.admission.open_admission` sets it."""
     random: random.Random
     """The only source of randomness for protocol code. If seeded, it repeats its sequence after a restart."""
     caps: Caps = UNCAPPED
     """The upload and download caps that the transport enforces."""
+
+    @cached_property
+    def admission(self) -> Admission:
+        """Who may take part. :func:`atoll.protocol.membership.admission.open_admission` sets it."""
+        return Admission()
+
+    @cached_property
+    def passes(self) -> Passes:
+        """The passes of boxes that this peer has seen. They outlast a change of :attr:`admission`."""
+        return Passes()
 
     @abstractmethod
     def nonce(self) -> bytes:

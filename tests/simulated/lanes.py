@@ -30,8 +30,9 @@ from atoll.protocol.sim.loop import DEAD
 from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.storage.store import Store
 from atoll.protocol.watch.feed import Feed
-from atoll.protocol.wire.box import make_pass
+from atoll.protocol.wire.box import make_pass, remember_box
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
+from atoll.protocol.wire.peer_records import RecordGate
 
 PARAMETERS = 64
 """Of each stage."""
@@ -185,6 +186,8 @@ class StagedRun:
         self.diverges = lambda compute: False
         self.boxes, self.passes = {}, {}
         """What each node of a box knows about it, and its pass."""
+        self.is_unread = lambda reader, peer: False
+        """Whether the host named ``reader`` has not yet found a peer's record in the DHT."""
         self.relayed = set()
         """The peers that others can dial although their records deny it, as they can through a relay."""
         self.slowness = {}
@@ -203,6 +206,7 @@ class StagedRun:
 
         async def program(transport):
             try:
+                self._note_passes(name, transport)
                 await (self._follow(name, transport) if is_archive else self._volunteer(name, transport, stage))
                 self.done.add(name)
                 await transport.close()
@@ -212,6 +216,21 @@ class StagedRun:
                     raise
 
         self.network.host(name, program=program, **host).run(program)
+
+    def _note_passes(self, name, transport):
+        """Let a peer learn its own pass, and those in the records that it reads, as it does from the real DHT."""
+        run_id, read = self.manifest.first.run_id, transport.dht.read
+        gate = RecordGate(run_id, FastSigner(transport.peer_id))
+        gate.passes = transport.passes
+        remember_box(gate.passes, run_id, transport.peer_id, self.passes.get(name, b""), lambda box: True)
+
+        async def reading(key):
+            found = {peer: value for peer, value in (await read(key)).items() if not self.is_unread(name, peer)}
+            for peer, value in found.items():
+                gate.note_pass(peer, value, partial(self.manifest.admits, passes=gate.passes))
+            return found
+
+        transport.dht.read = reading
 
     def add_box(self, name, size, first=None, **host):
         """Start a box whose nodes are named like ``a/2``. The first one starts the others once it has a stage."""
@@ -320,6 +339,7 @@ class StagedRun:
     async def census(self):
         """Return what ``atoll status`` would read."""
         host = self.network.hosts.get("status") or self.network.host("status", reachable=False)
+        self._note_passes("status", host.transport)
         return await host.run(lambda transport: take_census(transport, FastSigner(transport.peer_id), self.manifest))
 
     async def until(self, condition, within):

@@ -119,7 +119,10 @@ class Steering:
         return list(dict.fromkeys(found))
 
     def _is_trusted(self, peer: str) -> bool:
-        return peer not in self._distrusted and self._log.first.box_of(peer) not in self._distrusted
+        return (
+            peer not in self._distrusted
+            and self._log.first.box_of(peer, self._transport.passes) not in self._distrusted
+        )
 
     def _others(self) -> list[PeerId]:
         usable = ([record for record in records if record.addresses] for records in self._records)
@@ -129,7 +132,11 @@ class Steering:
     async def _present(self, phase: Phase) -> list[list[Record]]:
         reading = (read_records(self._transport, self.client.signer, chain) for chain in phase.chain_ids)
         return [
-            [record for record in records if record.state != "leaving" and phase.manifest.admits(record.peer)]
+            [
+                record
+                for record in records
+                if record.state != "leaving" and phase.manifest.admits(record.peer, self._transport.passes)
+            ]
             for records, _ in await asyncio.gather(*reading)
         ]
 
@@ -258,7 +265,10 @@ class Steering:
             proposal.warnings.append(f"{weakness}; raise it again when more nodes are present")
         if is_module(settings.model) and any(key.startswith("inner.") and key != "inner.batch" for key in values):
             proposal.warnings.append("the nodes run their own training loop, which ignores [inner] unless it reads it")
-        nodes = len([peer for peer in self._nodes(self._records) if settings.admits(peer)]) // settings.stages.count
+        nodes = (
+            len([peer for peer in self._nodes(self._records) if settings.admits(peer, self._transport.passes)])
+            // settings.stages.count
+        )
         if nodes < settings.round.quorum and proposal.changes().keys() & QUORUM_KEYS:
             proposal.warnings.append(f"a round needs {settings.round.quorum} peers, and {nodes} are present")
         if change.peers:
@@ -374,7 +384,7 @@ class Steering:
         if self._log.newest is not phase:
             raise UsageError("another change was signed at the same time, and has won; see `atoll run history`")
         say(f"signed phase {phase.number} at outer step {phase.outer_step}; {several(len(given), 'peer')} took it")
-        nodes = frozenset(filter(phase.manifest.admits, nodes))
+        nodes = frozenset(peer for peer in nodes if phase.manifest.admits(peer, self._transport.passes))
         followed = await self._wait_for(nodes, phase, wait)
         rest = "; the others follow when they hear of it, and `atoll status` shows them" if nodes - followed else ""
         say(f"{len(followed)} of {several(len(nodes | followed), 'node')} followed{rest}")

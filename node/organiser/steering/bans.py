@@ -73,7 +73,7 @@ async def propose_ban(
     named = [find_peer(text, names, "`atoll status` shows the run's peers") for text in wanted]
     reports = await _reports(steering)
     boxes = {peer: box for report in reports for peer, box in report.boxes.items()}
-    peers = list(dict.fromkeys(boxes.get(peer) or phase.manifest.box_of(peer) for peer in named))
+    peers = list(dict.fromkeys(boxes.get(peer) or phase.manifest.box_of(peer, transport.passes) for peer in named))
     for peer in peers:
         if peer in bootstrap or peer == phase.first.owner:
             raise UsageError(

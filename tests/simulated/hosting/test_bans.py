@@ -171,13 +171,13 @@ def test_naming_one_node_of_a_box_removes_the_box_from_all_stages(monkeypatch):
         proposal = await propose_ban(await terminal.open(), ["box/1"])  # Only the commits have shown its pass so far.
         assert [(row["peer"], row["first_step"] is None) for row in proposal.fields["peers"]] == [(A, False)]
         # A real DHT notes the passes in the records that it stores.
-        remember_box(run.manifest.run_id, nodes[1], make_pass(run.manifest.run_id, box, nodes[1], 1, 2), bool)
+        shown = make_pass(run.manifest.run_id, box, nodes[1], 1, 2)
+        for host in run.network.hosts.values():
+            remember_box(host.transport.passes, run.manifest.run_id, nodes[1], shown, bool)
         done = await terminal.do(propose_ban, ["box/1"])
         await terminal.reach(done["outer_step"] + 3)
         assert members(run) == {"sim-p0", "sim-p1"}
 
-    for name in ("_boxes", "_nodes"):
-        monkeypatch.setattr(f"atoll.protocol.wire.box.{name}", {})
     monkeypatch.setattr(StagedRun, "_signer", signer_of)
     play(staged_manifest(2, rounds=100, quorum=1), scenario, nodes=2)
 

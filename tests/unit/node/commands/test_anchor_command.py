@@ -117,7 +117,7 @@ def test_nothing_is_committed_yet() -> None:
 
 def test_where_only_listed_peers_are_admitted_their_records_must_do() -> None:
     # The ids of simulated peers are none that a manifest could list.
-    listed: Any = SimpleNamespace(admits=lambda peer: peer in ("sim-a", "sim-b"))
+    listed: Any = SimpleNamespace(admits=lambda peer, passes=None: peer in ("sim-a", "sim-b"))
     assert search(None, {"a": TIP, "b": TIP}, serving=False, manifest=listed) == Found(TIP, 2, 2)
     # Whoever is not listed has no voice.
     strangers = {"x": BEFORE, "y": BEFORE}

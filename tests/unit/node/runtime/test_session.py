@@ -145,8 +145,8 @@ def test_who_is_told_to_leave_waits_for_no_slow_disk(monkeypatch: pytest.MonkeyP
 def test_the_bootstrap_peer_of_a_listed_run_is_asked_whether_the_node_is_reachable(monkeypatch):
     monkeypatch.setattr(peer_runner, "ReachabilityWatch", watch := Mock(return_value=AsyncMock()))
     admits = {"member", "in my box"}.__contains__
-    transport = SimpleNamespace(local_peers=["in my box"], admission=Admission(admits, ["bootstrap"]))
-    session = SimpleNamespace(transport=transport, manifest=SimpleNamespace(admits=admits))
+    transport = SimpleNamespace(local_peers=["in my box"], admission=Admission(admits, ["bootstrap"]), passes=None)
+    session = SimpleNamespace(transport=transport, manifest=SimpleNamespace(admits=lambda peer, passes: admits(peer)))
     asyncio.run(peer_runner._watch_reachability(session, [Mock()]))
     asked = filter(watch.call_args.args[3], ["member", "in my box", "bootstrap", "stranger"])
     assert list(asked) == ["member", "bootstrap"]

@@ -25,7 +25,7 @@ SEEDS = itertools.count()
 
 
 def keys(count):
-    """Return identities that no other test has, because a process remembers their boxes."""
+    """Return new identities."""
     return [Ed25519Signer.from_seed(f"box test {next(SEEDS)}".encode().ljust(32)) for _ in range(count)]
 
 
@@ -97,27 +97,28 @@ def test_a_peer_admits_a_node_once_it_has_seen_the_nodes_own_record(is_stored):
     own, box, node, successor, stranger, victim = keys(6)
     manifest = manifest_with({"admit": "list", "peers": [box.peer_id]})
     run = manifest.run_id
+    gate = RecordGate(run, own, admits=lambda peer: manifest.admits(peer, gate.passes))
 
     def offer(key, signer, under=None):
         peer = (under or signer).peer_id
         signer.box_pass, place = make_pass(run, key, peer, 1, 2), dht_id(dht_key(run, bucket_of(peer)))
         value = seal_record(Record(run, signer.peer_id, 1.0, 60.0, (), "starting", GENESIS), signer)
-        records = DhtRecords(own.peer_id, [place], RecordGate(run, own, admits=manifest.admits), float, random.choice)
+        records = DhtRecords(own.peer_id, [place], gate, float, random.choice)
         if is_stored:
             records.keep(place, peer, encode(peer), encode(value), 60.0)
         else:
             asyncio.run(records.take(place, pack_dictionary([(peer, value, 60.0)])))
         return peer in records.read(place)
 
-    assert not manifest.admits(node.peer_id)
+    assert not manifest.admits(node.peer_id, gate.passes)
     assert offer(box, node)
-    assert manifest.chains[0].admits(node.peer_id)
+    assert manifest.chains[0].admits(node.peer_id, gate.passes)
     assert not offer(stranger, successor)
     assert not offer(node, successor), "a node has no box of its own"
     assert not offer(box, stranger, under=victim)
-    assert manifest.box_of(victim.peer_id) == victim.peer_id
+    assert manifest.box_of(victim.peer_id, gate.passes) == victim.peer_id
     assert offer(box, successor)
-    assert not manifest.admits(node.peer_id), "an index has one node"
+    assert not manifest.admits(node.peer_id, gate.passes), "an index has one node"
 
 
 def test_the_nodes_of_a_box_state_their_share_of_its_link():

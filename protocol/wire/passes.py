@@ -1,0 +1,26 @@
+"""What one peer has learned from the passes that others have shown to it. :func:`.box.remember_box` verifies them."""
+
+from __future__ import annotations
+
+MAX_REMEMBERED = 1 << 16
+"""The most nodes whose boxes a peer remembers."""
+
+
+class Passes:
+    """The box of each node whose pass this peer has seen."""
+
+    def __init__(self) -> None:
+        self._boxes: dict[str, str] = {}
+        self._nodes: dict[tuple[str, int], str] = {}
+        """The node at each box and index, oldest first."""
+
+    def add(self, peer: str, box: str, index: int) -> None:
+        """Note a node. A box has one node for each index, so a new one replaces the old one."""
+        for place in ((box, index), *([next(iter(self._nodes))] if len(self._nodes) >= MAX_REMEMBERED else [])):
+            if self._boxes.get(old := self._nodes.pop(place, "")) == place[0]:
+                del self._boxes[old]
+        self._nodes[box, index], self._boxes[peer] = peer, box
+
+    def box_of(self, peer: str) -> str:
+        """Return the box of a peer, or the peer itself if none is known."""
+        return self._boxes.get(peer, peer)
