@@ -17,18 +17,17 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.cursor import Cursor, leased_at
 from atoll.protocol.wire.messages import NO_DIGEST, Head
+from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.transition import MAX_MESSAGE, MAX_TRANSITIONS, Base, Kind, Transition
 
+from .field_marks import Fixed, marked
 from .manifest import Manifest
 from .stages import initial_digest_of, stage_run_id
 
 PhaseState = Literal["running", "paused", "stopped"]
 _STATES: dict[Kind, PhaseState] = {"pause": "paused", "stop": "stopped"}
 
-FIXED = (
-    "name", "owner", "model", "access.steerable", "round.fragments", "round.packing", "state.parameters",
-    "state.chunk", "state.buffers", "stages.count", "stages.parameters",
-)  # fmt: skip
+FIXED = tuple(key for key, _ in marked(Manifest, Fixed))
 """The fields and tables that are the same in all phases. :func:`check_change` has the further rules."""
 
 
@@ -256,9 +255,9 @@ def phase_of(chain: Manifest) -> Phase:
     return whole._phase if isinstance(whole, PhaseManifest) else Phase.first_of(whole)
 
 
-def check_not_banned(manifest: Manifest, peer: str) -> None:
+def check_not_banned(manifest: Manifest, peer: str, passes: Passes | None = None) -> None:
     """Raise :class:`Banned`, with the organiser's reason, if ``manifest`` bans ``peer`` or its box."""
-    peer = peer if peer in manifest.access.banned else manifest.box_of(peer)
+    peer = peer if peer in manifest.access.banned else manifest.box_of(peer, passes)
     if peer in manifest.access.banned:
         ban = phase_of(manifest).bans[peer]
         why = f", with the reason: {ban.reason}" if ban.reason else ", and gave no reason"

@@ -24,9 +24,10 @@ from atoll.protocol.pipeline.census import COMPUTING, LOADING, Census, read_reco
 from atoll.protocol.pipeline.network import chain_transports
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.wire import requests
 from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import GENESIS, better, decode, encode
+from atoll.protocol.wire.messages import GENESIS, better, encode
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId, Transport
 
@@ -203,7 +204,13 @@ class Poller:
         for chain, follower in enumerate(self._followers):
             found |= {PeerId(peer): chain for peer in (follower.commits[-1].members if follower.commits else ())}
         found |= {peer: chain for peer, (chain, _) in self._records.items() if admits(peer)}
-        peers = dict([pair for pair in found.items() if pair[0] != own and self._manifest.admits(pair[0])][:MAX_KNOWN])
+        peers = dict(
+            [
+                pair
+                for pair in found.items()
+                if pair[0] != own and self._manifest.admits(pair[0], self._transport.passes)
+            ][:MAX_KNOWN]
+        )
         if self._feed is not None:
             peers[own] = self._feed.chain
         for peer in self._polled.keys() - peers.keys():
@@ -309,7 +316,7 @@ class Poller:
         head = record.head if record and record.head.outer_step > told.head.outer_step else told.head
         step = head.outer_step if head.height or told.state == "serving" else self._phase.outer_step
         row = PeerRow(peer, printable(told.name), told.state, told.reachable, step, head.weight)
-        if (box := self._manifest.box_of(peer)) != peer:
+        if (box := self._manifest.box_of(peer, self._transport.passes)) != peer:
             row = replace(row, box=box)
         has_stage = self._manifest.stage_manifests and self._phase.state == "running" and not polled.is_observer
         if has_stage and told.state in (*LOADING, *COMPUTING):
@@ -345,13 +352,7 @@ async def ask(transport: Transport, peer: PeerId, request: Request, kind: type[T
     """Send one request, and return the response, which must be a ``kind`` of at most ``limit`` bytes.
 
     Raises:
-        TransportError: The peer is unreachable, does not serve ``watch/1`` or sent an invalid response.
-        TimeoutError: The peer did not answer in time.
+        TransportError: The peer is unreachable or slow, does not serve ``watch/1`` or sent an invalid response.
     """
-    stream = await transport.open(peer, messages.PROTOCOL, timeout=messages.TIMEOUT)
-    try:
-        async with asyncio.timeout(messages.TIMEOUT):
-            await stream.send(encode(request))
-            return decode(await stream.receive(limit), kind, peer)
-    finally:
-        await stream.close()
+    frame = encode(request)
+    return await requests.ask(transport, peer, messages.PROTOCOL, frame, kind, limit=limit, timeout=messages.TIMEOUT)
