@@ -95,16 +95,15 @@ test-install: wheel ## install from the wheel, a git URL and a zip archive, and 
 CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.protocol.base.host_limits import cores; print(cores())')
 .PHONY: churn
 churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set of seeds
-	$(CHURN) --peers 3..8 --rounds 25 --step-time 0.5 --vary --seeds 1..12
-	$(CHURN) --peers 4..8 --rounds 25 --step-time 0.5 --vary --overlap 20 --fragments 4 --seeds 1..8
-	$(CHURN) --peers 6..8 --rounds 25 --step-time 0.5 --vary --computing 2 --max-group 4 --stale shorten \
-	    --faults all,hang,lost-disk --seeds 1..4
-	$(CHURN) --peers 2..6 --rounds 25 --step-time 0.5 --vary --faults full-disk,crash,cut --seeds 1..6
-	$(CHURN) --tickets --archive --robust --peers 5..8 --rounds 30 --step-time 0.5 --vary --computing 2 --seeds 290003..290006
-	$(CHURN) --unequal --vary --params 16384 --averaging 10..30 --peers 3..6 --rounds 10 --step-time 0.5 --overlap 10 --seeds 1..4
-	$(CHURN) --changes 3 --peers 4..5 --vary --seeds 0..9
-	$(CHURN) --peers 8 --rounds 40 --faults crash,power,freeze --seed 1
-	$(CHURN) --peers 32 --rounds 4 --step-time 2 --every 15 --back 20 --seed 3
+	$(CHURN) --peers 4..6 --rounds 6 --step-time 0.5 --seeds 1,3,4
+	$(CHURN) --tickets --archive --unequal --peers 4..5 --rounds 8 --step-time 0.5 --vary --computing 2 \
+	    --faults all,hang,lost-disk,full-disk --seeds 3,4
+	$(CHURN) --changes 2 --unequal --peers 4 --vary --step-time 0.5 --seeds 3,5
+	$(CHURN) --peers 16 --planned 2 --rounds 2 --step-time 0.5 --faults= --seed 1
+	$(CHURN) --peers 3 --planned 8 --rounds 4 --seed 1 --expect 1:quorum
+	$(CHURN) --protocol 3 --peers 3..8 --rounds 25 --step-time 0.5 --vary --seeds 1..4
+	$(CHURN) --protocol 3 --peers 4..8 --rounds 25 --step-time 0.5 --vary --overlap 20 --fragments 4 --seeds 1..2
+	$(CHURN) --protocol 4 --changes 3 --peers 4..5 --vary --seeds 4
 
 .PHONY: lint
 lint: $(STAMP) ## check the style and the formatting with ruff

@@ -84,7 +84,7 @@ unknown events and fields, because newer nodes may write more.
 ``lie``         This node has proved that a reducer sent a false average: from, round, outer_step, reason.
 ``web``         url of the web page or of the Weights & Biases run, source ("monitor", as in the monitor's warnings)
 ``warning``     message.
-``exit``        code, reason.
+``exit``        code, reason, finished (true if the run is over; false or missing after a signal or an error).
 """
 
 from __future__ import annotations

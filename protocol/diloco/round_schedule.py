@@ -21,7 +21,7 @@ PAUSED = 1e9
 
 
 class Done(Protocol):
-    """A peer's progress since it last contributed to a fragment; see :class:`~.averaging.island.Progress`."""
+    """A peer's progress since it last contributed to a fragment; see :class:`~..averaging.island.Progress`."""
 
     @property
     def steps(self) -> int: ...

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
-import io
 import math
-import tempfile
 from functools import lru_cache
-from pathlib import Path
 from typing import Any
 
+from atoll.node.organiser.drafts.new_draft import make_draft
+from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.lowrank import largest_rank
@@ -73,14 +71,8 @@ def host_options(args, settings) -> dict[str, Any]:
 @lru_cache(maxsize=256)
 def new_run(**options) -> Manifest:
     """Plan a run as ``atoll host`` does. Only the initial weights are replaced, by those of the simulated islands."""
-    from atoll.node.commands.plan import plan
-    from atoll.node.organiser.drafts.manifest_draft import read_draft
-
     options = {name: list(value) if isinstance(value, tuple) else value for name, value in options.items()}
-    with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()):
-        with contextlib.redirect_stderr(io.StringIO()):
-            plan(**options, output=Path(folder, "tiny.toml"))
-        run = read_draft(Path(folder, "tiny.toml"), digest=False)
+    run = make_draft(plan_for_host(PlanOptions.read(options)).draft_options(), options["preset"]).manifest
     digest = GlobalState.fresh(run.layout, start_params(run.state.parameters)).digest()
     return run.replace(state={"theta0": digest.hex()})
 
