@@ -38,11 +38,14 @@ STEPS, BATCH, ROUNDS = 5, 4, 3
 
 
 def exact_manifest(data, **stages):
-    """A run in which every lease lasts for exactly one round, so that timing cannot change what is trained."""
+    """A run in which every lease lasts for exactly one round, so that timing cannot change what is trained.
+
+    A lane gets a second lease if the other has made no step after half the failure timeout, so that timeout is long.
+    """
     lease = STEPS * BATCH
     return new_manifest(
         data=data, model=MODEL | {"layers": 3}, inner={"batch": BATCH, "grad_clip": 0.05}, codec="float32",
-        rounds=ROUNDS, round={"inner_steps": STEPS, "first_lease": lease, "max_lease": lease, "silence": 10.0},
+        rounds=ROUNDS, round={"inner_steps": STEPS, "first_lease": lease, "max_lease": lease, "silence": 60.0},
         stages=stages,
     ).sign(OWNER)  # fmt: skip
 
@@ -133,7 +136,7 @@ def start_two_lanes(swarm):
     # The first stage lacks its quorum so far, so nobody has a lease.
     members = nodes[0].wait_for("lane")["members"]
     last = next(node for node in nodes if node.poll() and node.peer == members[-1])
-    last.wait_for("commit")
+    last.wait_for("lane")
     stop(held := last.trainer())
     try:
         nodes.insert(3, swarm.start("node-3", "--stage", "0"))
