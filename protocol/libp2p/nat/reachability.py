@@ -23,7 +23,7 @@ from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.stall_detector import HoldUps
 from atoll.protocol.wire.connection import is_circuit
 from atoll.protocol.wire.messages import encode
-from atoll.protocol.wire.requests import answer_over, ask
+from atoll.protocol.wire.requests import answer_over, ask_over
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from .dialback import who_answers
@@ -441,8 +441,8 @@ class ReachabilityWatch:
     async def _ask(self, peer: PeerId) -> Answer | None:
         try:
             async with asyncio.timeout(PATIENCE):
-                dial = encode(Dial(self.ports))
-                answer = await ask(self._transport, peer, PROTOCOL, dial, Dialled, limit=FRAME_LIMIT, timeout=PATIENCE)
+                stream = await self._transport.open(peer, PROTOCOL, timeout=PATIENCE)
+                answer = await ask_over(stream, encode(Dial(self.ports)), Dialled, limit=FRAME_LIMIT, timeout=PATIENCE)
         except (AtollError, TimeoutError):
             return None  # for example, an older version without this protocol
         if not answer.seen:
