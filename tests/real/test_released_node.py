@@ -9,8 +9,11 @@ import sys
 
 import pytest
 
+from atoll.node.organiser.exports.saved_weights import read_weights
+from atoll.protocol.rules.manifest import Manifest
+
 from ..releases.json_fields import lost
-from ..releases.released import COMMITS, CURRENT, FIXTURES, ROUNDS, extract, runs_in
+from ..releases.released import COMMITS, CURRENT, FIXTURES, ROUNDS, RUNS, extract, runs_in
 from .harness import disagreements
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
@@ -24,6 +27,9 @@ def sources(tmp_path_factory):
     except (OSError, subprocess.CalledProcessError):
         pytest.skip("needs git, and the released commits in this checkout")
     for path in found.values():
+        # A release would compile its own kernels for 20 s. Its numpy kernels, the fallback, give the same bits.
+        with (path / "atoll/protocol/codecs/kernels.py").open("a") as kernels:
+            kernels.write("\n_compiled = lambda: NUMPY\n")
         command = [sys.executable, "-c", "import atoll; print(atoll.__file__)"]
         assert subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(path)}).startswith(bytes(path))
     return found
@@ -33,7 +39,7 @@ def lost_fields(run, outputs):
     """Return what the releases printed in a run and the current code does not."""
     problems = []
     for version, folder in FIXTURES.items():
-        if (version, run) == ("0.1.0", "stages"):
+        if version < RUNS[run]:
             continue
         for label, released in json.loads((folder / f"outputs/{run}.json").read_text()).items():
             found = lost(released, outputs[label], label) if label in outputs else [f"{label} is gone"]
@@ -41,26 +47,64 @@ def lost_fields(run, outputs):
     return problems
 
 
+def contributors(node, phase=None):
+    """Return the peers whose work the commits of a phase have averaged, according to a node."""
+    return {peer for event in node.all("commit", phase=phase) for peer, share in event["contributors"].items() if share}
+
+
 def test_a_node_of_each_release_and_a_current_node_reach_the_same_state(tmp_path, sources):
     with runs_in(tmp_path, sources) as runs:
-        nodes = runs.plain({"first": CURRENT, "0.1.0": "0.1.0", "0.2.0": "0.2.0"})
+        nodes = runs.plain({"first": CURRENT} | {version: version for version in COMMITS})
     assert disagreements(nodes) == []
     for node in nodes:
         assert {event["outer_step"] for event in node.all("digest")} == set(range(ROUNDS + 1))
-        shares = [pair for event in node.all("commit") for pair in event["contributors"].items()]
-        assert {peer for peer, share in shares if share > 0} == {each.peer for each in nodes}
+        assert contributors(node) == {each.peer for each in nodes}
     assert lost_fields("plain", runs.outputs) == []
 
 
-def test_a_released_stage_and_a_current_stage_form_a_lane(tmp_path, sources):
+def test_a_released_node_and_a_current_node_follow_a_change_of_a_run_that_the_release_has_planned(tmp_path, sources):
     with runs_in(tmp_path, sources) as runs:
-        nodes = runs.stages({"first": CURRENT, "0.2.0": "0.2.0"})
+        nodes = runs.hosted({"first": CURRENT, "0.3.0": "0.3.0"}, maker="0.3.0")
+    manifest = Manifest.load(tmp_path / "host/run.toml")
+    rules = manifest.round
+    assert (manifest.protocol, rules.check, rules.allowance, rules.pace) == (4, True, 1, "majority")
+    for phase, last in ((None, ROUNDS), (1, 2 * ROUNDS)):
+        assert len({node.all("digest", phase=phase, outer_step=last)[-1]["digest"] for node in nodes}) == 1
+        assert [contributors(node, phase) for node in nodes] == [{each.peer for each in nodes}] * 2
+    assert [event for node in nodes for event in node.all("lie") + node.all("refused")] == []
+    assert runs.outputs["verify"][0]["ok"]
+    assert lost_fields("hosted", runs.outputs) == []
+
+
+@pytest.mark.long
+def test_a_released_node_follows_a_pause_a_ban_and_a_rewind(tmp_path, sources):
+    with runs_in(tmp_path, sources) as runs:
+        nodes = runs.steered({"0.3.0": "0.3.0", "first": CURRENT}, maker="0.3.0")
+    assert len({node.all("digest", outer_step=ROUNDS + 2)[-1]["digest"] for node in nodes}) == 1
+    assert nodes[0].last("digest")["digest"] == nodes[1].all("digest", outer_step=ROUNDS + 1)[0]["digest"]
+    assert runs.outputs["verify"][0]["ok"]
+    assert lost_fields("steered", runs.outputs) == []
+
+
+@pytest.mark.parametrize("version", ["0.2.0", pytest.param("0.3.0", marks=pytest.mark.long)])
+def test_a_released_stage_and_a_current_stage_form_a_lane(tmp_path, sources, version):
+    with runs_in(tmp_path, sources) as runs:
+        nodes = runs.stages({"first": CURRENT, version: version})
     for node in nodes:
         assert len(node.last("lane")["members"]) == 2
         assert len(node.all("commit", took_part=True, averaged=True)) == ROUNDS
     assert runs.outputs["verify"][0]["ok"]
     assert runs.outputs["export"][0]["outer_step"] == ROUNDS
     assert lost_fields("stages", runs.outputs) == []
+
+
+@pytest.mark.long
+def test_a_released_box_and_a_current_box_hold_the_same_model(tmp_path, sources):
+    with runs_in(tmp_path, sources) as runs:
+        boxes = runs.boxes({"first": CURRENT, "0.3.0": "0.3.0"}, maker="0.3.0")
+    current, released = (read_weights(box.state).metadata for box in boxes)
+    assert (current.outer_step, current.digest) == (ROUNDS, released.digest)
+    assert lost_fields("boxes", runs.outputs) == []
 
 
 def test_the_commands_without_a_run_keep_their_json_fields(tmp_path):

@@ -1,6 +1,6 @@
 """Prints what ``record_names`` does not see in a source tree: ``python -m tests.releases.record_api TREE > api.json``.
 
-That is each module's ``__all__``, the attributes that the supported classes set in ``__init__``, the events with their
+That is ``atoll.__all__``, the attributes that the supported classes set in ``__init__``, the events with their
 fields, and the services of the Compose files. ``tests/unit/releases/test_released_api.py`` reads the result.
 """
 
@@ -27,12 +27,27 @@ def modules(tree):
 
 
 def exports(parsed):
-    return {
-        name: ast.literal_eval(node.value)
-        for name, module in parsed.items()
-        for node in module.body
-        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__"
+    """Return ``atoll.__all__``. The records of 0.1.0 and 0.2.0 also have those of the other modules."""
+    values = {ast.unparse(node.targets[0]): node.value for node in parsed["atoll"].body if isinstance(node, ast.Assign)}
+    return {"atoll": ast.literal_eval(values["__all__"])}
+
+
+def supported(parsed):
+    """Return the definitions of the names in ``atoll.__all__``. A class begins with what it inherits within atoll."""
+    homes = [module for name, module in parsed.items() if ".api." in name or name.endswith(".errors")]
+    found = {
+        node.name: node for home in homes for node in home.body if isinstance(node, ast.ClassDef | ast.FunctionDef)
     }
+
+    def body(definition):
+        bases = [found[name] for name in map(ast.unparse, definition.bases) if name in found]
+        return [*(node for base in bases for node in body(base)), *definition.body]
+
+    definitions = [found[name] for name in exports(parsed)["atoll"]]
+    return [
+        ast.ClassDef(each.name, [], [], body(each), []) if isinstance(each, ast.ClassDef) else each
+        for each in definitions
+    ]
 
 
 def assigned(definition):
@@ -45,13 +60,7 @@ def assigned(definition):
 
 def attributes(parsed):
     """Return the instance attributes of the classes in ``atoll.__all__``."""
-    supported = exports(parsed).get("atoll", [])
-    definitions = [
-        node for name, module in parsed.items() if ".api." in name or name.endswith(".errors") for node in module.body
-    ]
-    return {
-        each.name: assigned(each) for each in definitions if isinstance(each, ast.ClassDef) and each.name in supported
-    }
+    return {each.name: assigned(each) for each in supported(parsed) if isinstance(each, ast.ClassDef)}
 
 
 def passed(call):

@@ -1,8 +1,8 @@
-"""Prints the public names of a source tree: ``python -m tests.releases.record_names TREE > public_names.json``.
+"""Prints the supported names of a source tree: ``python -m tests.releases.record_names TREE > public_names.json``.
 
-Each module maps to its constants, functions, classes and their members. A callable is written as
-``name(positional arguments * keyword-only arguments)``. ``tests/unit/releases/test_released_names.py`` reads the
-result.
+The key ``""`` maps to the functions and classes in ``atoll.__all__`` and their members. A callable is written as
+``name(positional arguments * keyword-only arguments)``. Every other key is a module that must stay importable. Only the
+records of 0.1.0 and 0.2.0 list names for those. ``tests/unit/releases/test_released_names.py`` reads the result.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ import ast
 import json
 import sys
 from pathlib import Path
+
+from . import record_api
 
 PROPERTIES = ("property", "cached_property", "setter")
 
@@ -44,16 +46,10 @@ def is_public(entry):
 
 
 def record(tree):
-    files = {path: path.relative_to(tree / "src/atoll") for path in (tree / "src/atoll").glob("[a-z]*.py")}
-    for package in ("protocol", "node", "bootstrap"):
-        files |= {path: path.relative_to(tree) for path in (tree / package).rglob("*.py")}
-    modules = {}
-    for path, relative in files.items():
-        name = ".".join(relative.with_suffix("").parts).removesuffix(".__init__")
-        if "._" not in name:
-            body = ast.parse(path.read_text(encoding="utf-8")).body
-            modules[name] = list(dict.fromkeys(filter(is_public, names(body))))
-    return dict(sorted(modules.items()))
+    parsed = record_api.modules(tree)
+    entries = {entry.partition("(")[0]: entry for entry in names(record_api.supported(parsed)) if is_public(entry)}
+    paths = sorted(name.removeprefix("atoll.") for name in parsed if name != "atoll" and "._" not in name)
+    return {"": list(entries.values())} | {path: [] for path in paths}
 
 
 if __name__ == "__main__":

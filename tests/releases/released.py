@@ -13,6 +13,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import urllib.error
@@ -26,8 +27,14 @@ from .json_fields import fields
 
 TREE = Path(__file__).resolve().parents[2]
 CURRENT = "current"
-COMMITS = {"0.1.0": "3b4d20f", "0.2.0": "b06777a"}
-FIXTURES = {"0.1.0": TREE / "tests/fixtures/v1", "0.2.0": TREE / "tests/fixtures/v3"}
+COMMITS = {"0.1.0": "3b4d20f", "0.2.0": "b06777a", "0.3.0": "11025c90"}
+FIXTURES = {
+    "0.1.0": TREE / "tests/fixtures/v1",
+    "0.2.0": TREE / "tests/fixtures/v3",
+    "0.3.0": TREE / "tests/fixtures/v4",
+}
+RUNS = {"plain": "0.1.0", "tools": "0.1.0", "stages": "0.2.0", "hosted": "0.3.0", "steered": "0.3.0", "boxes": "0.3.0"}
+"""The first release that can perform each run."""
 ROUNDS = 3
 DRAFT = """\
 name = "released"
@@ -52,6 +59,13 @@ silence = 10.0
 quorum = {quorum}
 """
 STAGES = 'robust = true\n[stages]\ncount = 2\n[access]\nadmit = "ticket"\n'
+HERE = "/proc/self/cwd"
+"""An absolute path that is the same on every machine, for the paths that end up in stored files."""
+SMALL = [
+    *("--preset", "demo", "--batch", 2, "--inner-steps", 5, "--set=round.silence=10"),
+    *(f"--set=model.{size}" for size in ("width=8", "heads=1", "kv_heads=1", "ffn=8", "layers=2", "context=32")),
+]
+"""The options that make a new run small. Its features are the defaults of the version that reads them."""
 
 
 def extract(version, folder):
@@ -61,6 +75,18 @@ def extract(version, folder):
     folder.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
     return folder / "src"
+
+
+def free_address():
+    """Return ``IP:PORT`` for ``atoll host``, which refuses port 0."""
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        return f"127.0.0.1:{unused.getsockname()[1]}"
+
+
+def reach(peers, outer_step, phase):
+    """Wait until every peer has the state of an outer step in a phase."""
+    for peer in peers:
+        peer.wait_for("digest", 2 * START, outer_step=outer_step, phase=phase or None)
 
 
 class Runs:
@@ -83,8 +109,8 @@ class Runs:
         with mock.patch.dict(os.environ, {} if version == CURRENT else {"PYTHONPATH": str(self.sources[version])}):
             return Process(self.here, name, map(str, arguments))
 
-    def command(self, *arguments):
-        process = self.start("command", *arguments)
+    def command(self, *arguments, version=None):
+        process = self.start("command", *arguments, version=version)
         assert process.ended(START) == 0, f"{arguments}: {process.err.read_text()}"
         return process.out.read_text()
 
@@ -108,14 +134,33 @@ class Runs:
         self.outputs["bootstrap"].append(json.loads(peer.out.read_text().splitlines()[0]))
         return peer, self.outputs["bootstrap"][-1]["address"]
 
-    def join(self, command, name, address, *options, version=None):
-        common = ["--state", name, "--listen", LOOPBACK, "--device", "cpu", "--threads", 1, "--data", "text.txt"]
+    def host(self, *options, maker=None):
+        """Let the version ``maker`` plan a run in the folder ``host``, serve it, and return the server and address."""
+        rows = [{"prompt": f"{a}+{b}=", "completion": str(a + b)} for a in range(0, 120, 9) for b in range(0, 120, 11)]
+        Path("sums.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+        listen, folder = free_address(), ("--state", f"{HERE}/host")
+        planned = (*SMALL, "--gpu", "cpu", "--nodes", 2, "--name", "released", "--data", f"{HERE}/sums.jsonl")
+        planned += ("--tokens", ROUNDS * 2 * 5 * 2 * 32)  # A round has 2 nodes, 5 steps and 2 sequences of 32 tokens.
+        server = ("--public-name", listen, "--listen", listen, "--http", "127.0.0.1:0", "--anchor-every", 1)
+        page = ("--install", "git+https://example.org/atoll", "--description", "Sums", "--contact", "example.org")
+        self.command("host", *folder, *planned, *server, *page, "--service", "systemd", version=maker)
+        host = self.start("host", "host", *folder, *options, "--json")
+        host.wait("its address", lambda: host.out.read_text().endswith("\n"))
+        self.outputs["host"].append(json.loads(host.out.read_text()))
+        return host, self.outputs["host"][-1]["address"]
+
+    def steer(self, verb, address, *arguments, key="host/owner.key"):
+        return self.json(f"run {verb}", "run", verb, address, *arguments, "--key", key, "--yes")
+
+    def join(self, command, name, address, *options, version=None, data=("--data", "text.txt")):
+        common = ["--state", name, "--listen", LOOPBACK, "--device", "cpu", "--threads", 1, *data]
         common += ["--name", name, "--finish", "stay"] if command == "node" else []
         return self.start(name, command, address, *common, "--log", "quiet", *options, version=version)
 
     def browse(self, peer, is_ready):
         """Keep the answers of a peer's web API, once ``is_ready`` holds for ``/api/run``."""
-        base = re.search(r"http://127\.0\.0\.1:\d+", peer.err.read_text() + json.dumps(peer.poll()))[0]
+        said = peer.out.read_text() + peer.err.read_text() + json.dumps(peer.poll())
+        base = re.search(r"http://127\.0\.0\.1:\d+", said)[0]
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
         def get(route):
@@ -134,6 +179,7 @@ class Runs:
             "/api/curve",
             "/api/losses?from=0&limit=9",
             "/api/run?limit=x",
+            *(() if self.version == "0.2.0" else ("/api/metrics",)),
         ):
             status, _, text = get(route)
             self.outputs[f"GET {route}"].append({f"status_{status}": json.loads(text)})
@@ -161,9 +207,14 @@ class Runs:
         for node in nodes:
             node.wait_for("checkpoint", 2 * START, outer_step=ROUNDS)
         observer.wait_for("evaluation", outer_step=ROUNDS)
+        self.json("anchor", "anchor", address, "--key", "owner.key")
         self.json("status ADDRESS", "status", address)
         self.json("status --state", "status", "--state", nodes[0].name)
-        self.json("anchor", "anchor", address, "--key", "owner.key")
+        # An observer leaves a finished run after a few seconds, so on a busy machine it returns for the anchor.
+        until("the observer's anchor or end", lambda: observer.code is not None or observer.all("anchor"), START)
+        if not observer.all("anchor"):
+            self.stop("an observer", observer)
+            observer = self.join("observe", "observer", address)
         for peer in (bootstrap, observer, *nodes):
             peer.wait_for("anchor")
         if not self.is_first_release:
@@ -208,6 +259,66 @@ class Runs:
         self.json("export", "export", "archive", "-o", "model")
         return nodes
 
+    def hosted(self, versions, maker=None):
+        """Train a run of ``atoll host`` with one node of each version, extend it, and return the nodes."""
+        host, address = self.host("--no-observer", maker=maker)
+        nodes = [self.join("node", name, address, version=version, data=()) for name, version in versions.items()]
+        reach([host, *nodes], ROUNDS, phase=0)
+        self.steer("extend", address, "--rounds", ROUNDS, "inner.schedule_done=0.5")
+        reach([host, *nodes], 2 * ROUNDS, phase=1)
+        self.json("run history", "run", "history", address)
+        self.json("status ADDRESS", "status", address)
+        self.browse(host, lambda run: run["state"] == "finished" and run["train_loss"])
+        self.stop("a node", *nodes)
+        self.stop("a host", host)
+        self.json("verify", "verify", "host")
+        return nodes
+
+    def steered(self, versions, maker=None):
+        """Call every ``atoll run`` command on a hosted run with an observer. The last node is banned, with a rewind."""
+        scoring = ("--on-checkpoint", """/bin/sh -c "echo '{\\"score\\": 1}'" """, "--on-checkpoint-every", 1)
+        host, address = self.host("--observer", "--device", "cpu", *scoring, maker=maker)
+        nodes = [self.join("node", name, address, version=version, data=()) for name, version in versions.items()]
+        reach([host, *nodes], ROUNDS, phase=0)
+        # The quorum is out of reach, so that the run does not end before it is paused.
+        self.steer("extend", address, "--rounds", 2, "inner.schedule_done=0.5", f"round.quorum={len(nodes) + 1}")
+        self.steer("stop", address, "--dry-run")
+        self.steer("pause", address)
+        self.steer("set", address, f"round.quorum={len(nodes)}", "inner.lr=0.001")
+        reach([host, *nodes], ROUNDS + 2, self.steer("resume", address)["phase"])
+        self.steer("rewind", address, "--to", ROUNDS, "--dry-run")
+        self.steer("announce", address, "Please upgrade", "--min-version", "0.3.0")
+        ban = self.steer("ban", address, nodes[-1].peer, "--reason", "a false average", "--rewind", ROUNDS + 1)
+        reach([host, *nodes[:-1]], ROUNDS + 1, ban["phase"])
+        assert nodes[-1].ended(START) == 4, nodes[-1].story()
+        self.steer("unban", address, nodes[-1].peer, "--dry-run")
+        self.json("run bans", "run", "bans", address)
+        self.json("run history", "run", "history", address)
+        self.json("status ADDRESS", "status", address)
+        self.browse(host, lambda run: run["announcement"] and run["validation_loss"])
+        self.stop("a node", *nodes[:-1])
+        self.stop("a host", host)
+        self.json("host --service", "host", "--state", f"{HERE}/host", "--service", "systemd")
+        self.json("verify", "verify", "host")
+        return nodes
+
+    def boxes(self, versions, maker=None):
+        """Train a new run of two stages with one box of each version, and return the boxes."""
+        stages = ("--stages", 2, "--rounds", ROUNDS, "--quorum", len(versions), "--data", f"{HERE}/text.txt")
+        self.command("manifest", "new", *SMALL, *stages, "--name", "released", version=maker)
+        self.command("manifest", "sign", "run.toml", "--key", "owner.key", version=maker)
+        bootstrap, address = self.serve("bootstrap")
+        boxes = [self.join("node", name, address, "--processes", 2, version=of) for name, of in versions.items()]
+        for box in boxes:
+            box.wait_for("checkpoint", 2 * START, outer_step=ROUNDS)
+            box.wait("its last stage", lambda box=box: list(box.state.glob(f"node-1/*/checkpoints/*{ROUNDS}.json")))
+        self.json("status ADDRESS", "status", address)
+        self.json("status --state", "status", "--state", boxes[0].name)
+        self.stop("a box", *boxes)
+        self.stop("a bootstrap peer", bootstrap)
+        self.json("export", "export", boxes[0].name, "-o", "model")
+        return boxes
+
     def tools(self, versions=None):
         """Call the commands that need no running run."""
         self.sign(protocol=1, quorum=1)
@@ -236,4 +347,5 @@ def record(version, folder, names):
 
 
 if __name__ == "__main__":
-    record(sys.argv[1], Path(sys.argv[2]).resolve(), sys.argv[3:] or ["plain", "stages", "tools"])
+    possible = [name for name, first in RUNS.items() if first <= sys.argv[1]]
+    record(sys.argv[1], Path(sys.argv[2]).resolve(), sys.argv[3:] or possible)

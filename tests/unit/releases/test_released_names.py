@@ -1,4 +1,4 @@
-"""Every module, public name and argument of each release still works under its released import path."""
+"""Every module of each release still imports, and its recorded names keep their arguments."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RELEASED = {
 
 @pytest.mark.parametrize(("release", "name"), RELEASED)
 def test_released_names_and_arguments_exist(release, name):
-    module = importlib.import_module(f"atoll.{name}")
+    module = importlib.import_module(f"atoll.{name}" if name else "atoll")
     for entry in RELEASED[release, name]:
         path, is_callable, arguments = entry.removesuffix(")").partition("(")
         first, _, member = path.partition(".")
