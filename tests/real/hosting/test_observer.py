@@ -6,9 +6,9 @@ import signal
 import pytest
 
 from atoll.node.monitor.events import read_events
+from tests.support.hosting import SMALL, free_port
 
 from ..harness import LEAVE, Process, place
-from .test_host import SMALL, free_port
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

@@ -7,8 +7,7 @@ from atoll.node.organiser.drafts.new_draft import make_draft
 from atoll.node.planning.machines import GPUS, Machine
 from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.protocol.rules.manifest import Manifest
-
-from ....real.hosting.test_host import free_port
+from tests.support.hosting import free_port
 
 
 def test_the_functions_give_the_manifest_of_the_command_without_files_or_output(tmp_path, monkeypatch, capsys):
