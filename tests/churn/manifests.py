@@ -35,6 +35,10 @@ def manifest_of(args, settings, seed) -> Manifest:
             raise ManifestError(f"they need --protocol {needed}")
         return run
     run = new_run(**host_options(args, settings))
+    if run.stages.count > 1:
+        raise ManifestError("a new run is simulated without stages; `python -m bench.stages churn` has them")
+    if run.access.admit != ("ticket" if args.tickets else "open"):
+        raise ManifestError("the peers are admitted freely, or with --tickets; leave out access.admit")
     settings |= {
         key: value for key, value in run.round.model_dump().items() if key in settings.keys() - {"every", "pace"}
     }

@@ -219,6 +219,8 @@ def test_the_replay_command_preserves_empty_and_joined_arguments(
         ("--seed 5 --seeds 1", "not allowed with"),
         ("--overlap 100", "make no run"),
         ("--protocol 3 --check", "need --protocol 4"),
+        ("--set stages.count=2", "without stages"),
+        ("--set access.admit=ticket", "with --tickets"),
         ("--expect 3:stall", "a seed that is not run"),
         ("--json .", "is a folder"),
     ],
