@@ -139,6 +139,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
             (is_home or args.averaging) and (args.params < LEAST_PARAMS or (args.averaging or (1,))[0] < 1)
         ),
         "--peers is 1 or more": args.peers[0] < 1,
+        "--punches is a share from 0 to 1, such as 0.7": (args.punches or 0) > 1,
         "--tickets needs 2 or more --peers": args.tickets and args.peers[0] < 2,
         f"--quorum {args.quorum} is more than --peers or --max-group: no round could be made": (
             (args.quorum or 0) > min(args.peers[0], args.max_group or args.peers[0])

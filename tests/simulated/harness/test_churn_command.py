@@ -338,3 +338,10 @@ def test_the_averaging_option_is_refused_for_too_small_a_model(capsys: pytest.Ca
         churn.main(["--averaging", "30", "--params", "128"])
     assert end.value.code == 2
     assert "16384 --params or more" in capsys.readouterr().err
+
+
+def test_a_percentage_of_hole_punches_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as end:
+        churn.parse(["--punches", "30"])
+    assert end.value.code == 2
+    assert "a share from 0 to 1" in capsys.readouterr().err
