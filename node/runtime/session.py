@@ -275,7 +275,7 @@ async def open_session(
         yield session
 
 
-def check_admitted(manifest: Manifest, peer: str, folder: Path, passes: Passes) -> None:
+def check_admitted(manifest: Manifest, peer: str, folder: Path, passes: Passes | None = None) -> None:
     """Raise :class:`NetworkError` if this peer is banned, or the manifest's access list leaves it out."""
     check_not_banned(manifest, peer, passes)
     if not manifest.admits(peer, passes):

@@ -63,7 +63,7 @@ class PhaseLog:
     def _announcement_ids(self) -> list[bytes]:
         return sorted(self._announcements, key=lambda key: (self._announcements[key].time, key))
 
-    def admits(self, peer: str, passes: Passes) -> bool:
+    def admits(self, peer: str, passes: Passes | None = None) -> bool:
         """Return whether the access list and the bans of the newest phase leave ``peer`` free to take part."""
         return self.newest.manifest.admits(peer, passes)
 

@@ -563,7 +563,7 @@ class Manifest(Section):
         """Whether the nodes of one machine may join as a box, which needs stages and protocol version 4."""
         return self.whole.protocol >= 4 and self.whole.stages.count > 1
 
-    def box_of(self, peer: str, passes: Passes | None) -> str:
+    def box_of(self, peer: str, passes: Passes | None = None) -> str:
         """Return the box of ``peer`` if the run has boxes and ``passes`` name one, or else ``peer`` itself."""
         return passes.box_of(peer) if passes is not None and self.has_boxes else peer
 

@@ -16,7 +16,6 @@ from atoll.protocol.wire.transport import Dht, PeerId, Standing, Stream, Transpo
 from .dht import Record, RecordStore, Validator
 from .links import Downlink, Link, Uplink
 from .loop import DEAD, FROZEN, RUNNING, SimLoop
-from .relay import SimRelay
 from .stream import Nic, SimStream, Wire
 from .trace import Trace
 
@@ -40,11 +39,11 @@ class Network(Protocol):
     trace: Trace
     hosts: dict[str, SimHost]
     records: RecordStore
-    relay: SimRelay | None
     validator: Validator | None
     dht_delay: float
     offload_seconds: Callable[[Callable[..., Any], tuple[Any, ...], dict[str, Any]], float] | None
 
+    def circuit_addresses(self) -> list[str]: ...
     def latency_of(self, source: str, target: str) -> float: ...
     def link_between(self, source: str, target: str) -> Link: ...
     def reach(self, host: SimHost) -> frozenset[str]: ...
@@ -258,7 +257,7 @@ class SimTransport(Transport):
     def addresses(self) -> list[str]:
         if self.host.reachable:
             return [f"/dns4/{self.host.name}/tcp/31337"]
-        return [] if (relay := self.host.network.relay) is None else [relay.address]
+        return self.host.network.circuit_addresses()
 
     def guard(self, standing: Callable[[PeerId], Standing]) -> None:
         self._quota.standing = standing

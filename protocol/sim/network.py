@@ -263,6 +263,10 @@ class SimNetwork(WireObserver):
                 wire.check_silence()
         self.changed()
 
+    def circuit_addresses(self) -> list[str]:
+        """Return the addresses that a host behind NAT announces."""
+        return [] if self.relay is None else [self.relay.address]
+
     def latency_of(self, source: str, target: str) -> float:
         """Return the default one-way latency between two hosts, in seconds."""
         return self._latency if isinstance(self._latency, float | int) else self._latency(source, target)

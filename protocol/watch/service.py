@@ -228,7 +228,9 @@ class Watch:
             await process.close()
 
 
-def may_watch(manifest: Manifest, phases: PhaseLog | None, run: RunAddress, passes: Passes) -> Callable[[PeerId], bool]:
+def may_watch(
+    manifest: Manifest, phases: PhaseLog | None, run: RunAddress, passes: Passes | None = None
+) -> Callable[[PeerId], bool]:
     """Return the test for who gets reports and names: bootstrap peers do, even if an access list omits them."""
     bootstrap_peers = frozenset(run.peer_ids)
 
