@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -32,7 +33,7 @@ from atoll.protocol.watch.options import WatchOptions
 from atoll.protocol.watch.recruiting import Recruiting
 
 from .archive import ArchiveOptions, parse_size
-from .relay_options import RelayOption, RelayRateOption
+from .relay_options import HelperOption, RelayOption, RelayRateOption
 
 _archive = partial(option, env=True, group="Archive")
 
@@ -93,6 +94,7 @@ def bootstrap(
     hardware: HardwareOption = None,
     install: InstallOption = None,
     invitation: InvitationOption = None,
+    helper: HelperOption = None,
 ) -> int:
     """Start a bootstrap peer, which serves a run's manifest and files, and print the run's address.
 
@@ -120,6 +122,8 @@ def bootstrap(
     for name in ("archive_size", "delegation", "anchor_every"):
         if not archive and getattr(ctx.get_parameter_source(name), "name", "") == "COMMANDLINE":
             raise UsageError(f"--{name.replace('_', '-')} is a setting of the archive; add --archive")
+    if helper and not archive:
+        raise UsageError("--helper needs a peer that follows the run; add --archive")
     archiving = ArchiveOptions(parse_size(archive_size), anchor_every, delegation) if archive else None
     run = load_run(manifest, state)
     ctx.obj["state"] = run.folder
@@ -137,7 +141,7 @@ def bootstrap(
         share_data=tuple(data or ()) if share_data else None,
         watch=WatchOptions(http, recruiting=recruiting),
         relay_rate=read_relay_rate(relay, relay_rate),
-        caps=read_caps(max_upload, max_download),
+        caps=replace(read_caps(max_upload, max_download), is_helper=archive and relay if helper is None else helper),
     )
     return run_to_end(run_bootstrap(options), service=True)
 

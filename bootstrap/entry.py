@@ -280,7 +280,7 @@ async def _open_transport(
         seeds=[*options.peers, *often],
         known=known,
         validator=gate,
-        caps=options.caps,
+        caps=replace(options.caps, relay=min(options.relay_rate or 0.0, options.caps.upload, options.caps.download)),
     )
     transport.add_runs(chain.run_id for chain in run.manifest.chains)
     try:

@@ -52,6 +52,7 @@ CHECK_EVERY = 5.0
 """Seconds between checks that the peers with open streams are still members."""
 REPORT_EVERY = 15.0
 """The minimum seconds between two ``relay`` events."""
+WARN_EVERY = 3600.0
 _MAX_REFUSING = 32
 """The most streams that are being told of a refusal. Further ones are closed without a reason."""
 _ACCEPT_WITHIN = PATIENCE / 2
@@ -102,17 +103,25 @@ class Relay:
         self._held: Counter[str] = Counter()
         """The number of streams of each peer id and of each IP address."""
         self._refusing = 0
+        self._refusals = 0
+        """The streams that were refused since the last warning, because the relay as a whole was full."""
 
     async def run(self) -> None:
         """Relay until cancelled, and close the streams of peers that are no longer members."""
         await self._transport.serve(PROTOCOL, PipeHandler(self._handle))
         reported, reported_at = (-1, 0, 0, 0), float("-inf")
-        measured, measured_at = 0, self._transport.now()
+        measured, measured_at, warned_at = 0, self._transport.now(), float("-inf")
         while True:
             await asyncio.sleep(CHECK_EVERY)
             for pipe, peer in list(self._streams.items()):
                 if not (self._admits(peer) or self._is_guest(peer)):
                     pipe.close()
+            if self._refusals and self._transport.now() > warned_at + WARN_EVERY:
+                message = (
+                    f"the relay is full, and refused {self._refusals} connections; add a server (`atoll host --join`)"
+                )
+                self._events("warning", message=message)
+                self._refusals, warned_at = 0, self._transport.now()
             if (now := self._transport.now()) - reported_at < REPORT_EVERY:
                 continue
             rate = round((self.bytes_relayed - measured) / (now - measured_at))
@@ -127,6 +136,7 @@ class Relay:
         if not (self._admits(peer) or self._is_guest(peer)):
             return await self._refuse(pipe, "not a member")
         if len(self._streams) >= MAX_STREAMS or self._held[peer] >= MAX_PER_PEER or self._held[host] >= MAX_PER_HOST:
+            self._refusals += len(self._streams) >= MAX_STREAMS
             return await self._refuse(pipe, "full")
         self._streams[pipe] = peer
         self._held.update([peer, host])

@@ -1,4 +1,4 @@
-"""The options of ``atoll bootstrap`` for relaying."""
+"""The options of ``atoll bootstrap`` for relaying and helping."""
 
 from __future__ import annotations
 
@@ -8,6 +8,14 @@ from atoll.options import MaxDownloadOption, MaxUploadOption, network_option  # 
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
 
 RelayOption = Annotated[bool, network_option("--relay", "Relay between members that are both behind NAT.")]
+HelperOption = Annotated[
+    bool | None,
+    network_option(
+        "--helper/--no-helper",
+        "Average for the nodes, within --max-upload or else the relay's rate.",
+        default="with --archive and --relay",
+    ),
+]
 RelayRateOption = Annotated[
     str | None,
     network_option(

@@ -192,6 +192,7 @@ async def publish(
             state="serving",
             head=GENESIS,
             version=atoll.__version__,
+            upload=transport.caps.relay,
             reachable=True,
             name="bootstrap",
             anchor=keeper.sealed if keeper is not None else b"",

@@ -16,6 +16,7 @@ from .data import data_app
 from .doctor import doctor
 from .export import export
 from .generate import generate
+from .helper import helper
 from .manifest import manifest_app
 from .node import node
 from .observe import observe
@@ -37,6 +38,7 @@ def register(app: typer.Typer) -> None:
     take_part()(node)
     take_part(short_help="Show a run's peers and progress, or a node's health.")(status)
     take_part(short_help="Check whether this machine can run a node.")(doctor)
+    take_part(short_help="Speed up a run's rounds with a server, without a GPU.")(helper)
     try_it(short_help="Run a whole swarm on this machine.")(swarm)
     try_it(short_help="Train manifests side by side and compare their loss.")(compare)
     try_it()(generate)

@@ -154,6 +154,8 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
             f"round {event.get('round')}: in a group of {len(members)}, led by {short(event.get('coordinator'))}, "
             f"deadline {_number(event, 'deadline', '.0f')} s"
         )
+    if kind == "helped":
+        return f"round {event.get('round')}: averaged {_number(event, 'share', '.0%')} for {event.get('members')} nodes"
     if kind == "void":
         return (
             f"round {event.get('round')}: aborted ({event.get('reason')}); each node keeps its work for the next round"

@@ -38,6 +38,8 @@ unknown events and fields, because newer nodes may write more.
                 until a commit), rank (with the lowrank codec), device_bytes (encoded on the device), stopped (with
                 overlap, the seconds that training paused to copy the weights).
 ``reassign``    A dead reducer's chunks go to other members: round, parts ([peer, first chunk, count]).
+``helped``      A helper's round has committed: round, members (their number), share (of the chunks that it averaged),
+                bytes_sent, bytes_received.
 ``void``        A round was aborted: round, roster, reason.
 ``commit``      round, fragment, outer_step, height, id, parent, votes, cursor (the next sample unit to lease), members,
                 contributors (each peer's share, 0 to 1), tokens and weight (totals of the chain), seconds (since the
@@ -46,7 +48,8 @@ unknown events and fields, because newer nodes may write more.
                 overlap, the seconds that training paused since the seal), lost_tokens (with the overwrite rule, those
                 trained during the round), stale_tokens (dropped because they missed too many rounds), clipped
                 (with robust merging, the share of each contribution that was clipped away), group_share (with group
-                scaling, the share of a full outer step that was taken).
+                scaling, the share of a full outer step that was taken), helpers (the share of the chunks that each
+                was given).
 ``digest``      The state digest after a commit: round, outer_step, commit, digest (hex).
 ``resync``      The node switched chains or fast-forwarded: round, outer_step, left and left_round (its previous head),
                 lost_commits (abandoned commits; a lower bound if lost_more is set), lost_averaged (its tokens in them),

@@ -25,6 +25,7 @@ from atoll.protocol.watch.suspects import Suspect, removal_of, suspects
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.connection import connection_of, has_relay
 from atoll.protocol.wire.messages import GENESIS, Head, better
+from atoll.protocol.wire.peer_records import is_helper
 from atoll.protocol.wire.ticket import LATEST, Invitation
 from atoll.protocol.wire.transport import Admission, PeerId
 
@@ -201,6 +202,7 @@ class Snapshot:
                     "box": self.boxes.get(record.peer, record.peer),
                     "state": record.state,
                     "reason": self.reasons.get(record.peer) or None,
+                    "helper": is_helper(record),
                     "divergence": self.divergences.get(record.peer) or None,
                     "head": _head(record.head),
                     "behind": best.height - record.head.height,

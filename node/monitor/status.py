@@ -24,6 +24,7 @@ from atoll.protocol.watch.phase_rows import phase_row
 from atoll.protocol.watch.suspects import describe_suspects
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.connection import connection_of, has_relay
+from atoll.protocol.wire.peer_records import is_helper
 
 from .console import (
     ALONE,
@@ -187,7 +188,7 @@ def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:
         row: tuple[RenderableType, ...] = (
             Text(record.name or "-"),
             short(record.peer),
-            record.state,
+            "helping" if is_helper(record) else record.state,
             str(max(record.head.outer_step, snapshot.start.outer_step))
             if record.head.height or record.state in TRAINERS
             else "-",

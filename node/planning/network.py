@@ -9,9 +9,9 @@ from functools import lru_cache
 
 from atoll.protocol.averaging.checking import SAMPLED
 from atoll.protocol.codecs import averages_codec, get_codec
-from atoll.protocol.rules.load_balancing import TOP, shares
+from atoll.protocol.rules.cost import RELAY, Link, Load, Relay, Routes, divide, shared_seconds
 from atoll.protocol.rules.manifest import suggested_chunk
-from atoll.protocol.rules.pace import MARGIN, Link, Load, Pacing, Slack, choose_pace, sufficient_upload
+from atoll.protocol.rules.pace import MARGIN, Pacing, Slack, choose_pace, sufficient_upload
 
 from .machines import Machine
 
@@ -42,7 +42,7 @@ class Round:
     transfer: float
     """The seconds for which the slowest link that the round waits for is busy."""
     limit: str
-    """What decides that time: "upload", "download", "daemon" or "relay"."""
+    """What decides that time: "upload", "download", "daemon", "relay" or "helper"."""
     latency: float
     host: float
     own_share: float
@@ -54,6 +54,8 @@ class Round:
     busy: float = 0.0
     """Like ``transfer``, but including the averages that slow members get afterwards."""
     is_relayed: bool = False
+    helped: float = 0.0
+    """The share of the fragment that the helper reduces."""
 
     @property
     def seconds(self) -> float:
@@ -86,6 +88,8 @@ def predict_round(
     relay: float = math.inf,
     contributors: int = 1,
     is_checked: bool = False,
+    relayed: float = 1.0,
+    helper: float = 0.0,
 ) -> Round:
     """Return the cost of a round, with the slow members and the partitions that a coordinator would choose.
 
@@ -98,9 +102,11 @@ def predict_round(
         rtt: The round-trip time in seconds.
         slack: The time that a round has if it follows the faster majority, or None if it waits for every link.
         silence: The failure timeout in seconds.
-        relay: The relay's cap in bytes per second, which applies if every reducer is behind NAT.
+        relay: The relay's cap in bytes per second.
         contributors: The fewest members that a round waits for.
         is_checked: Whether members fetch a sample of the contributions to check the reducers.
+        relayed: The share of the pairs behind NAT that need the relay.
+        helper: The bytes per second of a helper on the relay's server, or 0 if there is none.
     """
     contribution, average = (parameters * size for size in _bytes_per_parameter(codec, members))
     chunks = parameters / suggested_chunk(math.ceil(parameters))
@@ -109,44 +115,48 @@ def predict_round(
     counts = [max(round(machine.count * members / total), 1) for machine in machines]
     kinds = [kind for kind, count in enumerate(counts) for _ in range(count)]
     roster = [machines[kind] for kind in kinds]
-
-    def reducers(among: Sequence[int]) -> list[int]:
-        return [member for member in among if not roster[member].is_behind_nat] or list(among)
-
+    links = [Link(node.up / LINK_OVERHEAD, node.down / LINK_OVERHEAD) for node in roster]
+    hidden = frozenset(member for member, node in enumerate(roster) if node.is_behind_nat)
+    routes = Routes(hidden, Relay(rate=relay / LINK_OVERHEAD, share=relayed))
+    if helper and members > 2:
+        routes = routes._replace(helpers=((len(roster), min(helper / LINK_OVERHEAD, DAEMON_RATE)),), server=len(roster))
     pacing = Pacing(0.0, 0.0, {})
     if slack is not None and len(machines) > 1:
-        most = relay / members if all(machine.is_behind_nat for machine in machines) else math.inf
-        links = [Link(min(node.up, most) / LINK_OVERHEAD, min(node.down, most) / LINK_OVERHEAD) for node in roster]
-        pacing = choose_pace(links, load, slack, silence, reducers, contributors=min(contributors, len(links)))
+        pacing = choose_pace(
+            links, load, slack, silence, list, contributors=min(contributors, len(links)), routes=routes
+        )
     portions = {kinds[member]: portion / load.chunks for member, portion in pacing.slow.items()}
-    able = reducers([member for member in range(len(roster)) if member not in pacing.slow])
-    rates = [min(roster[member].up, roster[member].down) for member in able]
-    cap = TOP * sorted(rates)[len(rates) // 2]
-    found = shares([min(rate, cap) for rate in rates], len(roster) - len(pacing.slow))
-    reduced = {kinds[member]: share for member, share in zip(able, found, strict=True)}
+    awaited = [member for member in range(len(roster)) if member not in pacing.slow]
+    found = divide({member: min(links[member]) for member in awaited}, awaited, routes)
+    reduced = {kinds[member]: found[member] for member in awaited}
     slow = len(pacing.slow) * members / len(roster)
     partial = sum(pacing.slow.values()) / load.chunks * members / len(roster)
     control = COPIES * (members - 1) * (members * MEMBER_BYTES + chunks * CHUNK_BYTES)
-    control += (groups - 1) * average + SAMPLED * contribution * (is_checked and members > 1)
+    control += (groups - 1) * average
+    sample = SAMPLED * (is_checked and members > 1)
     sent, received, limits, busy = [], [], [], 0.0
     for kind, machine in enumerate(machines):
         share = reduced.get(kind, 0.0) if members > 1 else 1.0
         if kind in portions:
             sent.append(portions[kind] * contribution)
-            received.append(average + control)
+            received.append(average + control + sample * contribution)
             continue
         sent.append((1 - share) * contribution + (members - 1) * share * average + control)
         received.append((1 - share) * average + (members - 1 - slow + partial) * share * contribution + control)
+        sent[-1] += sample * members * share * contribution
+        received[-1] += sample * contribution
         # Slow members get their averages after the others.
         limits += [((sent[-1] - slow * share * average) * LINK_OVERHEAD / machine.up, "upload")]
         limits += [(received[-1] * LINK_OVERHEAD / machine.down, "download")]
         limits += [(max(sent[-1], received[-1]) / DAEMON_RATE, "daemon")]
         busy = max(busy, sent[-1] * LINK_OVERHEAD / machine.up)
-    is_relayed = members > 1 and roster[able[0]].is_behind_nat
-    if is_relayed:
-        relayed = sum(size * node.count for size, node in zip(sent, machines, strict=True)) * members / total
-        limits += [((relayed - slow * average) * LINK_OVERHEAD / relay, "relay")]
-        busy = max(busy, relayed * LINK_OVERHEAD / relay)
+    shared = shared_seconds(load, awaited, found, routes) if members > 1 else {RELAY: 0.0}
+    is_relayed, helped = shared[RELAY] > 0, found.get(len(roster), 0.0)
+    # The model leaves out the members' sample, their messages and the averages of other groups.
+    messages = routes.relayed(awaited) * len(hidden) * control / max(members - 1, 1) / routes.relay.rate
+    limits += [(shared[RELAY] * (1 + sample / 2) + messages, "relay")]
+    limits += [(shared[len(roster)] * (1 + sample), "helper")] if helped else []
+    busy = max(busy, max(shared.values()) * len(roster) / len(awaited))
     transfer, limit = max(limits)
     if any(portion < 1 for portion in portions.values()):
         transfer = max(transfer, MARGIN * (pacing.seconds + pacing.spare))
@@ -163,6 +173,7 @@ def predict_round(
         sufficient_up=LINK_OVERHEAD * sufficient_upload(load, pacing.seconds or transfer or math.inf, pacing.spare),
         busy=max(busy, transfer),
         is_relayed=is_relayed,
+        helped=helped,
     )
 
 

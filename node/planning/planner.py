@@ -14,6 +14,7 @@ from atoll.node.organiser.drafts.new_draft import Draft, DraftOptions, check_out
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.scaling import TOKENS_PER_PARAMETER
 from atoll.protocol.base.errors import ResourceError, UsageError
+from atoll.protocol.base.rates import Caps
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
 
 from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, given_settings, report, units
@@ -36,6 +37,7 @@ class PlanOptions:
         given: The options that set manifest fields.
         machine: The options that are :data:`.machines.FIELDS`.
         machines: Unequal machines, or their file.
+        server: The caps of the server of ``atoll host``, and whether it helps.
     """
 
     given: RunSettings
@@ -55,6 +57,9 @@ class PlanOptions:
     output: Path | None = None
     force: bool = False
     plot: Path | None = None
+    helper_rate: str | None = None
+    relayed: float | None = None
+    server: Caps | None = None
 
     @classmethod
     def read(cls, arguments: Mapping[str, Any]) -> PlanOptions:
@@ -114,7 +119,7 @@ def plan_for_host(options: PlanOptions) -> Plan:
         options = replace(options, relay_rate=RELAY_RATE)
     if options.is_tuned and options.tokens is None and options.epochs is None and "data.path" in options.given.values:
         options = replace(options, epochs=HOSTED_EPOCHS)
-    return make_plan(options)
+    return make_plan(replace(options, server=options.server or Caps(is_helper=True)))
 
 
 def make_plan(options: PlanOptions) -> Plan:
@@ -128,12 +133,13 @@ def make_plan(options: PlanOptions) -> Plan:
     tokens = options.tokens if options.epochs is None else tokens_for(options.epochs, epoch)
     if options.is_tuned and tokens is None:
         raise UsageError("--tokens: missing; fine-tuning has no usual budget, so give one such as 50M, or --epochs")
+    relay, helper = _server_rates(options)
     job = Job(
         shape, tuple(kinds), tokens or TOKENS_PER_PARAMETER * shape.trained,
         optimizer=given.values.get("inner.optimizer", "adamw" if model or lora else "muon"),
         silence=given.values.get("round.silence", Job.silence),
         pace=given.values.get("round.pace", Job.pace if given.allows("round.pace") else "slowest"),
-        relay=units.read_rate(RELAY_RATE if options.relay_rate is None else options.relay_rate, "--relay-rate"),
+        relay=relay, helper=helper, relayed=1.0 if options.relayed is None else options.relayed,
         is_pretrained=model is not None or lora is not None, mfu=options.mfu or MFU,
         rtt=units.read_seconds(options.rtt, "--rtt", may_be_zero=True),
         step_time=None if options.step_time is None else units.read_seconds(options.step_time, "--step-time"),
@@ -181,6 +187,8 @@ def _check(options: PlanOptions, fixed: Mapping[str, Any]) -> None:
         raise UsageError("--from-scratch needs --model, and excludes --lora")
     if mfu is not None and not 0.001 <= mfu <= 1:
         raise UsageError(f"--mfu: expected a share from 0.001 to 1, such as 0.35, found {mfu:g}")
+    if options.relayed is not None and not 0 <= options.relayed <= 1:
+        raise UsageError(f"--relayed: expected a share from 0 to 1, such as 0.3, found {options.relayed:g}")
     if options.step_time is not None and "batch" not in fixed:
         raise UsageError("--step-time: give the --batch with which it was measured")
     if plot is not None and plot.suffix.lower() != ".png":
@@ -189,6 +197,19 @@ def _check(options: PlanOptions, fixed: Mapping[str, Any]) -> None:
     has_flags = (options.given.values.keys() - options.given.assigned) & set(EXAMPLE_FLAGS.values())
     if not options.has_data and (has_flags or options.epochs is not None):
         raise UsageError("--epochs, --columns, --chat-template and --loss-on describe the data; give --data too")
+
+
+def _server_rates(options: PlanOptions) -> tuple[float, float]:
+    """Return the bytes per second of the relay and of the helper, which has 0 if the run has none."""
+    relay = units.read_rate(RELAY_RATE if options.relay_rate is None else options.relay_rate, "--relay-rate")
+    caps = replace(options.server or Caps(), relay=relay)
+    helper = caps.helping if caps.is_helper else 0.0
+    if options.helper_rate is not None:
+        helper = units.read_rate(options.helper_rate, "--helper-rate")
+    has_helpers = options.given.with_new_features().values.get("round.helpers")
+    if options.helper_rate is not None and not has_helpers:
+        raise UsageError("--helper-rate: a run takes helpers only with round.helpers and protocol 5; leave it out")
+    return min(relay, caps.upload, caps.download), helper if has_helpers else 0.0
 
 
 def _machines(options: PlanOptions) -> Sequence[Machine]:

@@ -66,6 +66,10 @@ class Job:
     """The fewest members that a round waits for."""
     is_checked: bool = False
     """Whether members check the reducers."""
+    relayed: float = 1.0
+    """The share of the pairs behind NAT that need the relay."""
+    helper: float = 0.0
+    """The bytes per second of a helper on the relay's server, or 0 if there is none."""
 
     @property
     def nodes(self) -> int:
@@ -340,8 +344,8 @@ def predict(job: Job, settings: Settings) -> Prediction:
     )
     one = predict_round(
         machines, parameters / fragments, settings.format, math.ceil(replicas / groups), groups, job.rtt,
-        slack=slack if job.pace == "majority" else None, silence=job.silence, relay=job.relay,
-        contributors=job.contributors, is_checked=job.is_checked,
+        slack=slack if job.pace == "majority" else None, silence=job.silence, relay=job.relay / stages,
+        contributors=job.contributors, is_checked=job.is_checked, relayed=job.relayed, helper=job.helper / stages,
     )  # fmt: skip
     copying = 8 * parameters / fragments / COPY_RATE
     # A round is due when all nodes together have trained its tokens, so a faster node takes more of the steps.

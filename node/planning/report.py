@@ -64,6 +64,7 @@ def to_json(found: Prediction) -> dict[str, Any]:
         "seconds_to_join": _finite(found.join), "seconds_to_finish": _finite(found.finish), "warnings": warnings(found),
         "sufficient_up": round(8 * one.sufficient_up), "sufficient_down": round(8 * found.sufficient_down),
         "relay_rate": 8 * job.relay if one.is_relayed and math.isfinite(job.relay) else None,
+        "helper_share": round(one.helped, 4),
         "curve": [{"up": round(8 * up), "utilisation": round(value, 4)} for up, value in curve(found)],
     }  # fmt: skip
 
@@ -130,7 +131,8 @@ def to_text(found: Prediction) -> list[str]:
         f"{several(settings.fragments, 'fragment')}, overlap {settings.overlap}, {settings.codec}{density}{layout}",
         "round": f"{duration(found.cycle)}, with {duration(settings.fragments * one.seconds)} of averaging; a node "
         f"sends up to {human_bytes(max(_sent(found)))}",
-        **({"relay": f"all averaging shares its cap of {format_rate(job.relay)}"} if one.is_relayed else {}),
+        **({"relay": f"the nodes behind NAT share its cap of {format_rate(job.relay)}"} if one.is_relayed else {}),
+        **({"helper": f"averages {one.helped:.0%} within {format_rate(job.helper)}"} if one.helped else {}),
         "utilisation": f"{found.utilisation:.1%}{repeats}",
         "goodput": f"{found.goodput:.1%} ({failures})",
         "time to join": join,

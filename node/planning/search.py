@@ -184,6 +184,11 @@ def bottleneck(found: Prediction) -> tuple[str, str] | None:
             f"a round needs {duration(one.transfer)} to pass the relay's cap of {format_rate(job.relay)}; raise "
             "--relay-rate on the bootstrap peer, or make a fast node reachable"
         )
+    if one.transfer >= max(one.latency, found.groups * one.host) and one.limit == "helper":
+        return "helper", (
+            f"a round needs {duration(one.transfer)} to pass the server's {format_rate(job.helper)}; raise its "
+            "--relay-rate or --max-upload, or start `atoll helper` on another server"
+        )
     if one.transfer >= max(one.latency, found.groups * one.host) and one.limit != "daemon":
         link = "the link that sets the pace" if one.portions else "the slowest link"
         return one.limit, f"{link} needs {duration(one.transfer)} for each {one.limit} of a round{remedy}"

@@ -18,6 +18,7 @@ from atoll.node.islands.ranks.world import World, open_world
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho, several
 from atoll.node.monitor.watch import NodeWatch
+from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.pipeline.whole import WholeModel
 from atoll.protocol.rules.phases import Phase
@@ -106,9 +107,9 @@ async def run_observer(options: ObserverOptions, on_checkpoint: CommandOptions |
     with closing(ConsoleEcho(options.log)) as echo:
         watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None)
         async with watch, open_session(
-            address=options.address, state=options.state, prefix="observer-", listen=options.listen, announce=(),
-            client_mode=False, seed=options.seed, timeout=options.timeout, data=options.data,
-            echo=watch.on_event, val_data=options.val_data, caps=options.caps, name="observer",
+            address=options.address, state=options.state, prefix="observer-", listen=options.listen,
+            announce=options.announce, client_mode=False, seed=options.seed, timeout=options.timeout,
+            data=options.data, echo=watch.on_event, val_data=options.val_data, caps=options.caps, name=options.name,
             needs_data=options.every > 0,
         ) as session:  # fmt: skip
             bootstrap = RunAddress.parse(options.address).peer_ids
@@ -150,11 +151,13 @@ async def _fetch_and_observe(
 
     async def run_phase() -> None:
         nonlocal evaluator, evaluated, is_first
+        if options.caps.is_helper and not session.manifest.round.helpers:
+            raise UsageError("this run takes no helpers (round.helpers); `atoll observe` follows it without helping")
         bootstrap = session.bootstrap(RunAddress.parse(options.address).peer_ids)
         async with open_chains(session, bootstrap, options.timeout):
             if is_first and not options.every:
                 await aside(partial(prepare, session.folder))
-                started(session, "observer", "cpu")
+                started(session, options.name, "cpu")
                 is_first = False
             elif options.every and session.manifest.data != evaluated:
                 evaluator = evaluated = None
@@ -191,7 +194,7 @@ async def _start_evaluator(session: Session, options: ObserverOptions, is_first:
     await aside(partial(prepare, session.folder))
     evaluator = await aside(partial(_evaluator, session, options))
     if is_first:
-        started(session, "observer", options.device)
+        started(session, options.name, options.device)
     session.event("ngrams", **await aside(evaluator.ngrams))
     return evaluator
 
@@ -243,7 +246,7 @@ async def _observe(
     follower = ModelFollower(session, session.chains, is_wanted, on_model)
     scoring = asyncio.create_task(score())
     try:
-        await follower.observe(run_peer, _ends(scoring), afterwards=rest)
+        await follower.observe(run_peer, _ends(scoring), afterwards=rest, name=options.name)
     finally:
         scoring.cancel()
         await asyncio.gather(scoring, return_exceptions=True)

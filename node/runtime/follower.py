@@ -63,7 +63,7 @@ class ModelFollower:
 
     async def observe(
         self, run_peer: Callable[..., Awaitable[None]], *beside: Coroutine[Any, Any, None],
-        afterwards: Callable[[Waiting], Coroutine[Any, Any, None]], grace: float = 0.0,
+        afterwards: Callable[[Waiting], Coroutine[Any, Any, None]], grace: float = 0.0, name: str = "observer",
     ) -> None:  # fmt: skip
         """Follow the run as an observer, until all chains have finished or a signal arrives.
 
@@ -72,11 +72,12 @@ class ModelFollower:
             beside: Passed to ``run_peer``.
             afterwards: Passed to ``run_peer``.
             grace: Not needed, because ``run_peer`` gives all peers the same time to leave.
+            name: The public name.
         """
         await run_peer(
-            self.stages[0], None, *beside, name="observer", ask=True, afterwards=afterwards,
+            self.stages[0], None, *beside, name=name, ask=True, afterwards=afterwards,
             on_peer=partial(self.peers.__setitem__, 0), on_head=partial(self._on_head, 0),
-            others=[self.make_peer(chain.stage, "observer", reachable=True) for chain in self.stages[1:]],
+            others=[self.make_peer(chain.stage, name, reachable=True) for chain in self.stages[1:]],
         )  # fmt: skip
 
 

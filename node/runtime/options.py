@@ -128,3 +128,5 @@ class ObserverOptions:
     """The web page, TensorBoard and Weights & Biases."""
     caps: Caps = UNCAPPED
     """The upload and download caps."""
+    announce: tuple[str, ...] = ()
+    name: str = "observer"

@@ -293,6 +293,8 @@ async def _watch_reachability(session: Session, peers: Sequence[Peer]) -> None:
             "reachable", reachable=finding.reachable, ports=list(finding.ports), seen=list(finding.seen),
             answers=finding.answers, relayed=has_relay(session.transport.addresses()),
         )  # fmt: skip
+        if session.transport.caps.is_helper and not finding.reachable:
+            session.event("warning", message="this helper gets no work until peers can connect to its port")
 
     def may_ask(peer: PeerId) -> bool:
         # A node of the same box proves nothing, and its silence would keep a small run from reaching a verdict.

@@ -26,6 +26,10 @@ IDLE = "waiting", "finished", "leaving"
 """The states in which the node does not train, and therefore reports a speed of zero."""
 CREDITS_WITHIN = 5.0
 """Seconds after a commit within which the state folder's credits include it."""
+RELAY_FULL = (
+    "the run's relay is full, so other nodes behind NAT cannot reach this one; it keeps asking for a place. Forward a "
+    "port (--listen 31337), or ask the organiser to add a server with `atoll host --join`"
+)
 
 
 class UseOfTime:
@@ -55,7 +59,7 @@ class ProgressReporter:
         self._offline = OfflineDetector(session.event)
         self._steps: deque[tuple[float, int]] = deque(maxlen=PACE_STEPS + 1)
         """When the recent outer steps were taken, and their numbers."""
-        self._lacks_quorum = False
+        self._lacks_quorum = self._was_relay_full = False
         self._credit: dict[str, float] = {}
         self._changed_at = session.transport.now()
 
@@ -82,6 +86,9 @@ class ProgressReporter:
             book.note({name: record.addresses for name, record in records.items() if record.reachable})
             names.note(records.values())
             self.tell(peers)
+            if transport.is_relay_full and not self._was_relay_full:
+                session.event("warning", message=RELAY_FULL)
+            self._was_relay_full = transport.is_relay_full
             if not peers[0].finished:
                 self._offline.note(
                     transport.now(),

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,7 +38,7 @@ from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.rules.averaged_chunk import Averaged, check, hash_chunk, size_limit
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.rules.pace import Course
-from atoll.protocol.wire.messages import Digest, Member, Natural, Part, Seal, Signature, decode, encode
+from atoll.protocol.wire.messages import AnySeal, Digest, Member, Natural, Part, Signature, decode, encode, shorten_seal
 from atoll.protocol.wire.transport import Stream, Transport
 
 from .contribution import Contribution
@@ -77,12 +77,15 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     It carries the signed roster, so the reducer can start even if the coordinator's message has not reached it yet.
     """
 
-    seal: Seal
+    seal: AnySeal
     signature: Signature
     first: Natural
     count: Natural
     have: Natural
     """The index of the first averaged chunk that the member still needs."""
+
+    def __post_init__(self) -> None:
+        shorten_seal(self)
 
 
 class Welcome(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -143,7 +146,7 @@ async def exchange(
     stream: Stream, hello: Hello, roster_id: bytes, progress: Progress, *, transport: Transport, layout: ChunkLayout,
     codec: Codec, members: list[Member], me: int, merging: Merging, silence: float,
     own: Contribution | None, sink: Callable[[int, bytes, bytes], None], course: Course | None = None,
-    notary: Notary | None = None,
+    notary: Notary | None = None, gate: Callable[[int], Awaitable[None]] | None = None,
 ) -> None:  # fmt: skip
     """Run the member's side of a reduce stream: send our chunks of a partition and receive its averages.
 
@@ -163,6 +166,7 @@ async def exchange(
         sink: Called with the index, bytes and hash of each averaged chunk once it has been validated.
         course: The order of the partition, if the round has slow members.
         notary: Signs the contributions and verifies the averages, in a run with ``round.check``.
+        gate: Awaited with each position before its contribution is sent.
 
     Raises:
         StreamClosed: The stream broke.
@@ -199,6 +203,8 @@ async def exchange(
                 frame = await (ahead or transport.offload(prepare, index))
                 loop = asyncio.get_running_loop()
                 ahead = loop.create_task(transport.offload(prepare, index + 1)) if index + 1 in indices else None
+                if gate is not None:
+                    await gate(index)
                 progress.sent = max(progress.sent, index + 1)
                 await stream.send(*frame)
                 count += 1

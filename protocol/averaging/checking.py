@@ -78,7 +78,9 @@ class Checking(RoundState):
 
         The links may be slower than stated, so it gets at least as long as the averages have taken.
         """
-        count, rate = len(self.peers), slowest_link(self.seal.members, self._slow.keys() - {self.me})
+        count, rate = len(self.members), self.times.rate
+        if self.me in self._slow:
+            rate = min(rate, slowest_link([self.seal.members[self.me]]))
         size = self.around.replica.codec.encoded_size(max(map(self._chunks.size, range(self._chunks.count))))
         ideal = self.around.manifest.round.in_flight * count * chunk_seconds(size, count, rate)
         return self.silence + max(ideal, self._held_at - self.started)
@@ -87,25 +89,18 @@ class Checking(RoundState):
         """Return what attests the averages of a partition that this peer reduces."""
         if self._notary is None:
             return None
-        part, shelf = course.part, self._checks.evidence.shelf(self.roster_id, self.peers)
+        part, shelf = course.part, self._checks.evidence.shelf(self.roster_id, self.members)
         # The first reducer of a reassigned partition may have passed contributions on, so a copy could arrive first.
         positions = range(part.first + part.count - 1, part.first - 1, -EVERY) if part in self.seal.parts else ()
         return Attester(self._notary, self.me, shelf, set(map(course.chunk, positions)), self.around.previous)
 
     def _end_checks(self) -> None:
-        """Keep the evidence for as long as others may ask, and note the reducers that left chunks empty needlessly."""
+        """Keep the evidence for as long as others may ask."""
         if self._notary is None:
             return
         left = self.silence if self.has_commit else max(self.ends - self.around.transport.now(), self.silence)
         self._checks.evidence.retire(self.roster_id, left + self._evidence_seconds())
         self._screen = None
-        expected = self._notary.expected
-        if self.has_commit and self._notary.is_enough(list(filter(self._alive, expected))):
-            entries = self.outcome.result().body.chunks
-            empty = {self._attested_by.get(entry.hash, self.me) for entry in entries if not any(entry.contributors)}
-            if 2 * len(empty) <= len(self.seal.parts):  # If most did so, the contributors are the cause.
-                for reducer in sorted(empty - {self.me}):
-                    self._checks.on_fault(self.peers[reducer])
 
     # --- choosing what to check
 
@@ -129,9 +124,9 @@ class Checking(RoundState):
 
     def _is_drawn(self, digest: bytes) -> bool:
         """Return whether an average is in this member's sample. One draw tells a reducer nothing about the next."""
-        if self.me in self._slow or len(self.peers) < FEWEST:
+        if self.me in self._slow or len(self.members) < FEWEST:
             return False
-        chance = SAMPLED / (len(self.peers) - len(self._slow) - 1)
+        chance = SAMPLED / (len(self.members) - len(self._slow) - 1)
         return int.from_bytes(blake3(self._key + digest).digest(4), "big") < chance * 2**32
 
     def _hear_doubt(self, accuser: int, digest: bytes) -> None:
@@ -319,7 +314,7 @@ class Checking(RoundState):
         if self.outcome.done():
             return
         if fault is Fault.HOSTILE or digest not in self._accusers:
-            self.around.messenger.post_all(self.peers, Doubt(self.roster_id, digest))
+            self.around.messenger.post_all(self.members, Doubt(self.roster_id, digest))
         for index, held in enumerate(self.chunks):
             if held is not None and self._attested_by[held] == reducer:
                 other = self._others.pop(index, None)

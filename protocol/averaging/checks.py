@@ -32,7 +32,7 @@ class Checks:
     def __init__(self, transport: Transport, events: Events, folder: Path | None = None, parameters: int = 0) -> None:
         self.evidence = Evidence(transport, events, folder, RESERVE * parameters)
         self.liars: dict[PeerId, None] = {}
-        """The peers that this one has proved to lie. It gives them no partition again."""
+        """The peers that are known to have lied. They get no partition again, and do not coordinate."""
         self.on_proof: Callable[[bytes], None] = lambda proof: None
         """Called with the first proof against each liar (:func:`.proofs.open_proof`)."""
         self.on_fault: Callable[[PeerId], None] = lambda peer: None
@@ -44,11 +44,15 @@ class Checks:
     def convict(self, lie: Lie, proof: bytes) -> None:
         """Record a proven lie."""
         if (peer := PeerId(lie.peer)) not in self.liars:
-            self.liars[peer] = None
-            if len(self.liars) > REMEMBERED:
-                del self.liars[next(iter(self.liars))]
+            self.exclude(peer)
             self._events("lie", **lie._asdict())
             self.on_proof(proof)
+
+    def exclude(self, liar: PeerId) -> None:
+        """Record a liar, whoever has the proof."""
+        self.liars[liar] = None
+        if len(self.liars) > REMEMBERED:
+            del self.liars[next(iter(self.liars))]
 
     def discredit(self, accuser: PeerId, height: int) -> int:
         """Ignore a member that has doubted a correct average on a head of this height. Return for how many commits."""

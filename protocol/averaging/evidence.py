@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shutil
 import threading
 import weakref
 from collections import Counter
@@ -130,6 +131,14 @@ class Evidence:
     def shelf(self, roster_id: bytes, peers: Sequence[PeerId]) -> Shelf:
         """Return a round's shelf, and serve it until :meth:`retire` says otherwise."""
         return self._shelves.setdefault(roster_id, Shelf(peers, self._folder, self._reserve))
+
+    def has_room(self, size: int) -> bool:
+        """Return whether the disk or RAM could hold a shelf of ``size`` bytes."""
+        if size <= IN_MEMORY or size + 4 * IN_MEMORY <= available_memory():
+            return True
+        with contextlib.suppress(OSError):
+            return self._folder is not None and shutil.disk_usage(self._folder).free >= self._reserve + size
+        return False
 
     def retire(self, roster_id: bytes, seconds: float) -> None:
         """Drop a round's shelf after so many seconds, and warn if it is incomplete."""

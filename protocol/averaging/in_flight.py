@@ -145,6 +145,8 @@ class Flights:
         """This peer's latest heads, including the current one. Invitations that build on them are still valid."""
         self.entering: Entering | None = None
         self.limbo: list[Limbo] = []
+        self.helped: dict[bytes, Round] = {}
+        """The rounds in which this peer is a helper, by roster id, until it has applied a commit in their slot."""
         self._carried = (0, 0)
 
     def __iter__(self) -> Iterator[Flight]:
@@ -161,7 +163,8 @@ class Flights:
     @property
     def busy(self) -> bool:
         """Whether a round needs this peer's bandwidth."""
-        return any(not self.several or flight.round.reducing for flight in self._all)
+        is_helping = any(not current.outcome.done() for current in self.helped.values())
+        return is_helping or any(not self.several or flight.round.reducing for flight in self._all)
 
     def add(self, flight: Flight) -> None:
         self._all.append(flight)
@@ -178,8 +181,11 @@ class Flights:
         return sum(sent for sent, _ in counts), sum(received for _, received in counts)
 
     def has(self, peer: PeerId) -> bool:
-        """Return whether ``peer`` is a member of one of our rounds in flight."""
-        return any(peer in flight.round.peers for flight in self._all)
+        """Return whether ``peer`` takes part in one of our rounds in flight."""
+        return any(peer in current.peers for current in self._rounds())
+
+    def _rounds(self) -> list[Round]:
+        return [*(flight.round for flight in self._all), *self.helped.values()]
 
     def of(self, roster_id: bytes) -> Flight | None:
         """Return the round in flight with this roster id, if any."""
@@ -268,7 +274,7 @@ class Flights:
         """
         return max(
             (
-                flight.round.started + flight.round.seal.deadline
+                flight.round.started + flight.round.times.deadline
                 + 2 * silence * min(at - flight.place, self.width - 1)
                 for flight in self._all
                 if flight.place < at
@@ -295,7 +301,7 @@ class Flights:
 
     def recent(self, digest: bytes) -> bytes | None:
         """Return an averaged chunk that is not logged yet, from a running or in-doubt round, or None."""
-        for current in [*(flight.round for flight in self._all), *(limbo.round for limbo in self.limbo)]:
+        for current in [*self._rounds(), *(limbo.round for limbo in self.limbo)]:
             if digest in current.held:
                 return current.held[digest]
         return None

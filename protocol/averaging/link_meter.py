@@ -78,17 +78,23 @@ class LinkMeter:
         else:
             self._download = (total - self._first[1]) / max(at - self._first[0], 1e-3)
 
-    def readings(self, account: Account, commit: Commit | None) -> tuple[Reading, Reading]:
+    def readings(
+        self, account: Account, commit: Commit | None, *, is_fruitless: bool = False
+    ) -> tuple[Reading, Reading]:
         """Return what the finished round showed about the upload and the download."""
         seal, me = self._seal, self._me
         due = seal.slow.get(me, sum(part.count for part in seal.parts)) if seal.members[me].weight else 0
         chunks = commit.body.chunks if commit is not None else []
-        is_cut = sum(me in members_in(entry.contributors, len(seal.members)) for entry in chunks) < due
+        arrived = sum(me in members_in(entry.contributors, len(seal.members)) for entry in chunks)
+        is_cut = arrived < due
         is_late = not account.whole or account.seconds > self.committed_at + LATE * self._silence
         is_portion = 0 < due < sum(part.count for part in seal.parts)
         upload, download = self._acknowledged_rate(is_portion), self._download
         if commit is None:
-            is_cut = is_late
+            is_cut = is_late or is_fruitless
+        elif is_cut and is_portion:
+            # Missing bytes show only that the link is slower than the portion needed, and not by how much.
+            upload = max(upload, max(arrived, due / 2) * account.contribution / max(self.committed_at, 1e-3))
         elif is_cut and not upload:  # Not even the first chunk reached each reducer in time.
             most = min(due, len(seal.parts)) * account.contribution / max(self.committed_at, 1e-3)
             upload = min(most, seal.members[me].upload or most)
@@ -108,15 +114,14 @@ class LinkMeter:
     def _usual_rate(self, account: Account) -> float:
         """Return the rate of a member that kept up with the round.
 
-        All members that could have reduced take their mean traffic. If each took its own, a larger partition would
-        raise its stated rate, which would enlarge its next partition, until one member reduced everything.
+        The reachable members take their mean traffic, and so do the others. If each took its own, a larger partition
+        would raise its stated rate, which would enlarge its next partition, until one member reduced everything.
         """
         seal = self._seal
         awaited = [number for number in range(len(seal.members)) if number not in seal.slow]
-        is_direct = all(seal.members[part.reducer].reachable for part in seal.parts)
-        able = [number for number in awaited if seal.members[number].reachable or not is_direct]
+        alike = [number for number in awaited if seal.members[number].reachable == seal.members[self._me].reachable]
         chunks = sum(part.count for part in seal.parts)
-        own = chunks / len(able) if self._me in able else 0.0
+        own = sum(part.count for part in seal.parts if part.reducer in alike) / len(alike)
         traffic = (chunks - own) * account.contribution + own * (len(awaited) - 1) * account.average
         # A sole reducer holds all averages long before it has sent them.
         return traffic / max(self.committed_at if len(seal.parts) == 1 else account.seconds, 1e-3)

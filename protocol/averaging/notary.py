@@ -65,14 +65,14 @@ class Notary:
         """Verify the attestation of an averaged chunk, and return the chunk's hash.
 
         Raises:
-            PeerMisbehaved: No member has attested the chunk, or another one than ``sender``.
+            PeerMisbehaved: No reducer has attested the chunk, or another one than ``sender``.
         """
         if not data or data[0] <= ATTESTED:
             raise PeerMisbehaved("an average without an attestation", sender)
-        (start, attestation), members, view = detach(data), self.seal.members, memoryview(data)
+        (start, attestation), peers, view = detach(data), self.seal.peers, memoryview(data)
         hashed = blake3(view[:start])
         message = average_bytes(self._roster_id, hashed.digest(), attestation.inputs, attestation.marks)
-        peer = PeerId(members[attestation.reducer].peer) if attestation.reducer < len(members) else None
+        peer = PeerId(peers[attestation.reducer]) if attestation.reducer < len(peers) else None
         if peer is None or sender not in (None, peer) or not self._signer.verify(peer, message, attestation.signature):
             raise PeerMisbehaved("an average that its reducer has not signed", sender)
         return hashed.update(view[start:]).digest()

@@ -22,7 +22,7 @@ from atoll.protocol.rules.averaged_chunk import Averaged, check, index_of, size_
 from atoll.protocol.rules.commits import check_seal
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import MAX_MEMBERS, Seal, decode
+from atoll.protocol.wire.messages import MAX_MEMBERS, AnySeal, decode, shorten_seal
 
 from .aggregators import aggregator
 from .evidence import SUFFIX, split_signed
@@ -43,9 +43,12 @@ _MEMBER_BYTES = 1024
 class Proof(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """An attested average and the signed contributions that refute it. They are left out if it is invalid in itself."""
 
-    seal: Seal
+    seal: AnySeal
     average: bytes
     contributions: Annotated[list[bytes], msgspec.Meta(max_length=MAX_MEMBERS)]
+
+    def __post_init__(self) -> None:
+        shorten_seal(self)
 
 
 class Lie(NamedTuple):
@@ -101,7 +104,7 @@ def find_lie(notary: Notary, data: bytes, signed: Sequence[bytes]) -> Lie | None
     seal, gauge, index, (_, attestation) = notary.seal, notary.gauge, index_of(data), detach(data)
 
     def lie(reason: str) -> Lie:
-        return Lie(seal.members[attestation.reducer].peer, seal.round, seal.base.outer_step, f"chunk {index} {reason}")
+        return Lie(seal.peers[attestation.reducer], seal.round, seal.base.outer_step, f"chunk {index} {reason}")
 
     if index >= gauge.layout.count:
         return lie("is not in the fragment")

@@ -10,13 +10,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base.errors import Fault, PeerMisbehaved
-from atoll.protocol.rules.deadline import chunk_seconds, slowest_link, transfer_seconds
+from atoll.protocol.rules.cost import Routes, cut, divide
+from atoll.protocol.rules.deadline import chunk_seconds, transfer_seconds
 from atoll.protocol.wire.control_messages import Reassign
 from atoll.protocol.wire.messages import Part, Seal
 from atoll.protocol.wire.transport import PeerId
 
 from .device_encoder import Encoded
 from .reducer import Reducer
+from .roster_builder import rates_of
 from .round_state import RoundState, Surroundings
 
 MAX_WORK = 8
@@ -25,6 +27,8 @@ MAX_REDUCED = 32
 """The most partitions that one reducer may work on at once. Every other member opens a stream for each, and is limited
 to :data:`atoll.protocol.wire.stream_quota.PLACES` streams. A leader assigns at most half as many, because others may
 not know yet that some are finished."""
+LARGE = 2
+"""Missing chunks are divided among the members if they are more than this many equal shares."""
 
 
 def next_generation(last: int, place: int) -> int:
@@ -87,12 +91,9 @@ class Reassignment(RoundState, ABC):
                 if part.reducer not in self._distrusted:  # A distrusted reducer has already been reported.
                     fault = Fault.SLOW if self._alive(part.reducer) else Fault.GONE
                     self._refused(part.reducer, f"its part {part.first}+{part.count} has stalled or is too slow", fault)
-        members = self.seal.members
-        able = [
-            m for m in range(len(members))
-            if m == self.me
-            or (self._alive(m) and members[m].reachable and self.peers[m] not in self.failed_reducers)
-        ]  # fmt: skip
+        members, relay = self.seal.members, self.around.relay
+        fit = [m for m in range(len(members)) if self._alive(m) and self.peers[m] not in self.failed_reducers]
+        able = sorted({self.me, *(m for m in fit if members[m].reachable)})
         able = [member for member in able if member not in self._doubtful] or able
         runs: list[list[int]] = []
         for index in orphaned:
@@ -103,12 +104,18 @@ class Reassignment(RoundState, ABC):
         # The leader comes first, because it is the one member that everybody knows to be alive.
         able.sort(key=lambda member: member != self.me)
         busy, given = self._in_work(), list[Part]()
+        relayed = [m for m in fit if members[m].peer in relay.reserved and m not in (*able, *self._doubtful)]
         for run in runs:
             free = [member for member in able if busy[member] < MAX_REDUCED // 2]
             if not free:
                 break  # The rest is assigned once some partitions have finished.
-            given.append(Part(free[len(given) % len(free)], run[0], len(run)))
-            busy[given[-1].reducer] += 1
+            pieces = [Part(free[len(given) % len(free)], run[0], len(run))]
+            if len(run) * len(members) > LARGE * len(self.chunks):
+                rates = rates_of(members, [*free, *relayed], self.around.manifest)
+                awaited = [member for member in range(len(members)) if member not in self._slow]
+                pieces = cut(divide(rates, awaited, Routes.of(members, relay)), run[0], len(run))
+            given += pieces
+            busy.update(piece.reducer for piece in pieces)
         if not given:
             return
         message = Reassign(self.roster_id, next_generation(self._generation, self._order.index(self.me)), given)
@@ -127,14 +134,14 @@ class Reassignment(RoundState, ABC):
             return True
         if part.reducer in self._distrusted:
             return False
-        around, count, rate = self.around, len(self.peers), slowest_link(self.seal.members, self._slow)
+        around, count, rate = self.around, len(self.members), self.times.rate
         sizes = [
             around.replica.codec.encoded_size(self._chunks.size(i)) for i in range(part.first, part.first + part.count)
         ]
         # A reducer may wait one failure timeout for a member, plus twice a chunk's transfer time. Waiting longer would
         # leave another reducer no time to average the partition again.
         travel = max(transfer_seconds(sum(sizes), count, rate), 3 * chunk_seconds(max(sizes, default=0), count, rate))
-        patience = 1.5 * self.silence + travel + self.seal.spare
+        patience = 1.5 * self.silence + travel + self.times.spare
         still = around.transport.now() - max(self._progress[(part.first, part.count)], around.messenger.epoch)
         return self._alive(part.reducer) and still <= patience and part not in self._late()
 
@@ -143,8 +150,8 @@ class Reassignment(RoundState, ABC):
 
         If more than half are late, none is returned, because this member or the links are the likely cause.
         """
-        now, budget = self.around.transport.now(), max(self.seal.deadline - self.seal.spare - 4 * self.silence, 0.0)
-        began = max(self.started, self.around.messenger.epoch) + self.seal.spare
+        now, budget = self.around.transport.now(), max(self.times.deadline - self.times.spare - 4 * self.silence, 0.0)
+        began = max(self.started, self.around.messenger.epoch) + self.times.spare
 
         def late(part: Part) -> bool:
             done = sum(self.chunks[i] is not None for i in range(part.first, part.first + part.count))
@@ -165,20 +172,20 @@ class Reassignment(RoundState, ABC):
         )
 
     def _reassigned(self, message: Reassign) -> None:
-        if message.generation > self._generation + len(self.peers):
+        if message.generation > self._generation + len(self.members):
             return
         at = 0
         for part in message.parts:
-            if part.reducer >= len(self.peers) or part.count == 0 or part.first < at:
+            if part.reducer >= len(self.members) or part.count == 0 or part.first < at:
                 raise PeerMisbehaved("a reassignment whose parts overlap, or are not in order")
             at = part.first + part.count
         if at > len(self.chunks):
             raise PeerMisbehaved("a reassignment outside the fragment")
-        if len(self._moved) < MAX_WORK * len(self.peers):
+        if len(self._moved) < MAX_WORK * len(self.members):
             self._moved.update(message.parts)
         if message.generation <= self._generation:
             return  # It is repeated or overruled, but a proposal may still name its averages.
-        if len(self._work) + len(message.parts) > MAX_WORK * len(self.peers):
+        if len(self._work) + len(message.parts) > MAX_WORK * len(self.members):
             # Each partition costs a task and a stream to a peer of the leader's choice.
             raise PeerMisbehaved(
                 f"a reassignment of {len(message.parts)} parts, with {len(self._work)} already assigned"
@@ -187,16 +194,19 @@ class Reassignment(RoundState, ABC):
         if max(reducers.values(), default=0) > MAX_REDUCED:
             raise PeerMisbehaved(f"a reassignment that gives one reducer more than {MAX_REDUCED} parts")
         self._generation = message.generation
+        moved = {index for part in message.parts for index in range(part.first, part.first + part.count)}
+        earlier = list(self._work)
         for part in message.parts:
-            for old in [k for k in self._work if k[0] < part.first + part.count and part.first < k[0] + k[1]]:
+            for old in [k for k in earlier if k[0] < part.first + part.count and part.first < k[0] + k[1]]:
                 # The leader has given up on this reducer. Anything that it still sends would be a second version.
-                whole = all(i in range(part.first, part.first + part.count) for i in range(old[0], old[0] + old[1]))
-                if old in self._reducer_of and self._reducer_of[old] != self.me:
+                whole = moved.issuperset(range(old[0], old[0] + old[1])) or self._reducer_of[old] >= len(self.members)
+                if self._reducer_of[old] != self.me:
                     replaced = self.peers[self._reducer_of[old]]
                     self.failed_reducers[replaced] = None
                     if self.around.transport.now() - self._progress[old] > self.silence:
                         self.faulty[replaced] = None
                 if whole:
+                    earlier.remove(old)
                     self._work.pop(old).cancel()
                     self._progress.pop(old, None)
                     if (reducer := self._serving.pop(old, None)) is not None:

@@ -59,7 +59,7 @@ class Reducer:
         layout: The chunks of the fragment, as they are sent.
         codec: The codec of the contributions.
         members: The members of the roster.
-        me: This peer's index in ``members``.
+        me: This peer's index in ``members``, or a higher one for a helper.
         part: The partition to average.
         merging: How contributions to this fragment are weighted and merged.
         silence: The failure timeout, in seconds.
@@ -76,6 +76,7 @@ class Reducer:
         course: The order of the partition, if the round has slow members.
         on_burst: Called with a member and the bytes that it sent before it first had to wait for this reducer.
         attester: Verifies the contributions and attests the averages, in a run with ``round.check``.
+        throttle: Awaited with the bytes that each average takes to reach all members.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class Reducer:
         refused: Callable[[int, str, Fault], None], floor: Callable[[], float], silent: Callable[[int], float],
         witness: Witness | None = None, course: Course | None = None,
         on_burst: Callable[[int, int], None] | None = None, attester: Attester | None = None,
+        throttle: Callable[[int], Awaitable[None]] | None = None,
     ) -> None:  # fmt: skip
         self._transport = transport
         self._layout = layout
@@ -107,6 +109,7 @@ class Reducer:
         """The seconds for which slow members may still delay the others."""
         self._on_burst = on_burst
         self._attester = attester
+        self._throttle = throttle
         self._bursts: dict[int, Burst] = {}
         self._began = transport.now()
         room = max(cutoff - self._began, 0.0)
@@ -283,6 +286,8 @@ class Reducer:
                         self._waited[member] += waited
             await self._wait_for_slow(index)
             await self._finish(index)
+            if self._throttle is not None and index in self._averages:
+                await self._throttle(len(self._averages[index][0]) * len(self._members))
 
     def _missing(self, index: int) -> list[int]:
         return [member for member, upto in self._next.items() if upto <= index and member not in self._out]

@@ -11,13 +11,14 @@ from dataclasses import dataclass, field
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.commits import check_body, new_votes, within_allowances
+from atoll.protocol.rules.cost import Link, Load, Relay, Routes, cut, divide
 from atoll.protocol.rules.deadline import deadline_seconds
-from atoll.protocol.rules.load_balancing import split_parts
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.pace import Link, Load, Slack, choose_pace
+from atoll.protocol.rules.pace import Slack, choose_pace
+from atoll.protocol.rules.versions import MERGING_PROTOCOL
 from atoll.protocol.wire.control_messages import Ballot, Enter
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import Head, Limit, Member, Pace, Part, Portion, Seal, Vote, hash_of
+from atoll.protocol.wire.messages import Head, Helper, Limit, Member, Pace, Part, Portion, Seal, Vote, hash_of, helped
 from atoll.protocol.wire.transport import PeerId
 
 NOISE = 0.25
@@ -77,6 +78,8 @@ class Calling:
     """The fragment to average. None means the one that is due at the base."""
     seen: Shown = field(kw_only=True)
     """The ballots shown by the peers that joined."""
+    helpers: dict[PeerId, float | None] = field(default_factory=dict, kw_only=True)
+    """The rate that each invited helper has offered, or None until it answers."""
 
     def enter(self, peer: PeerId, message: Enter) -> None:
         """Add a peer that joins. A repeated message, or one that describes a different peer, adds nobody.
@@ -111,51 +114,60 @@ def make_seal(
     calling: Calling, own: Member, *, coordinator: PeerId, manifest: Manifest, layout: ChunkLayout,
     unfit: Collection[PeerId] = (), leases: bool = False, rank: int = 0,
     is_relayed: Callable[[PeerId], bool] = lambda peer: False, slack: Slack | None = None,
+    relay: Relay | None = None, helpers: Sequence[Helper] = (),
 ) -> Seal:  # fmt: skip
     """Build the roster from the coordinator's entry ``own`` and the peers that joined.
 
-    If too many joined, those with the most uncommitted tokens are kept. Members in ``unfit`` have failed as reducers
-    and get no partition. ``rank`` is the rank of the low-rank factors, in runs that re-estimate it. If nobody is
-    reachable but ``is_relayed`` holds for every member, they can all connect to each other and share the partitions.
-    ``slack`` says how long the round may wait for slow members.
+    If too many joined, those with the most uncommitted tokens are kept. The cost model chooses the partitions.
+
+    Args:
+        calling: The finished matchmaking.
+        own: The coordinator's entry.
+        coordinator: Its peer id.
+        manifest: The run's manifest.
+        layout: The model's chunks.
+        unfit: The peers that have failed as reducers, and get no partition.
+        leases: Whether the round only grants leases.
+        rank: The rank of the low-rank factors, in runs that re-estimate it.
+        is_relayed: Returns whether a member behind NAT can be called through a relay.
+        slack: How long the round may wait for slow members.
+        relay: That relay.
+        helpers: The helpers that may get a partition.
     """
     fragment = layout.due(calling.base.outer_step) if calling.fragment is None else calling.fragment
-    wire = layout.wire(fragment, rank)
+    wire, rules, codec = layout.wire(fragment, rank), manifest.round, manifest.codec.format
     members = calling.members(own, manifest, leases=leases)
-    weighed = any(member.weight for member in members)
-    fit = [(m.reachable and m.peer not in unfit, m.upload, m.download) for m in members]
-    if not any(m.reachable for m in members) and all(is_relayed(PeerId(m.peer)) for m in members):
-        fit = [(m.peer not in unfit, m.upload, m.download) for m in members]
-    if not any(reachable for reachable, _, _ in fit):
-        fit = [(m.peer == coordinator, m.upload, m.download) for m in members]
-    rules = manifest.round
-    deadline = deadline_seconds(members, wire, manifest.codec.format, rules.silence, rules.in_flight)
-    parts = split_parts(fit, wire.count) if weighed else []
+    deadline = deadline_seconds(members, wire, codec, rules.silence, rules.in_flight)
     limit: float | Limit = Limit(deadline, rank) if rank else deadline
-    if weighed and rules.pace == "majority":
-        reducers = _reducers(members, unfit, is_relayed)
-        links = [Link(member.upload, member.download) for member in members]
-        if reducers(range(len(members))):
-            load = Load.of(wire, manifest.codec.format, members)
+    parts, taken = list[Part](), {member.peer for member in members}.union(unfit)
+    # Between two members, every byte crosses each link once, whoever reduces.
+    helpers = [helper for helper in helpers if helper.peer not in taken and len(members) > 2]
+    if any(member.weight for member in members):
+        routes = Routes.of(members, relay or Relay(), helpers)
+        reducers, awaited = _reducers(members, manifest, unfit, is_relayed), list(range(len(members)))
+        if rules.pace == "majority" and (reducers(awaited) or helpers):
             pacing = choose_pace(
-                links,
-                load,
+                [Link(member.upload, member.download) for member in members],
+                Load.of(wire, codec, members),
                 slack or Slack(),
                 rules.silence,
                 reducers,
                 calling.base.outer_step // layout.fragments,
                 contributors=rules.contributors,
                 idle=[number for number, member in enumerate(members) if not member.weight and rules.contributors > 1],
+                routes=routes,
             )
-            fast = [number for number in range(len(members)) if number not in pacing.slow]
-            parts = _parts(links, fast, reducers(fast), wire.count)
+            awaited = [number for number in awaited if number not in pacing.slow]
             if pacing.slow:
                 spare = min(pacing.spare, deadline)
-                paced = deadline_seconds(
-                    members, wire, manifest.codec.format, rules.silence, rules.in_flight, pacing.slow
-                )
+                paced = deadline_seconds(members, wire, codec, rules.silence, rules.in_flight, pacing.slow)
                 limit = Limit(Pace(paced + spare, spare, [Portion(*item) for item in pacing.slow.items()]), rank)
-    return Seal(
+        # If nobody can be called, the others use the connections that they have with the coordinator.
+        able = reducers(awaited) or ([] if helpers else [members.index(own)])
+        parts = cut(divide(rates_of(members, able, manifest), awaited, routes), 0, wire.count)
+    used = [part.reducer for part in parts if part.reducer >= len(members)]
+    numbers = {before: number for number, before in enumerate(used, len(members))}
+    seal = Seal(
         run=manifest.run_id,
         round=calling.round,
         fragment=fragment,
@@ -163,32 +175,34 @@ def make_seal(
         coordinator=coordinator,
         nonce=calling.nonce,
         members=members,
-        parts=parts,
+        parts=[Part(numbers.get(part.reducer, part.reducer), part.first, part.count) for part in parts],
         leases=leases,
         limit=limit,
     )
+    return helped(seal, tuple(helpers[number - len(members)] for number in used))
 
 
 def _reducers(
-    members: Sequence[Member], unfit: Collection[PeerId], is_relayed: Callable[[PeerId], bool]
+    members: Sequence[Member], manifest: Manifest, unfit: Collection[PeerId], is_relayed: Callable[[PeerId], bool]
 ) -> Callable[[Sequence[int]], list[int]]:
-    """Return a function that selects the reducers among some members of a roster that follows its faster majority."""
-    has_relay = all(member.reachable or is_relayed(PeerId(member.peer)) for member in members)
+    """Return a function that selects those among some members of a roster that can reduce."""
+    can_be_called = [member.reachable or is_relayed(PeerId(member.peer)) for member in members]
+    if manifest.protocol < MERGING_PROTOCOL and not all(can_be_called):  # The first release cannot use a relay.
+        can_be_called = [member.reachable for member in members]
 
     def reducers(among: Sequence[int]) -> list[int]:
-        is_direct = any(members[number].reachable for number in among) or not has_relay
-        able = [n for n in among if members[n].peer not in unfit and (members[n].reachable or not is_direct)]
+        able = [number for number in among if can_be_called[number] and members[number].peer not in unfit]
         # A newcomer's link may be slow, and its first round measures it.
         measured = [number for number in able if members[number].upload]
-        return measured if 2 * len(measured) > len(able) else able
+        return measured if manifest.round.pace == "majority" and 2 * len(measured) > len(able) else able
 
     return reducers
 
 
-def _parts(links: Sequence[Link], awaited: Sequence[int], reducers: Collection[int], chunks: int) -> list[Part]:
-    """Divide the chunks among the reducers as if the roster had only the members ``awaited``."""
-    rates = {number: min(links[number].upload, links[number].download or math.inf) for number in awaited}
-    usual = statistics.median_high(rates[number] for number in reducers)
-    rates |= {number: usual for number, rate in rates.items() if math.isclose(rate, usual, rel_tol=NOISE)}
-    fit = [(number in reducers, rate, rate) for number, rate in rates.items()]
-    return [Part(awaited[part.reducer], part.first, part.count) for part in split_parts(fit, chunks)]
+def rates_of(members: Sequence[Member], reducers: Sequence[int], manifest: Manifest) -> dict[int, float]:
+    """Return the stated rates by which partitions are sized. A reducer sends as much as it receives."""
+    if manifest.round.pace != "majority" or not reducers:
+        return {number: min(members[number].upload, members[number].download) for number in reducers}
+    rates = {number: min(members[number].upload, members[number].download or math.inf) for number in reducers}
+    usual = statistics.median_high(rates.values())
+    return {number: usual if math.isclose(rate, usual, rel_tol=NOISE) else rate for number, rate in rates.items()}

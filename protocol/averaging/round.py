@@ -8,6 +8,9 @@ share. See docs/spec/protocol.md, A round.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,7 +18,7 @@ from numpy.typing import NDArray
 from atoll.protocol.base.errors import PeerMisbehaved, PeerSlow, RoundVoid, TransportError
 from atoll.protocol.codecs import averages_codec
 from atoll.protocol.membership.bandwidth import Account
-from atoll.protocol.rules.averaged_chunk import hash_chunk
+from atoll.protocol.rules.averaged_chunk import hash_chunk, is_empty
 from atoll.protocol.rules.pace import Course, course_of
 from atoll.protocol.wire.control_messages import Ballot, Control, Doubt, Ping, Reassign, Receipt, Voided
 from atoll.protocol.wire.messages import Commit, Part, Seal
@@ -29,6 +32,9 @@ from .reassignment import Reassignment
 from .reducer import Reducer
 from .round_state import CHUNK_RETRY, Surroundings
 from .voting import Voting
+
+UNEVEN, AHEAD = 1.5, 2
+"""A partition keeps step with one that is this many times as large, and is sent at most this many chunks ahead."""
 
 
 class Round(Reassignment, Voting):
@@ -53,6 +59,9 @@ class Round(Reassignment, Voting):
         self._sent = self._received = 0
         self._before = around.carried() if around.carried is not None else None
         self._whole: Account | None = None
+        self._arrived: Counter[tuple[int, int]] = Counter()
+        """Per partition, the number of averages that have arrived."""
+        self._throttle: Callable[[int], Awaitable[None]] | None = None
 
     @property
     def carried(self) -> tuple[int, int]:
@@ -62,6 +71,12 @@ class Round(Reassignment, Voting):
             self._sent + sum(stream.bytes_sent for stream in streams),
             self._received + sum(stream.bytes_received for stream in streams),
         )
+
+    def finished_after(self, part: Part) -> float | None:
+        """Return the seconds from the seal to the last average of a sealed partition, unless it was reassigned."""
+        key = part.first, part.count
+        is_done = self._arrived[key] >= part.count and self.peers[part.reducer] not in self.failed_reducers
+        return self._progress[key] - self.started if is_done and key in self._progress else None
 
     def stay(self, until: float) -> None:
         """Extend the deadline to ``until`` (``Transport.now()``) to wait for an earlier round. Call it before
@@ -90,7 +105,7 @@ class Round(Reassignment, Voting):
             await self._complete(commit)
             return commit
         except TimeoutError:
-            reason = f"no commit within {self.seal.deadline:.1f} s"
+            reason = f"no commit within {self.times.deadline:.1f} s"
             if self.outcome.done() and not self.outcome.cancelled():
                 reason = "the commit's chunks did not arrive in time"
             self._say_void(reason)
@@ -110,6 +125,7 @@ class Round(Reassignment, Voting):
     async def _end(self) -> None:
         self._over = True
         self._end_checks()
+        self._blame_empty_reducers()
         committed = self.has_commit
         # Streams that lack only their end frame are left running. The frame is not needed, but a missing one is
         # reported.
@@ -128,7 +144,7 @@ class Round(Reassignment, Voting):
 
     def _close_reducers(self) -> None:
         is_needed = self.has_commit and any(reducer.serves_slow for reducer in self._serving.values())
-        if is_needed and self.around.transport.now() < self.ends + self.seal.deadline:
+        if is_needed and self.around.transport.now() < self.ends + self.times.deadline:
             asyncio.get_running_loop().call_later(self.silence / 2, self._close_reducers)
             return
         for reducer in self._serving.values():
@@ -182,6 +198,7 @@ class Round(Reassignment, Voting):
                 floor=lambda: max(self.started, around.messenger.epoch), silent=self._silent,
                 witness=around.witness, course=self._course(part), attester=self._attester(self._course(part)),
                 on_burst=self._acknowledge if self._is_paced and part in self.seal.parts else None,
+                throttle=self._throttle,
             )  # fmt: skip
             self._serving[key] = reducer
             self._work[key] = self._spawn(reducer.run(self._own()))
@@ -192,7 +209,25 @@ class Round(Reassignment, Voting):
         self._changed.pulse()
 
     def _course(self, part: Part) -> Course:
-        return course_of(self.seal, part, self.place // self.around.layout.fragments)
+        return replace(course_of(self.seal, part, self.place // self.around.layout.fragments), spare=self.times.spare)
+
+    def _gate(self, part: Part) -> Callable[[int], Awaitable[None]] | None:
+        """Return what holds a small partition back, so that it ends together with the largest.
+
+        Streams share a link equally. The largest reducer would otherwise idle at first, and then be the bottleneck.
+        """
+        largest = max(self.seal.parts, key=lambda each: each.count)
+        if largest.count < UNEVEN * part.count or part not in self.seal.parts or self.me in self._slow:
+            return None
+
+        async def wait(position: int) -> None:
+            share = (position - part.first + 1 - AHEAD) / part.count
+            while self._arrived[largest.first, largest.count] < share * largest.count and not self._moved:
+                if (left := self.started + share * self.times.ideal - self.around.transport.now()) <= 0:
+                    return  # A reducer that is behind the model holds up no other.
+                await self._changed.wait(max(left, self.silence / 1000))
+
+        return wait
 
     def _acknowledge(self, member: int, size: int) -> None:
         self.around.messenger.post(self.peers[member], Receipt(self.roster_id, size))
@@ -204,11 +239,14 @@ class Round(Reassignment, Voting):
         if not self._admit(index, digest, data):
             return
         self.held[digest], self._held_at = data, self.around.transport.now()
+        if is_empty(data):
+            self._empty.add(digest)
         if self._is_paced:
             self.meter.received(self.carried[1], self._held_at - self.started)
         for first, count in self._progress:
             if first <= index < first + count:
                 self._progress[(first, count)] = self.around.transport.now()
+                self._arrived[first, count] += 1
         if self.chunks[index] not in (None, digest):
             # A leader can have a partition averaged repeatedly. To bound memory, keep only the first version, the
             # newest one and any that were proposed.
@@ -277,7 +315,7 @@ class Round(Reassignment, Voting):
                     stream, hello, self.roster_id, progress, transport=around.transport, layout=self._chunks,
                     codec=around.replica.codec, members=self.seal.members, me=self.me, merging=self._merging,
                     silence=self.silence, own=self._own(), sink=self._hold, course=self._course(part),
-                    notary=self._notary,
+                    notary=self._notary, gate=self._gate(part),
                 )  # fmt: skip
                 return
             except (PeerMisbehaved, PeerSlow) as error:
@@ -299,7 +337,9 @@ class Round(Reassignment, Voting):
 
     async def serve(self, stream: Stream, hello: Hello) -> None:
         """Serve a reduce stream that a member opened to this peer. Raises TransportError."""
-        member = self.peers.index(stream.peer)
+        if stream.peer not in self.members:
+            raise PeerMisbehaved("a reduce stream from a helper")
+        member = self.members.index(stream.peer)
         key = (hello.first, hello.count)
         waited = self.around.transport.now() + self.silence
         # The partition may just have been reassigned to this peer, with the message still on its way.
@@ -319,7 +359,7 @@ class Round(Reassignment, Voting):
 
     def receive(self, peer: PeerId, message: Control) -> None:
         """Handle a control message about this roster. Messages from non-members are ignored."""
-        if peer not in self.peers:
+        if peer not in (self.peers if isinstance(message, Receipt | Voided) else self.members):
             return
         if isinstance(message, Reassign):
             if not self._over and self._entitled(self.peers.index(peer)):
@@ -347,9 +387,10 @@ class Round(Reassignment, Voting):
         while not self.outcome.done():
             if self.around.transport.now() >= self.ends:
                 # Timers can stop while a machine is suspended, so compare with the clock as well.
-                self.outcome.set_exception(RoundVoid(f"no commit within {self.seal.deadline:.1f} s"))
+                self.outcome.set_exception(RoundVoid(f"no commit within {self.times.deadline:.1f} s"))
                 return
             self._give_up_if_hopeless()
+            self._give_up_if_fruitless()
             if self._turn_at is None and self._in_turn():
                 self._turn_at = self.around.transport.now()
             if self.leader() == self.me:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -15,9 +16,11 @@ from atoll.protocol.base.errors import Fault
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.membership.messenger import Messenger
+from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.leader_order import rank
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.round_slots import place_of
+from atoll.protocol.rules.round_times import times_of
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Body, Commit, Part, Seal
 from atoll.protocol.wire.transport import PeerId, Transport
@@ -58,6 +61,9 @@ class Surroundings:
     """What the peer keeps of its checks. A run with ``round.check`` needs it."""
     previous: Callable[[int], bytes | None] = field(default=lambda index: None)
     """Returns a chunk of the last commit of the round's fragment, if it is known. It is called from any thread."""
+    relay: Relay = field(default_factory=Relay)
+    usual: float = math.inf
+    """The usual seconds between two rounds, which limit how far stated rates can stretch this one."""
 
 
 class RoundState:
@@ -71,11 +77,13 @@ class RoundState:
         self.seal = seal
         self.signature = signature
         self.roster_id = roster_id
-        self.peers = [PeerId(member.peer) for member in seal.members]
+        self.peers = list(map(PeerId, seal.peers))
+        """The members, followed by the helpers."""
+        self.members = self.peers[: len(seal.members)]
         self.me = self.peers.index(around.transport.peer_id)
         coordinator = self.peers.index(PeerId(seal.coordinator))
         rest = sorted(
-            (m for m in range(len(self.peers)) if m != coordinator),
+            (m for m in range(len(self.members)) if m != coordinator),
             key=lambda m: (not seal.members[m].reachable, rank(seal.run, seal.base.id, self.peers[m])),
         )
         self._slow = seal.slow
@@ -87,13 +95,14 @@ class RoundState:
             self._doubtful |= unmeasured - {part.reducer for part in seal.parts}
         self._order = sorted([coordinator, *rest], key=self._doubtful.__contains__)
         """The leader order: the coordinator, the reachable members by rank, then the others. Doubtful ones are last."""
-        self.theta = theta if seal.members[self.me].weight else None
+        self.theta = theta if theta is not None and seal.members[self.me].weight else None
         self._chunks = around.layout.wire(seal.fragment, seal.rank)
         """The layout of the fragment's chunks on the wire."""
         self._merging = around.manifest.merging.of(seal.fragment)
         self.silence = around.manifest.round.silence
         self.started = around.transport.now()
-        self.ends = self.started + seal.deadline
+        self.times = times_of(seal, around.manifest, around.relay, around.usual)
+        self.ends = self.started + self.times.deadline
         self.meter = LinkMeter(seal, self.me, self.silence)
         self._held_at = self.started
         """The time at which the latest average arrived."""
@@ -106,6 +115,8 @@ class RoundState:
         """Per chunk, the hash of the version that this peer would propose."""
         self._others: dict[int, bytes] = {}
         """Per chunk, the hash of the newest version other than the first."""
+        self._empty: set[bytes] = set()
+        """The hashes of the averages without contributors."""
         self._sends: Contribution | None = None
         self._whole_since = self.started
         """The time at which the last missing chunk arrived."""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid, TransportError
+from atoll.protocol.base.errors import Fault, PeerMisbehaved, RoundVoid, TransportError
+from atoll.protocol.rules.attestation import expected_members
 from atoll.protocol.rules.averaged_chunk import check_all, clipping_of, idleness_of, unpack
 from atoll.protocol.rules.commits import check_body, check_child, make_body, new_votes, votes_needed
 from atoll.protocol.rules.deadline import ASSUMED, SLOWEST, encoded_size
@@ -56,6 +58,10 @@ class Voting(Checking):
         """Whether the coordinator has proposed or voted, and whether the wait for that timed out."""
         self._turn_at: float | None = None
         """The time at which all commits before this round's had been applied."""
+        self.spoilers: list[PeerId] = []
+        """The reducers that left chunks empty although enough contributors were there."""
+        self.is_fruitless = False
+        """Whether the round was aborted because most of its averages were empty."""
 
     def learn(self, ballot: Ballot, sender: PeerId | None = None) -> None:
         """Record a proposed body and its votes. Raises :class:`PeerMisbehaved` if the body or a vote is invalid."""
@@ -95,7 +101,7 @@ class Voting(Checking):
             # Every member counts votes, so a few broadcasters are enough. A member that misses the commit gets it in
             # reply to its pings.
             if self.me in self._order[:HERALDS] and self.me not in self._slow:
-                self.around.messenger.post_all(self.around.everyone(), Committed(commit))
+                self.around.messenger.post_all(dict.fromkeys([*self.around.everyone(), *self.peers]), Committed(commit))
 
     def ballots(self) -> list[Ballot]:
         """Return the ballots with votes seen for this roster. A peer shows them when it joins the next round."""
@@ -131,8 +137,8 @@ class Voting(Checking):
                 averages.append(unpack(self.held[digest], self._merging.pieces(index), robust))
                 entries.append(ChunkEntry(digest, averages[-1].contributors))
             part = around.layout.fragment(self.seal.fragment)
-            clipped = clipping_of(averages, len(self.peers), part) if robust else b""
-            clipped += idleness_of(averages, len(self.peers))
+            clipped = clipping_of(averages, len(self.members), part) if robust else b""
+            clipped += idleness_of(averages, len(self.members), self.seal.helpers)
             state = await around.replica.digest(around.transport)
             if around.replica.position != position:
                 return  # Another commit was applied meanwhile. The next proposal builds on it.
@@ -142,7 +148,7 @@ class Voting(Checking):
             self.learn(Ballot(self.roster_id, body, []))
             proposal = self.proposals[hash_of(body)]
         votes = [Vote(member, signature) for member, signature in sorted(proposal.votes.items())]
-        around.messenger.post_all(self.peers, Ballot(self.roster_id, proposal.body, votes))
+        around.messenger.post_all(self.members, Ballot(self.roster_id, proposal.body, votes))
 
     def _is_open(self, proposal: Proposal) -> bool:
         """Return whether this member has not refused a proposal, and doubts none of its reducers."""
@@ -160,7 +166,16 @@ class Voting(Checking):
         The wait is one failure timeout for each of the ``before`` members ahead of us, plus twice the time that the
         all-reduce took.
         """
-        return self.silence * before + 2 * (self._whole_since - self.started)
+        return self.silence * before + 2 * self._reduced_in
+
+    @property
+    def _reduced_in(self) -> float:
+        """The seconds that the all-reduce takes. A large reducer has all averages long before it has sent them."""
+        own = self._whole_since - self.started
+        is_large = any(
+            p.reducer == self.me and p.count * len(self.members) > 2 * len(self.chunks) for p in self.seal.parts
+        )
+        return max(own, self.times.ideal) if is_large else own
 
     def _voters(self) -> set[int]:
         return {member for proposal in self.proposals.values() for member in proposal.votes}
@@ -170,10 +185,10 @@ class Voting(Checking):
 
         Votes are due two failure timeouts after our own, plus four times the duration of the all-reduce.
         """
-        patience = 2 * self.silence + 4 * (self._whole_since - self.started)
+        patience = 2 * self.silence + 4 * self._reduced_in
         if self.around.transport.now() - max(self._signed_at, self.around.messenger.epoch) <= patience:
             return set()
-        return set(range(len(self.peers))) - self._voters() - {self.me}
+        return set(range(len(self.members))) - self._voters() - {self.me}
 
     def neglected(self) -> bool:
         """Return whether the coordinator of this finished round was alive but neither proposed nor voted in time."""
@@ -195,7 +210,7 @@ class Voting(Checking):
         """Abort early if silent members, split votes or members that gave up make a majority impossible."""
         if self.outcome.done():
             return
-        count, needed = len(self.peers), self._needed
+        count, needed = len(self.members), self._needed
         floor, messenger = self.started, self.around.messenger
         lost = set(self._gone)
         if self.around.transport.now() - floor > 2 * self.silence:
@@ -215,6 +230,52 @@ class Voting(Checking):
             self.outcome.set_exception(
                 RoundVoid(f"{len(lost)} of {count} members are gone or do not sign, {needed} are needed")
             )
+
+    def hindered(self) -> bool:
+        """Return whether the coordinator of this finished round spoiled or delayed it as a reducer or with its link."""
+        coordinator = PeerId(self.seal.coordinator)
+        if coordinator == self.peers[self.me]:
+            return False
+        ended = self._whole_since if None not in self.chunks else self.around.transport.now()
+        took = ended - max(self.started, self.around.messenger.epoch)
+        is_late = took > self.times.hindered and self.me not in self._slow
+        return is_late or coordinator in self.spoilers or self.peers.index(coordinator) in self._doubted
+
+    # --- empty averages
+
+    def _is_mostly_empty(self, are_empty: Sequence[bool]) -> bool:
+        """Return whether a commit with these chunks would use up an outer step for too little."""
+        members = self.seal.members
+        is_full_due = any(member.weight and number not in self._slow for number, member in enumerate(members))
+        return is_full_due and 2 * sum(are_empty) > len(are_empty)
+
+    def _give_up_if_fruitless(self) -> None:
+        """Abort a round whose averages are mostly empty. The members keep their work, and the run its outer step."""
+        if not self._empty or None in self.chunks or self.outcome.done():
+            return
+        if self._is_mostly_empty([digest in self._empty for digest in self.chunks]):
+            self.is_fruitless, blamed = True, " and ".join(self.peers[each] for each in self._empty_reducers()[:2])
+            cause = f"{blamed} averaged nobody" if blamed else "too few contributions reached the reducers in time"
+            self.outcome.set_exception(RoundVoid(f"most averages were empty, because {cause}"))
+
+    def _empty_reducers(self) -> list[int]:
+        """Return the reducers of empty averages, unless the contributors may be the cause."""
+        digests = [entry.hash for entry in self.outcome.result().body.chunks] if self.has_commit else self.chunks
+        found = {
+            self._attested_by.get(digest, part.reducer)
+            for part in self.seal.parts
+            for digest in digests[part.first : part.first + part.count]
+            if digest is not None and digest in self._empty
+        }
+        alive = [member for member in expected_members(self.seal) if self._alive(member)] if found else []
+        is_enough = bool(alive) and (self._notary is None or self._notary.is_enough(alive))
+        return sorted(found - {self.me}) if is_enough and 2 * len(found) <= len(self.members) else []
+
+    def _blame_empty_reducers(self) -> None:
+        for reducer in self._empty_reducers() if self.has_commit or self.is_fruitless else ():
+            self.spoilers.append(self.peers[reducer])
+            self.failed_reducers[self.peers[reducer]] = None
+            self._refused(reducer, "it left chunks empty, although enough contributors were there", Fault.SLOW)
 
     # --- signing
 
@@ -239,7 +300,8 @@ class Voting(Checking):
         around = self.around
         body = proposal.body
         try:
-            if not await self._until_it_stands(body):
+            is_fruitless = self._is_mostly_empty([not any(entry.contributors) for entry in body.chunks])
+            if is_fruitless or not await self._until_it_stands(body):
                 proposal.refused = True
                 return
             check_child(body, around.replica.position, around.manifest, around.layout)
@@ -262,7 +324,7 @@ class Voting(Checking):
         # A peer signs once per roster. A restarted process cannot sign again, because its nonce is not in the roster.
         self.signed, self._signed_at = commit_id, around.transport.now()
         signature = around.signer.sign(vote_bytes(commit_id))
-        around.messenger.post_all(self.peers, Ballot(self.roster_id, body, [Vote(self.me, signature)]))
+        around.messenger.post_all(self.members, Ballot(self.roster_id, body, [Vote(self.me, signature)]))
         proposal.votes[self.me] = signature
         self._count(proposal)
 
@@ -291,7 +353,7 @@ class Voting(Checking):
             reducer = next(part.reducer for part in self.seal.parts if part.first <= index < part.first + part.count)
             proposer = self.peers.index(proposal.by)
             others = set(proposal.votes) - {self.me, reducer}
-            if others - {proposer} and len(others) >= len(self.peers) // 2:
+            if others - {proposer} and len(others) >= len(self.members) // 2:
                 self._two_stories(reducer, f"another average of chunk {index} than it sent to the other members")
                 break
             if not proposal.refused and self.around.transport.now() - began > self.silence / 2:
@@ -329,7 +391,7 @@ class Voting(Checking):
                 await self._changed.wait(self.silence * CHUNK_RETRY)
                 continue
             voters = list(proposal.votes) if proposal is not None else []
-            ordered = [*voters, *(m for m in range(len(self.peers)) if m not in voters)]
+            ordered = [*voters, *(m for m in range(len(self.members)) if m not in voters)]
             donors = [self.peers[m] for m in ordered if m != self.me and self._alive(m)]
             try:
                 for entry, data in zip(body.chunks, await around.fetch(body, donors, self.held.get), strict=True):

@@ -16,6 +16,15 @@ class Caps:
 
     upload: float = math.inf
     download: float = math.inf
+    relay: float = 0.0
+    """The most that it relays between other peers, or 0 if it is no relay."""
+    is_helper: bool = False
+    """Whether it reduces for other peers, although it does not train."""
+
+    @property
+    def helping(self) -> float:
+        """The rate that a helper offers: its caps, or else its relay's. It is 0 if there is neither."""
+        return rate if (rate := min(self.upload, self.download)) < math.inf else self.relay
 
 
 UNCAPPED = Caps()

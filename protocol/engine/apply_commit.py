@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,13 +17,16 @@ from atoll.protocol.diloco.radial import TIMES
 from atoll.protocol.rules.allotments import cursor_after
 from atoll.protocol.rules.averaged_chunk import Averaged, check_all, outsized_in
 from atoll.protocol.rules.commits import averaged_of, check_child, contributed, number_of
+from atoll.protocol.rules.cost import shares_of
 from atoll.protocol.rules.deadline import ASSUMED, encoded_size, transfer_seconds
 from atoll.protocol.rules.group_share import group_share
+from atoll.protocol.rules.leader_order import rank
 from atoll.protocol.rules.offenders import clipped_of
+from atoll.protocol.sync.download import RETRIES
 from atoll.protocol.sync.forks import averages, place_in
 from atoll.protocol.sync.server import Declined
 from atoll.protocol.wire.cursor import leased_at
-from atoll.protocol.wire.messages import Body, Commit, hash_of
+from atoll.protocol.wire.messages import Body, Commit, Seal, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 from .commit_inbox import CommitInbox
@@ -39,6 +43,8 @@ from .save_progress import ProgressSaver
 Floats = NDArray[np.float32]
 CROWD = 4.0
 """The largest factor by which the timeout for a commit's chunks grows when many peers fetch them at once."""
+NEIGHBOURS = 3
+"""In a crowd, the most peers outside a round, and the most members behind a relay, that are asked for its averages."""
 
 
 class CommitApplier:
@@ -141,8 +147,8 @@ class CommitApplier:
                 # The state rebuilt from disk does not match the commit either, so the commit is wrong.
                 await self._spurn(commit_id, commit, "it attests a state that is not its parent's")
             return None
-        if body.seal.rank != (rank := self._core.replica.rank):
-            await self._spurn(commit_id, commit, f"its rank is {body.seal.rank}, expected {rank}")
+        if body.seal.rank != (expected := self._core.replica.rank):
+            await self._spurn(commit_id, commit, f"its rank is {body.seal.rank}, expected {expected}")
             return None
         return checked
 
@@ -190,6 +196,9 @@ class CommitApplier:
             more = more | {"clipped": clipped_of(body)}
         if body.seal.slow:
             more = more | {"slow": [names[member] for member in body.seal.slow]}
+        if body.seal.helpers:
+            reduced = shares_of(body.seal.parts)
+            more = more | {"helpers": {one.peer: reduced[n] for n, one in enumerate(body.seal.helpers, len(names))}}
         if self._manifest.outer.group_scaling:
             more = more | {"group_share": float(group_share(body, self._manifest))}
         self._events(
@@ -210,7 +219,6 @@ class CommitApplier:
             self._refuse(PeerId(body.seal.coordinator), str(error))
             self._incoming.refute(commit_id, commit)
             return
-        donors = [PeerId(member.peer) for member in body.seal.members if member.peer != self._me]
         started = self._transport.now()
         try:
             wire = self._layout.wire(body.fragment, body.seal.rank)
@@ -219,8 +227,9 @@ class CommitApplier:
             # With more peers than fit in a group, each member serves more of them at once. The factor is capped,
             # because identities are free and must not make us wait much longer for a fake commit.
             crowd = min(max((len(self._directory.known) + 1) / self._manifest.round.max_group, 1.0), CROWD)
-            async with asyncio.timeout(4 * self._core.silence + 4 * crowd * transfer_seconds(size, 2, rate)):
-                chunks = await self._core.fetcher.chunks(body, donors, self._flights.recent)
+            delays = self._donors(body.seal, seconds := transfer_seconds(size, 2, rate))
+            async with asyncio.timeout(4 * self._core.silence + 4 * crowd * seconds + max(delays.values(), default=0)):
+                chunks = await self._core.fetcher.chunks(body, list(delays), self._flights.recent, delays)
         except (TransportError, TimeoutError) as error:
             # Any peer at that head has the chunks, so ordinary catching up will get them.
             self._events("warning", message=f"round {body.round}: could not fetch a chunk of the commit: {error}")
@@ -229,6 +238,28 @@ class CommitApplier:
             return
         self._incoming.found(commit)
         await self.apply_late(commit_id, commit, chunks, self._transport.now() - started)
+
+    def _donors(self, seal: Seal, seconds: float) -> dict[PeerId, float]:
+        """Return the peers to ask for a commit's averages, each with the seconds to wait before that.
+
+        Those that need no circuit come first. In a crowd, a few neighbours outside the round pass the averages on, and
+        only a few members are called through the relay. ``seconds`` is the ideal time of the download.
+        """
+        core, peers = self._core, [PeerId(peer) for peer in seal.peers if peer != self._me]
+        direct = [peer for peer in peers if core.is_direct(peer)]
+        relayed, neighbours = [peer for peer in peers if peer not in direct], list[PeerId]()
+        if core.is_crowded:
+            # The same peers are chosen every time, so that their connections are reused.
+            nearness = partial(rank, self._manifest.run_id, self._me.encode())
+            others = [peer for peer in self._directory.candidates() if peer not in peers]
+            neighbours = sorted((peer for peer in others if not self._directory.hidden(peer)), key=nearness)[
+                :NEIGHBOURS
+            ]
+            relayed = sorted(relayed, key=lambda peer: (core.messenger.failing(peer), nearness(peer)))[:NEIGHBOURS]
+        wait = seconds + core.silence / 10
+        has_direct = not all(map(core.messenger.failing, direct))
+        last = (1 + RETRIES * bool(neighbours)) * wait if has_direct else 0.0
+        return dict.fromkeys(direct, 0.0) | dict.fromkeys(neighbours, wait) | dict.fromkeys(relayed, last)
 
     async def apply_late(self, commit_id: bytes, commit: Commit, chunks: list[bytes], seconds: float) -> None:
         """Apply a commit on our head outside its round.

@@ -195,7 +195,7 @@ class CommitInbox:
         A single-peer commit always waits. A lease-only commit waits if our round averages something.
         """
         alone, leases = len(commit.body.seal.members) == 1, not commit.body.chunks
-        return len(rival.round.peers) > 1 and (alone or (leases and bool(rival.round.seal.parts)))
+        return len(rival.round.members) > 1 and (alone or (leases and bool(rival.round.seal.parts)))
 
     def takes(self, commit: Commit, base: Head, fragment: int | None) -> bool:
         """Return whether a commit on our head takes the outer-step slot of the round for ``base`` and ``fragment``."""
@@ -252,7 +252,7 @@ class CommitInbox:
             if self._is_empty(commit_id, commit):
                 return False
             self.commits.append((commit_id, commit))
-            self._messenger.post_all(self._directory.known, Committed(commit))
+            self._messenger.post_all(dict.fromkeys([*self._core.audience(), *_signers(commit)]), Committed(commit))
         self._wake.set()
         return True
 

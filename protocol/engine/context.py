@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import statistics
+from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from atoll.protocol.averaging.contribution import Witnesses
@@ -18,6 +21,7 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.membership.bandwidth import Rates
 from atoll.protocol.membership.directory import Directory
 from atoll.protocol.membership.messenger import Messenger
+from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.deadline import encoded_size, slowest_link, transfer_seconds
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.store import Store
@@ -30,6 +34,11 @@ from atoll.protocol.wire.peer_records import State
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .link_report import LinkReport
+
+CROWD = 16
+"""If a peer knows more others than this, and than fit in a group, it no longer sends anything to all of them."""
+IN_CONTACT = 6
+"""The failure timeouts for which a peer that was heard still counts as in contact."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -78,7 +87,7 @@ class Context:
         self.genesis = self.manifest.start.head
         """The head before the chain's first commit."""
         self.silence = self.manifest.round.silence
-        self.link = LinkReport(self.me, self.manifest, self.rates, self.events, self.transport.now)
+        self.link = LinkReport(self.me, self.manifest, self.rates, self.events, self.transport.now, self.relay_of)
         self._outer_steps = self.manifest.outer_steps
         self._reasoned = False, False
         """Whether the last ``state`` event had a reason, and whether that reason was a missing quorum."""
@@ -87,6 +96,8 @@ class Context:
         """The time at which this peer reached its head."""
         self._stepped = (-1, self.base_since)
         """The head's outer step, and the time at which this peer reached it."""
+        self._periods: deque[float] = deque(maxlen=2)
+        """The seconds between the last outer steps."""
 
     @property
     def head(self) -> Head:
@@ -131,10 +142,42 @@ class Context:
         """Return the seconds since this peer saw the last outer step, or since it started."""
         return self.transport.now() - self._stepped[1]
 
+    def period(self) -> float:
+        """Return the usual seconds between two outer steps. One long wait does not raise it."""
+        return statistics.median_low([*self._periods, self.elapsed()])
+
+    @property
+    def is_crowded(self) -> bool:
+        return len(self.directory.known) > max(CROWD, self.manifest.round.max_group)
+
+    def audience(self) -> list[PeerId]:
+        """Return the peers to tell of a commit.
+
+        In a crowd, these are the peers in contact, which are all that train if this one is among the first candidates,
+        and the peers that do not train and need no circuit.
+        """
+        if not self.is_crowded:
+            return list(self.directory.known)
+        since, candidates = self.transport.now() - IN_CONTACT * self.silence, set(self.directory.candidates())
+        return [
+            peer for peer in self.directory.known
+            if self.messenger.heard(peer) > since or (peer not in candidates and self.is_direct(peer))
+        ]  # fmt: skip
+
+    def is_direct(self, peer: PeerId) -> bool:
+        """Return whether a connection with a peer never needs a circuit."""
+        return self.reachable or not self.directory.hidden(peer)
+
+    def relay_of(self, members: Iterable[Member]) -> Relay:
+        """Return the relay that the members of a roster use."""
+        return self.directory.relay_of([member.peer for member in members if not member.reachable])
+
     def new_head(self) -> None:
         """Reset the per-head state after the head has changed."""
         self.base_since = self.transport.now()
         if self.head.outer_step != self._stepped[0]:
+            if self._stepped[0] >= 0:
+                self._periods.append(self.elapsed())
             self._stepped = (self.head.outer_step, self.base_since)
         self.last_round = max([self.head.round, *(flight.round.seal.round for flight in self.flights)])
         self.elsewhere_until = float("-inf")

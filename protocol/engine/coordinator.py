@@ -6,13 +6,14 @@ See docs/spec/protocol.md, Call and seal.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.rules.commits import lacks_contributors
 from atoll.protocol.wire.connection import has_relay
-from atoll.protocol.wire.control_messages import Busy, Call, Enter, Heard, Refuse, Release, Report, Sealed
+from atoll.protocol.wire.control_messages import Assist, Busy, Call, Enter, Heard, Refuse, Release, Report, Sealed
 from atoll.protocol.wire.messages import Member, hash_of, seal_bytes
 from atoll.protocol.wire.transport import PeerId
 
@@ -98,7 +99,15 @@ class Coordinator:
             case Refuse():
                 self._heads.learn(peer, message.head)
                 calling.entered.pop(peer, None)  # The peer may have joined and then given up waiting for the seal.
+                calling.helpers.pop(peer, None)
                 calling.answer(peer)
+
+    def assisted(self, peer: PeerId, message: Assist) -> None:
+        """Handle a helper's answer to our current invitation."""
+        calling = self._engagement.calling
+        if calling is not None and calling.nonce == message.call and peer in calling.helpers:
+            calling.helpers[peer] = message.rate
+            calling.changed.set()
 
     async def call(self, due: Due) -> None:
         """Invite peers, collect their answers, seal the roster and take part in the round."""
@@ -114,6 +123,7 @@ class Coordinator:
         try:
             own = await self._training.enter(call)
             await self._collect(calling, call, own[0], live, now)
+            await self._await_helpers(calling, now)
             self._engagement.end_call()
             if self._gives_way(calling, over=True):
                 return
@@ -163,7 +173,20 @@ class Coordinator:
         self._engagement.begin_call(calling)
         call = Call(nonce, calling.round, fragment, head, leases)
         self._messenger.post_all([*chosen, *spare][: self._manifest.round.max_group - 1], call)
+        if self._manifest.round.helpers and not leases and (offered := self._core.directory.helpers()):
+            self._transport.random.shuffle(offered)
+            unfit = self._rounds.unfit()
+            calling.helpers = dict.fromkeys(self._rounds.ratings.choose(p for p in offered if p not in unfit))
+            self._messenger.post_all(calling.helpers, call)
         return calling, call
+
+    async def _await_helpers(self, calling: Calling, began: float) -> None:
+        """Wait briefly for the helpers that have not answered yet. No round needs them."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(max(began + self._silence / 5 - self._transport.now(), 0)):
+                while any(rate is None and not self._messenger.failing(p) for p, rate in calling.helpers.items()):
+                    calling.changed.clear()
+                    await calling.changed.wait()
 
     async def _collect(
         self, calling: Calling, call: Call, own: Member, live: dict[PeerId, Report], began: float
@@ -227,13 +250,15 @@ class Coordinator:
 
     def _seal(self, calling: Calling, own: Member) -> Sealed:
         """Sign the roster, send it to its members, and release the peers that it leaves out."""
+        members = calling.members(own, self._manifest, leases=calling.leases)
         seal = make_seal(
             calling, own, coordinator=self._me, manifest=self._manifest, layout=self._layout,
             unfit=self._rounds.unfit(), leases=calling.leases, rank=self._core.replica.rank,
-            is_relayed=self._is_relayed, slack=self._timing.slack(),
+            is_relayed=self._is_relayed, slack=self._timing.slack(), relay=self._core.relay_of(members),
+            helpers=self._rounds.ratings.believe(calling.helpers, members),
         )  # fmt: skip
         sealed = Sealed(seal, self._signer.sign(seal_bytes(hash_of(seal))))
-        inside = [PeerId(member.peer) for member in seal.members]
+        inside = list(map(PeerId, seal.peers))
         self._messenger.post_all(inside, sealed)
         for peer in calling.entered:
             if peer not in inside:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from itertools import takewhile
 
 from atoll.protocol.averaging.roster_builder import Calling
@@ -16,6 +17,8 @@ from .past_rosters import PastRosters
 
 UNFAIR_FOR = 64
 """The outer steps for which a coordinator that sealed an early or narrow roster may lead only in its turn."""
+MAX_SHUNS = 5
+"""A coordinator that has wasted a round is passed over for 4 outer steps, and twice as long on this many occasions."""
 
 
 class LeaderElection:
@@ -57,6 +60,10 @@ class LeaderElection:
         self.rosters = PastRosters(core)
         self._unfair: dict[PeerId, int] = {}
         """Per coordinator, the outer step until which it may lead only in its turn."""
+        self._shunned: dict[PeerId, tuple[int, int]] = {}
+        """Per coordinator, how many rounds it has wasted, and the outer step until which it is passed over."""
+        self.liars: Collection[PeerId] = ()
+        """The peers that are passed over for good."""
         self._ranks: dict[PeerId, bytes] = {}
         self._ranked: tuple[list[PeerId] | None, bool, list[PeerId]] = (None, True, [])
         """A cache of the order: the directory's candidates, our own reachability, and the sorted result."""
@@ -67,7 +74,22 @@ class LeaderElection:
         if candidates is not self._ranked[0] or reachable is not self._ranked[1]:
             self._ranked = (candidates, reachable, sorted([*candidates, self._me], key=self._place))
         away = self._messenger.unreachable() + self.reluctant.members() + self.sealless.members()
+        away += filter(self._is_shunned, [*self._shunned, *self.liars])
         return put_back(self._ranked[2], self.voids, away)
+
+    def contacts(self, count: int) -> list[PeerId]:
+        """Return all other candidates, or in a crowd the first ``count`` with and without this peer's penalties."""
+        ordered = self.ordered()
+        peers = [*ordered[:count], *self._ranked[2][:count]] if self._core.is_crowded else ordered
+        return [peer for peer in dict.fromkeys(peers) if peer != self._me]
+
+    def shun(self, coordinator: PeerId) -> None:
+        """Pass over a coordinator that has wasted a round. Rounds can be hours apart, so this counts outer steps."""
+        count = min(self._shunned.get(coordinator, (0, 0))[0] + 1, MAX_SHUNS)
+        self._shunned[coordinator] = count, self._core.head.outer_step + 2 ** (count + 1)
+
+    def _is_shunned(self, peer: PeerId) -> bool:
+        return peer in self.liars or self._shunned.get(peer, (0, 0))[1] > self._core.head.outer_step
 
     @property
     def _reachable(self) -> bool:
@@ -138,6 +160,7 @@ class LeaderElection:
         self.slow.discard(peer)
         self.rosters.forget(peer)
         self._unfair.pop(peer, None)
+        self._shunned.pop(peer, None)
         self.reluctant.discard(peer)
         self.sealless.discard(peer)
         self.misleading.discard(peer)
@@ -195,7 +218,7 @@ class LeaderElection:
         """
         if peer in self.hasty and training and self.ready_since is None:
             return False
-        return not (peer in self.sealless or self._jumps_queue(peer)) or self.waited_long()
+        return not (peer in self.sealless or self._is_shunned(peer) or self._jumps_queue(peer)) or self.waited_long()
 
     def waited_long(self) -> bool:
         """Return whether this peer has been ready for so long that the expected coordinator must have failed.

@@ -5,14 +5,15 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.membership.bandwidth import Rates
 from atoll.protocol.rules.commits import contributed, number_of
+from atoll.protocol.rules.cost import Load, Relay, Routes, busy_seconds, links_of, shares_of
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.pace import SPARE, Link, Load, completed, ideal_time, sufficient_upload
-from atoll.protocol.wire.messages import Body, Seal
+from atoll.protocol.rules.pace import SPARE, sufficient_upload
+from atoll.protocol.wire.messages import Body, Member, Seal, encode
 
 RECENT = 4
 """The number of rounds over which the share of the work and the time between rounds are taken."""
@@ -20,12 +21,18 @@ NOTABLE = 0.1
 """A link sets the pace only if transfers take at least this share of the time between rounds."""
 SLOWER = 2 / 3
 """It must also be below this share of the median link that rounds wait for."""
+CHOKED = 2.0
+"""A download shows nothing if the uplink needs more than the inverse of this share of the free time for messages."""
 
 
 class LinkReport:
     """Follows the commits and downloads of the peer ``me``, and logs the ``link`` event after each."""
 
-    def __init__(self, me: str, manifest: Manifest, rates: Rates, events: Events, now: Callable[[], float]) -> None:
+    def __init__(
+        self, me: str, manifest: Manifest, rates: Rates, events: Events, now: Callable[[], float],
+        relay_of: Callable[[Sequence[Member]], Relay] = lambda members: Relay(),
+    ) -> None:  # fmt: skip
+        self._relay_of = relay_of
         self._me = me
         self._manifest = manifest
         self._rates = rates
@@ -84,15 +91,19 @@ class LinkReport:
         manifest, (first, began), (last, ended) = self._manifest, self._seen[0], self._seen[-1]
         period = (ended - began) / (last - first) if last > first else 0.0
         load = Load.of(manifest.layout.wire(seal.fragment, seal.rank), manifest.codec.format, seal.members)
-        links = completed([Link(member.upload, member.download) for member in seal.members])
+        links = links_of(seal.members)
         awaited = [member for member in range(len(links)) if member not in seal.slow]
-        seconds = ideal_time(links, load, awaited, [part.reducer for part in seal.parts])
+        routes = Routes.of(seal.members, self._relay_of(seal.members), seal.helpers)
+        seconds = max(busy_seconds(links, load, awaited, shares_of(seal.parts), routes).values())
         # A peer must have a round's averages before the next call, unless several rounds are in flight.
         free = period if manifest.round.in_flight > 1 else max(period - seconds, period / 4)
         needed = load.average / free if free else 0.0
         # The rate of a member that keeps up is only a lower bound.
         limit = self._fetched or (self._rates.download if self._is_slow else 0.0)
-        is_behind = last - first > 1 and 0 < limit < needed
+        # Requests and votes, which carry the roster, must go up before averages come down.
+        talk = len(encode(seal)) * (len(seal.parts) + len(seal.members))
+        is_choked = self._is_slow and 0 < self._rates.upload < needed * talk / load.average * CHOKED
+        is_behind = last - first > 1 and 0 < limit < needed and not is_choked
         rates = {member: min(links[member]) for member in awaited}
         pacer = min(rates, key=rates.__getitem__)
         is_notable = seconds > NOTABLE * period > 0 and rates[pacer] < SLOWER * statistics.median_high(rates.values())
@@ -103,9 +114,9 @@ class LinkReport:
             share=share,
             slow=self._is_slow,
             upload=self._rates.upload,
-            download=self._fetched or self._rates.download,
+            download=0.0 if is_choked else self._fetched or self._rates.download,
             needed_upload=sufficient_upload(load, seconds, spare) if seconds else 0.0,
-            needed_download=needed,
+            needed_download=0.0 if is_choked else needed,
             behind=is_behind,
             pacer=seal.members[pacer].peer if is_notable and seal.members[pacer].upload else None,
         )

@@ -12,8 +12,8 @@ from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.base.errors import PeerMisbehaved, ResourceError
 from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.rules.round_slots import place, reach
-from atoll.protocol.wire.control_messages import Busy, Call, Enter, Refuse, Sealed
-from atoll.protocol.wire.messages import MAX_ROUND_GAP, Member, Seal
+from atoll.protocol.wire.control_messages import Busy, Call, Enter, Refuse, Relayed, Sealed, Voided
+from atoll.protocol.wire.messages import MAX_ROUND_GAP, Member, Seal, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 from .call_state import CallState, Invitation
@@ -29,6 +29,8 @@ GIVEN_UP = 2
 GIVES_UP = 2.5
 """Failure timeouts after which an abandoned invitation counts against its coordinator. An honest one needs at most two
 for the answers, unless its inner steps take longer, and half of one to check better heads."""
+WASTEFUL = 4
+"""A member leaves a roster that has less than the inverse of this share of a round's work."""
 
 
 class RoundMember:
@@ -158,17 +160,23 @@ class RoundMember:
         entered: tuple[Member, Snapshot] | None = None
         try:
             entered = await self._training.enter(call)
+            if self._manifest.round.helpers and (share := self._transport.relayed_share()) is not None:
+                self._messenger.post(coordinator, Relayed(share))
             self._messenger.post(coordinator, Enter(call.call, entered[0], self._flights.seen()))
             sealed = await self._await_seal(coordinator)
             if sealed is not None:
                 mine = next((m for m in sealed.seal.members if m.peer == self._me), None)
                 if mine != entered[0] or sealed.seal.base != call.base:
                     self._refuse(coordinator, "it sealed a roster that misstates this peer's entry")
+                elif self._is_wasteful(sealed.seal):
+                    self._leave(sealed.seal)
                 else:
                     is_early = self._too_early(sealed.seal)
                     self._succession.sealed(coordinator, due=not is_early)
                     if self._manifest.round.contributors > 1 and (is_early or self._is_narrow(sealed.seal)):
                         self._succession.unfair(coordinator)
+                    if self._manifest.round.contributors > 1 and is_early:
+                        self._succession.shun(coordinator)
                     snapshot, entered = entered[1], None
                     await self._rounds.run(sealed, snapshot)
         except ResourceError as error:
@@ -223,11 +231,22 @@ class RoundMember:
         """Return the seconds since ``began``, or since this process last stalled if that is later."""
         return self._transport.now() - max(began, self._messenger.epoch)
 
-    def _too_early(self, seal: Seal) -> bool:
+    def _is_wasteful(self, seal: Seal) -> bool:
+        """Return whether a roster would use up an outer step for a small part of a round's work."""
+        is_patient = self._manifest.round.contributors > 1 and self._succession.ready_since is None
+        return is_patient and self._too_early(seal, WASTEFUL)
+
+    def _leave(self, seal: Seal) -> None:
+        coordinator, roster_id, reason = PeerId(seal.coordinator), hash_of(seal), "it was called far too early"
+        self._messenger.post_all(map(PeerId, seal.peers), Voided(roster_id, reason))
+        self._succession.shun(coordinator)
+        self._events("void", round=seal.round, roster=roster_id.hex(), reason=reason)
+
+    def _too_early(self, seal: Seal, parts: int = 2) -> bool:
         """Return whether a roster was sealed before its round was due, judging by what its members declare.
 
-        A round is early if fewer contributors than it waits for have done half their work or run out of samples. If
-        rounds are triggered by time, or by tokens without allowances, only the coordinator can tell.
+        A round is early if fewer contributors than it waits for have done one of ``parts`` of their work or run out
+        of samples. If rounds are triggered by time, or by tokens without allowances, only the coordinator can tell.
         """
         rules = self._manifest.round
         bringing = [member for member in seal.members if member.weight]
@@ -238,13 +257,14 @@ class RoundMember:
         steps, want = self._training.accounts.inner_steps // self._layout.fragments, max(rules.first_lease // 2, 1)
         schedule, speed_of = self._manifest.schedule, self._manifest.merging.speed_of
         if rules.by == "steps":
-            done = sum(2 * member.steps >= steps or member.want >= want for member in bringing)
+            done = sum(parts * member.steps >= steps or member.want >= want for member in bringing)
             return done < schedule.needed(len(bringing))
-        if rules.by == "time" or speed_of is None or 2 * sum(m.want >= want for m in bringing) > len(bringing):
+        done = sum(member.want >= want or member.weight >= rules.weight_cap for member in bringing)
+        if rules.by == "time" or speed_of is None or 2 * done > len(bringing):
             return False
         tokens = sum(counted_within([member.weight for member in bringing], list(map(speed_of, bringing))))
         peers = max(len(self._core.directory.candidates()) + 1, len(bringing))
-        return 2 * tokens * peers < schedule.tokens(seal.base.outer_step) * len(bringing)
+        return parts * tokens * peers < schedule.tokens(seal.base.outer_step) * len(bringing)
 
     def _is_narrow(self, seal: Seal) -> bool:
         """Return whether a roster leaves out, or lists as slow, a third or more of the peers that it had room for."""

@@ -9,7 +9,7 @@ that it needs, and reaches higher ones only through callbacks.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 
 import numpy as np
 from numpy.typing import NDArray
@@ -39,6 +39,7 @@ from atoll.protocol.sync.initial_state import InitialOffer
 from atoll.protocol.sync.server import Donor
 from atoll.protocol.wire.box import with_pass
 from atoll.protocol.wire.control_messages import (
+    Assist,
     Ballot,
     Busy,
     Call,
@@ -51,6 +52,7 @@ from atoll.protocol.wire.control_messages import (
     Reassign,
     Receipt,
     Refuse,
+    Relayed,
     Release,
     Report,
     Sealed,
@@ -58,7 +60,7 @@ from atoll.protocol.wire.control_messages import (
 )
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Head
-from atoll.protocol.wire.peer_records import Record, State
+from atoll.protocol.wire.peer_records import HelperRecord, Record, State
 from atoll.protocol.wire.transport import PeerId, Standing, Transport
 
 from .apply_commit import CommitApplier
@@ -73,7 +75,7 @@ from .island_update import IslandUpdate
 from .leader_election import LeaderElection
 from .member import RoundMember
 from .peer_progress import PeerProgress
-from .progress_reporter import ProgressReporter
+from .progress_reporter import FIRST, ProgressReporter
 from .recent_commits import RecentCommits
 from .restore_state import StateRestorer
 from .round_runner import RoundRunner
@@ -338,6 +340,13 @@ class Peer:
             self._core.told_at = self.transport.now() + self.directory.spreads_in
             self.directory.publish_anew()
 
+    def exclude(self, liars: Collection[str]) -> None:
+        """Let these proven liars, and the nodes of their boxes, neither reduce nor coordinate any more."""
+        box_of, passes = self.manifest.box_of, self.transport.passes
+        for peer in [*liars, *(peer for peer in self.directory.known if box_of(peer, passes) in liars)]:
+            if peer != self.transport.peer_id:
+                self._rounds.checks.exclude(PeerId(peer))
+
     def stop(self) -> None:
         """Ask the peer to leave as soon as its current step allows. Uncommitted progress is not averaged."""
         self.store.disk.hurry(WRITING)
@@ -444,13 +453,14 @@ class Peer:
         return waited > self._silence / 2 and all(self._heads.claimed.get(peer) == self.head for peer in live)
 
     def _held_up(self, seconds: float) -> None:
-        """Recover from a process stall: reset the failure timers, and report to all peers to learn their heads."""
+        """Recover from a process stall: reset the failure timers, and report to other peers to learn their heads."""
         self._events("warning", message=f"this process was held up for {seconds:.1f} s; asking for the current head")
         self.messenger.forgive()
         self._core.base_since = self.transport.now()
         self._timing.held_up()
         if self.island is not None:
-            self.messenger.post_all(self.directory.known, self._reports.own())
+            peers = self._succession.contacts(FIRST + 1) if self._core.is_crowded else self.directory.known
+            self.messenger.post_all(peers, self._reports.own())
 
     # --- incoming records and messages
 
@@ -478,6 +488,12 @@ class Peer:
             case Heard():
                 self._heads.learn(peer, message.head)
                 self._core.hear_round(message)
+            case Call() if self._rounds.helping.is_offered:
+                self._rounds.helping.called(peer, message)
+            case Assist():
+                self._coordinating.assisted(peer, message)
+            case Relayed() if peer in self.directory.known:
+                self.directory.known[peer].relayed_share = message.share
             case Call():
                 self._entering.called(peer, message)
             case Enter() | Busy() | Refuse():
@@ -487,10 +503,11 @@ class Peer:
             case Release():
                 self._engagement.release(peer, message.call)
             case Sealed():
-                self._engagement.offer_seal(peer, message)
+                self._rounds.offer_seal(peer, message)
             case Ping() | Receipt() | Reassign() | Doubt() | Ballot() | Voided():
                 self._rounds.receive(peer, message)
             case Committed():
+                self._rounds.helping.committed(message.commit)
                 self._incoming.offer(peer, message.commit)
 
     async def _new_head(self, *, restored: bool = False) -> None:
@@ -543,11 +560,11 @@ class Peer:
 
     def _record(self, expires: float) -> Record:
         progress = self.island.progress() if self.island is not None else Progress()
-        return Record(
+        return (HelperRecord if self._rounds.helping.is_offered else Record)(
             run=self.manifest.run_id, peer=self.transport.peer_id, issued=self.transport.wall(), expires=expires,
             addresses=tuple(self.transport.addresses()), state=self.state, head=self.head,
             step_time=progress.step_time, tokens=self.contributed,
-            upload=self.rates.upload, download=self.rates.download,
+            upload=self.transport.caps.relay or self.rates.upload, download=self.rates.download,
             version=self.version, reachable=self._core.reachable, name=self.name, anchor=self.guide.anchors.sealed,
             anchored=self.guide.holds(self.head.id),
         )  # fmt: skip

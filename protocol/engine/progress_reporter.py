@@ -96,11 +96,15 @@ class ProgressReporter:
             if news or now >= told_at + every:
                 ordered = self._succession.ordered()
                 beat = 0 if news else beat + 1
-                # After a long wait, report to everyone, because peers may disagree on the leader order.
+                # After a long wait, report more widely, because peers may disagree on the leader order.
                 patient = self._core.finished or self._succession.waited_long() or self._overlooked(now)
-                count = len(ordered) if patient else 1 if beat % 2 else FIRST
-                others = [peer for peer in ordered[: count + 1] if peer != self._me]
-                self._messenger.post_all(others[:count], report)
+                count = 1 if beat % 2 else FIRST
+                others = [peer for peer in ordered[: count + 1] if peer != self._me][:count]
+                if patient:
+                    others = self._succession.contacts(FIRST + 1)
+                if self._core.finished and self._core.is_crowded:  # Those in contact wait for this peer's head.
+                    others = list(dict.fromkeys([*others, *self._core.audience()]))
+                self._messenger.post_all(others, report)
                 told, told_at = saying, now
                 if patient:
                     self._told_all_at = now

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
@@ -14,6 +15,7 @@ from numpy.typing import NDArray
 from atoll.protocol.averaging.all_reduce import HELLO_LIMIT, Hello, both
 from atoll.protocol.averaging.checks import Checks
 from atoll.protocol.averaging.device_encoder import Encoded
+from atoll.protocol.averaging.helper_ratings import HelperRatings
 from atoll.protocol.averaging.in_flight import Flight, Limbo
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.round import Round
@@ -24,8 +26,9 @@ from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.commits import check_seal
 from atoll.protocol.rules.round_slots import place_of
+from atoll.protocol.rules.round_times import times_of
 from atoll.protocol.wire.control_messages import Ballot, Doubt, Ping, Reassign, Receipt, Sealed, Voided
-from atoll.protocol.wire.messages import Head, decode, hash_of, seal_bytes
+from atoll.protocol.wire.messages import Head, Seal, decode, hash_of, seal_bytes
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from .apply_commit import CommitApplier
@@ -33,6 +36,7 @@ from .call_state import CallState
 from .commit_inbox import CommitInbox
 from .context import Context
 from .head_tracker import HeadTracker
+from .helping import Helping
 from .island_control import IslandControl
 from .island_update import Stake
 from .leader_election import LeaderElection
@@ -54,6 +58,18 @@ EARLY_EACH = 8
 """The most such messages from one peer."""
 EARLY_FOR = 4
 """Failure timeouts for which such messages are buffered. By then the seal has arrived or never will."""
+ABORTS = 3
+"""The aborted rounds in a row after which the user is told why. The next warning comes after four times as many."""
+
+
+@dataclass
+class _Attempts:
+    """The rounds that have tried to take the next outer step."""
+
+    outer_step: int
+    since: float
+    aborted: int = 0
+    warns_at: int = ABORTS
 
 
 class RoundRunner:
@@ -112,6 +128,10 @@ class RoundRunner:
         partition."""
         self.checks = Checks(core.transport, core.events, core.store.vectors.folder, core.manifest.layout.parameters)
         self.checks.on_fault = self._strike
+        succession.liars = self.checks.liars
+        self.ratings = HelperRatings(lambda peer: core.transport.admission.is_bootstrap(peer))
+        self.helping = Helping(core, self.checks, self._surround)
+        self._attempts = _Attempts(-1, 0.0)
 
     def _strike(self, peer: PeerId) -> None:
         count = self._strikes.get(peer, (0, 0))[0] + 1
@@ -127,8 +147,8 @@ class RoundRunner:
 
     def receive(self, peer: PeerId, message: RoundMessage) -> None:
         """Route a message to its round, which may be running, finished or not yet sealed here."""
-        if (flight := self._flights.of(message.roster)) is not None:
-            flight.round.receive(peer, message)
+        if (current := self._round_of(message.roster)) is not None:
+            current.receive(peer, message)
             return
         if message.roster in self._ends:
             if isinstance(message, Ping):
@@ -138,6 +158,17 @@ class RoundRunner:
             self._incoming.merge(message)
             return
         self._keep_early(self._transport.now(), peer, message)
+
+    def _round_of(self, roster_id: bytes) -> Round | None:
+        flight = self._flights.of(roster_id)
+        return flight.round if flight is not None else self._flights.helped.get(roster_id)
+
+    def offer_seal(self, peer: PeerId, sealed: Sealed) -> None:
+        """Take a sealed roster as a member or as a helper. Raises :class:`PeerMisbehaved` if it is invalid."""
+        if self.helping.is_offered:
+            self.helping.offer_seal(sealed)
+        else:
+            self._engagement.offer_seal(peer, sealed)
 
     def _keep_early(self, came: float, peer: PeerId, message: RoundMessage) -> None:
         """Buffer a message until its sealed roster arrives, for a limited time."""
@@ -172,25 +203,24 @@ class RoundRunner:
                 return
             roster_id = hash_of(hello.seal)
             self._check_hello(peer, hello, roster_id)
-            if self._flights.of(roster_id) is None:
-                self._engagement.offer_seal(peer, Sealed(hello.seal, hello.signature))
+            if self._round_of(roster_id) is None:
+                self.offer_seal(peer, Sealed(hello.seal, hello.signature))
             try:
                 async with asyncio.timeout(self._silence):
-                    while (flight := self._flights.of(roster_id)) is None:
+                    while (current := self._round_of(roster_id)) is None:
                         await self._began.wait()
             except TimeoutError:
                 return  # The round has already ended here, or never started.
-            await flight.round.serve(stream, hello)
+            await current.serve(stream, hello)
         except (PeerMisbehaved, PeerSlow) as error:
             self._refuse(peer, str(error), error.fault)
 
     def _check_hello(self, peer: PeerId, hello: Hello, roster_id: bytes) -> None:
         """Raise :class:`PeerMisbehaved` unless both peers are in the roster and its coordinator signed it."""
         seal = hello.seal
-        members = {member.peer for member in seal.members}
-        if peer not in members or self._me not in members:
+        if all(member.peer != peer for member in seal.members) or self._me not in seal.peers:
             raise PeerMisbehaved("a reduce stream for a roster that does not list both peers")
-        if self._flights.of(roster_id) is not None:
+        if self._round_of(roster_id) is not None:
             return
         if not self._signer.verify(PeerId(seal.coordinator), seal_bytes(roster_id), hello.signature):
             raise PeerMisbehaved("a reduce stream for a roster that its coordinator did not sign")
@@ -202,7 +232,7 @@ class RoundRunner:
         if flight is None:
             return True
         seal, head = flight.round.seal, self._core.head
-        if seal.parts and len(flight.round.peers) > 1:
+        if seal.parts and len(seal.members) > 1:
             # This round's commit will outweigh our head, so a head that is merely higher is no reason to abort.
             head = msgspec.structs.replace(head, weight=head.weight + 1)
         if plan is not None and self._core.guide.surpasses(plan.head, plan.anchored, head):
@@ -257,28 +287,28 @@ class RoundRunner:
             self._core.set_state("averaging")
         self._core.last_round = max(self._core.last_round, seal.round)
         patience = self._flights.patience(place_of(seal, self._layout), self._silence)
+        if self._attempts.outer_step != self._core.head.outer_step and seal.parts:
+            self._attempts = _Attempts(self._core.head.outer_step, self._transport.now())
+        around = self._surround(seal, roster_id)
+        # A quorum may really need a slow link. Each attempt therefore allows the next one more time.
+        tried = self._transport.now() - self._attempts.since
+        around.usual = max(self._core.period(), self._timing.slack().overlap, tried)
+        deadline = times_of(seal, self._manifest, around.relay, around.usual).deadline
         self._events(
             "seal", round=seal.round, fragment=seal.fragment, roster=roster_id.hex(),
-            members=[m.peer for m in seal.members], coordinator=seal.coordinator, deadline=seal.deadline,
-            bound=max(seal.deadline, patience - self._transport.now()) + 3 * self._silence,
+            members=[m.peer for m in seal.members], coordinator=seal.coordinator, deadline=deadline,
+            bound=max(deadline, patience - self._transport.now()) + 3 * self._silence,
+            **({"helpers": [helper.peer for helper in seal.helpers]} if seal.helpers else {}),
             **({"stopped": snapshot.stopped} if self._training.ahead else {}),
             **({"rank": seal.rank} if seal.rank else {}),
             **({"device_bytes": self._training.encoded.moved} if self._training.encoded is not None else {}),
         )  # fmt: skip
         entering, self._flights.entering = self._flights.entering, None
         assert entering is not None
-        witness = None
         if (witnesses := self._core.witnesses) is not None:
             me = [member.peer for member in seal.members].index(self._me)
             steps, tokens, _ = entering.brought.total
-            witness = witnesses(seal, roster_id, me, max(steps, 0), max(tokens, 0))
-        around = Surroundings(
-            self._transport, self._core.messenger, self._signer, self._manifest, self._layout, self._core.replica,
-            self._events, fetch=self._core.fetcher.chunks, everyone=lambda: list(self._core.directory.known),
-            obsolete=lambda: self._obsolete(roster_id), afterwards=self._spawn,
-            carried=self._flights.carried if several else None,
-            witness=witness, checks=self.checks, previous=partial(self._previous, self._core.head, seal.fragment),
-        )  # fmt: skip
+            around.witness = witnesses(seal, roster_id, me, max(steps, 0), max(tokens, 0))
         theta: Floats | Encoded | None = self._training.theta()
         if several:
             theta = self._island.frozen if entering.ahead else self._island.local
@@ -306,6 +336,16 @@ class RoundRunner:
             except PeerMisbehaved as error:
                 self._refuse(peer, str(error))
         return flight
+
+    def _surround(self, seal: Seal, roster_id: bytes) -> Surroundings:
+        core = self._core
+        return Surroundings(
+            self._transport, core.messenger, self._signer, self._manifest, self._layout, core.replica, self._events,
+            fetch=core.fetcher.chunks, everyone=core.audience, obsolete=lambda: self._obsolete(roster_id),
+            afterwards=self._spawn, carried=self._flights.carried if self._flights.several else None,
+            checks=self.checks, previous=partial(self._previous, core.head, seal.fragment),
+            relay=core.relay_of(seal.members),
+        )  # fmt: skip
 
     def _previous(self, head: Head, fragment: int, index: int) -> bytes | None:
         """Read a chunk of a fragment's last commit up to ``head``, if that is recent and still in the log."""
@@ -345,6 +385,7 @@ class RoundRunner:
             self._training.run_ahead(flight.ahead and not flight.grounded)
         flight.landing = True
         self._measure(flight)
+        is_hindered = current.hindered()
         try:
             if flight.commit is None:
                 await self._come_to_nothing(flight)
@@ -358,8 +399,10 @@ class RoundRunner:
             self._flights.remove(flight)
             if (entering := self._flights.entering) is not None:
                 self._training.run_ahead(entering.ahead and not entering.grounded)
-            for peer in current.faulty:
+            for peer in dict.fromkeys([*current.faulty, *current.spoilers]):
                 self._strike(peer)
+            if is_hindered:
+                self._succession.shun(PeerId(current.seal.coordinator))
             if current.neglected():
                 waited = self._transport.now() - current.started
                 self._succession.neglected(PeerId(current.seal.coordinator), waited)
@@ -372,10 +415,13 @@ class RoundRunner:
     def _measure(self, flight: Flight) -> None:
         """Update the estimate of this peer's link from a finished round."""
         current, account, readings = flight.round, flight.round.account(), None
+        if current.me not in current.seal.slow and self._core.messenger.epoch <= current.started:
+            self.ratings.note(current)
         if self._manifest.round.pace == "majority":
             if not current.seal.parts or self._core.messenger.epoch > current.started:
                 return  # Nothing was sent, or a process stall distorts the times.
-            readings = current.meter.readings(account, current.outcome.result() if current.has_commit else None)
+            commit = current.outcome.result() if current.has_commit else None
+            readings = current.meter.readings(account, commit, is_fruitless=current.is_fruitless)
         self._core.rates.round(account, self._transport.now(), readings)
 
     def _frozen_of(self, flight: Flight) -> Floats | Encoded | None:
@@ -392,6 +438,7 @@ class RoundRunner:
         current, seal = flight.round, flight.round.seal
         self._flights.remove(flight)
         self._events("void", round=seal.round, roster=current.roster_id.hex(), reason=str(flight.void))
+        self._explain_aborts(seal, str(flight.void))
         coordinator = PeerId(seal.coordinator)
         self._succession.void(coordinator)
         # Copy the frozen weights. If the round commits after all, exactly this pseudo-gradient has been averaged.
@@ -415,6 +462,16 @@ class RoundRunner:
         for ballot in current.ballots():
             self._incoming.merge(ballot)
 
+    def _explain_aborts(self, seal: Seal, reason: str) -> None:
+        attempts = self._attempts
+        attempts.aborted += bool(seal.parts) and not self._core.stopping
+        if attempts.aborted >= attempts.warns_at:
+            attempts.warns_at *= 4
+            message = (
+                f"{attempts.aborted} rounds in a row were aborted, so the run does not advance; the last: {reason}"
+            )
+            self._events("warning", message=message)
+
     async def ground(self, reason: str, flights: Sequence[Flight] | None = None) -> None:
         """Cancel the given rounds, or all rounds in flight, and resume training."""
         for flight in list(self._flights) if flights is None else flights:
@@ -435,9 +492,12 @@ class RoundRunner:
     def new_head(self) -> None:
         """Forget the reducer failures of the previous base."""
         self._unfit.clear()
+        self.helping.new_head()
 
     def forget(self, peer: PeerId) -> None:
         self._strikes.pop(peer, None)
+        self.ratings.forget(peer)
+        self.helping.forget(peer)
 
 
 def _copied(theta: Floats, part: ChunkLayout, vectors: Vectors) -> Floats | None:

@@ -346,6 +346,14 @@ class HivemindTransport(Transport):
     def addresses(self) -> list[str]:
         return [*self._relay.addresses(), *self._supervisor.addresses]
 
+    def relayed_share(self) -> float | None:
+        return self._relay.relayed_share()
+
+    @property
+    def is_relay_full(self) -> bool:
+        """Whether this peer needs a relay, and has none because the last one that it asked is full."""
+        return self._relay.is_refused and self._relay.is_needed and not self._relay.addresses()
+
     def learn(self, peer: PeerId, addresses: list[str]) -> None:
         good = self._relay.learn(peer, _usable(peer, addresses))
         if good and peer != self.peer_id:

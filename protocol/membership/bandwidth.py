@@ -117,7 +117,8 @@ def ideal_seconds(account: Account) -> list[tuple[float, float]]:
     total = sum(part.count for part in seal.parts)
     reduced = [0] * len(seal.members)
     for part in seal.parts:
-        reduced[part.reducer] += part.count
+        if part.reducer < len(reduced):
+            reduced[part.reducer] += part.count
     weighed = sum(member.weight > 0 for member in seal.members)
     unknown = slowest_link(seal.members)
     times = []
@@ -155,7 +156,7 @@ class _Direction:
             return
         rate = reading.rate
         if reading.is_portion and reading.is_limit:
-            rate, self._probed, self._careful = min(rate, self.stated), 0.0, CAREFUL
+            rate, self._probed, self._careful = min(max(rate, self.stated / 2), self.stated), 0.0, CAREFUL
             self._reached.clear()
         elif reading.is_portion:
             rate, self._careful = min(rate, GROWTH[self._careful > 0] * self.stated), max(self._careful - 1, 0)

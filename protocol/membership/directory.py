@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
+import statistics
+from collections import Counter, deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.errors import PeerMisbehaved
+from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.connection import has_relay
+from atoll.protocol.wire.connection import has_relay, relays_in
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import GENESIS
-from atoll.protocol.wire.peer_records import BUCKETS, Record, bucket_of, dht_key, open_record, seal_record
+from atoll.protocol.wire.peer_records import BUCKETS, Record, bucket_of, dht_key, is_helper, open_record, seal_record
 from atoll.protocol.wire.transport import PeerId, Transport
 
 log = logging.getLogger(__name__)
@@ -37,6 +39,8 @@ FAREWELL = 1.0
 """Timeout in seconds for storing the final record of a peer that is leaving."""
 MAX_KNOWN = 4096
 """Maximum number of known peers. Peer ids are free to create, so memory needs a bound."""
+USUAL_RELAY = 12.5e6
+"""The bytes per second of a relay whose record states no rate. This is the default of ``--relay-rate``."""
 CANDIDATE_STATES = frozenset({"joining", "training", "averaging", "waiting"})
 """The states of peers that train. Peers in other states (observing, serving, finished) never lead a round."""
 
@@ -52,6 +56,8 @@ class Known:
     """The ``Transport.now()`` of the peer's latest record or message."""
     raw: bytes = b""
     """The record's raw bytes, kept so that the same record is not verified twice."""
+    relayed_share: float | None = None
+    """The share of its connections to peers behind NAT that need a relay, if it has said so."""
 
 
 class Directory:
@@ -173,6 +179,31 @@ class Directory:
         """Return whether a peer's record says that it can be dialled through a relay."""
         known = self.known.get(peer)
         return known is not None and known.record is not None and has_relay(known.record.addresses)
+
+    def relay_of(self, hidden: Collection[str]) -> Relay:
+        """Return the relay that most of these peers behind NAT use. This peer may be one of them."""
+        me, named, shares = self._transport.peer_id, dict[str, list[str]](), list[float | None]()
+        for peer in hidden:
+            if peer == me:
+                named[peer] = relays_in(self._transport.addresses())
+                shares.append(self._transport.relayed_share())
+            elif (known := self.known.get(PeerId(peer))) is not None:
+                named[peer] = relays_in(known.record.addresses if known.record is not None else ())
+                shares.append(known.relayed_share)
+        if not (counts := Counter(relay for relays in named.values() for relay in dict.fromkeys(relays))):
+            return Relay()
+        relay = counts.most_common(1)[0][0]
+        record = known.record if (known := self.known.get(PeerId(relay))) is not None else None
+        rate = (record.upload if record is not None else 0.0) or USUAL_RELAY
+        rate = self._transport.caps.relay or rate if relay == me else rate
+        share = statistics.fmean([share for share in shares if share is not None] or [1.0])
+        reserved = frozenset(peer for peer, relays in named.items() if relays)
+        return Relay(relay, max(rate / self._manifest.whole.stages.count, 1.0), share, reserved)
+
+    def helpers(self) -> list[PeerId]:
+        """Return the reachable peers whose records offer to reduce."""
+        records = ((peer, known.record) for peer, known in self.known.items() if known.record is not None)
+        return [peer for peer, record in records if is_helper(record) and record.reachable]
 
     def present(self, most: int, away: Collection[PeerId]) -> int:
         """Count the other training peers that have a recent record or message, whether or not they report to us.

@@ -127,6 +127,9 @@ class ScopedTransport(Transport):
     def addresses(self) -> list[str]:
         return self._base.addresses()
 
+    def relayed_share(self) -> float | None:
+        return self._base.relayed_share()
+
     def learn(self, peer: PeerId, addresses: list[str]) -> None:
         self._base.learn(peer, addresses)
 

@@ -8,7 +8,7 @@ repeat the merge, and show to others that the average is false.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from enum import IntEnum
 from typing import Annotated
 
@@ -18,7 +18,7 @@ from blake3 import blake3
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import MAX_MEMBERS, Digest, Natural, Seal, Signature, decode, encode
 
-from .pace import Link, completed
+from .cost import links_of
 
 OVERHEAD = 128
 """The most bytes that an attestation adds to an averaged chunk, apart from its marks."""
@@ -89,12 +89,14 @@ def expected_members(seal: Seal) -> frozenset[int]:
     weighed = frozenset(number for number, member in enumerate(seal.members) if member.weight)
     if seal.pace is None:
         return weighed
-    uploads = [link.upload for link in completed([Link(member.upload, member.download) for member in seal.members])]
+    uploads = [link.upload for link in links_of(seal.members)]
     usual, chunks = sorted(uploads, reverse=True)[len(uploads) // 2], sum(part.count for part in seal.parts)
     return weighed - {m for m, portion in seal.slow.items() if portion < chunks and uploads[m] < SLOWER * usual}
 
 
-def idleness(attested: Iterable[tuple[Attestation, Sequence[int]]], members: int) -> bytes:
+def idleness(
+    attested: Iterable[tuple[Attestation, Sequence[int]]], members: int, vouched: Container[int] = ()
+) -> bytes:
     """Return a commit's record of free riders: a :class:`Mark` or 0 for each member, or nothing if all are 0.
 
     Nobody can check a mark, so a member counts as idle only if more than a third of the roster says so.
@@ -102,13 +104,21 @@ def idleness(attested: Iterable[tuple[Attestation, Sequence[int]]], members: int
     Args:
         attested: The attestation and the contributors of each chunk.
         members: The size of the roster.
+        vouched: The helpers that count as so many members, because they may be the only reducers.
     """
     marks: list[dict[int, list[int]]] = [{} for _ in range(members)]
     for attestation, inside in attested:
         for member, mark in zip(inside, attestation.marks, strict=False):
             if mark != Mark.UNJUDGED and member != attestation.reducer:
                 marks[member].setdefault(attestation.reducer, []).append(mark)
-    record = bytes(_verdict([_usual(found) for found in by_reducer.values()], members) for by_reducer in marks)
+
+    def reports(by_reducer: dict[int, list[int]]) -> list[int]:
+        weights = (members // 3 + 1 if reducer in vouched else 1 for reducer in by_reducer)
+        return [
+            _usual(found) for found, weight in zip(by_reducer.values(), weights, strict=True) for _ in range(weight)
+        ]
+
+    record = bytes(_verdict(reports(by_reducer), members) for by_reducer in marks)
     return record if any(record) else b""
 
 

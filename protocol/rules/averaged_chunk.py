@@ -29,7 +29,7 @@ from atoll.protocol.codecs import Codec, averages_codec
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.diloco.radial import NORM_BYTES, outsized, read
-from atoll.protocol.wire.messages import Body, Member
+from atoll.protocol.wire.messages import MAX_HELPERS, Body, Helper, Member
 
 from .attestation import OVERHEAD, Attestation, Mark, detach, idleness
 from .commits import members_in
@@ -103,6 +103,11 @@ def index_of(data: bytes) -> int:
     return int(_HEADER.unpack_from(data)[2])
 
 
+def is_empty(data: bytes) -> bool:
+    """Return whether a valid averaged chunk has no contributors."""
+    return not _HEADER.unpack_from(data)[3]
+
+
 def size_limit(codec: Codec, elements: int, members: int, merging: Merging) -> int:
     """Return the maximum size in bytes of an averaged chunk with ``elements`` values."""
     norms = NORM_BYTES * members * merging.most_norms
@@ -134,18 +139,21 @@ def check_all(
         averaged = check(data, index, body.seal.members, codec, wire.size(index), merging)
         if averaged.contributors != entry.contributors:
             raise PeerMisbehaved(f"chunk {index} has other contributors than its commit says")
+        if averaged.attestation is not None and averaged.attestation.reducer >= len(body.seal.peers):
+            raise PeerMisbehaved(f"averaged chunk {index} has an invalid attestation")
         found.append(averaged)
     if merging.robust and body.clipped != clipping_of(found, len(body.seal.members), layout.fragment(body.fragment)):
         raise PeerMisbehaved("a commit whose record of clipping does not follow from its chunks")
-    if body.idle != idleness_of(found, len(body.seal.members)):
+    if body.idle != idleness_of(found, len(body.seal.members), body.seal.helpers):
         raise PeerMisbehaved("a commit whose record of free riders does not follow from its chunks")
     return found
 
 
-def idleness_of(averages: Sequence[Averaged], members: int) -> bytes:
+def idleness_of(averages: Sequence[Averaged], members: int, helpers: Sequence[Helper] = ()) -> bytes:
     """Return a commit's record of free riders (:func:`.attestation.idleness`)."""
     marked = [(each.attestation, each.contributors) for each in averages if each.attestation and each.attestation.marks]
-    return idleness(((attestation, members_in(bits, members)) for attestation, bits in marked), members)
+    vouched = [number for number, helper in enumerate(helpers, members) if helper.is_vouched]
+    return idleness(((attestation, members_in(bits, members)) for attestation, bits in marked), members, vouched)
 
 
 def clipping_of(averages: Sequence[Averaged], members: int, part: ChunkLayout) -> bytes:
@@ -207,7 +215,7 @@ def check(
         raise PeerMisbehaved(f"averaged chunk {index} states weight {chunk.weight}, its contributors have {weight}")
     if (attestation := chunk.attestation) is not None:
         are_marks_valid = len(attestation.marks) in (0, len(inside)) and max(attestation.marks, default=0) <= max(Mark)
-        if not (merging.checked and attestation.reducer < len(members) and are_marks_valid):
+        if not (merging.checked and attestation.reducer < len(members) + MAX_HELPERS and are_marks_valid):
             raise PeerMisbehaved(f"averaged chunk {index} has an invalid attestation")
     if inside:
         averages_codec(codec.name).validate(chunk.payload, elements, len(inside))

@@ -237,13 +237,24 @@ def check_seal(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
         raise PeerMisbehaved("a limit with neither a rank nor slow members", seal.coordinator)
     if not 0.99 * deadline <= seal.deadline <= 1.01 * deadline:
         raise PeerMisbehaved(f"a deadline of {seal.deadline:.1f} s instead of {deadline:.1f} s", seal.coordinator)
+    _check_helpers(seal, manifest)
     at = 0
     for piece in seal.parts:
-        if piece.first != at or piece.count == 0 or piece.reducer >= count:
+        if piece.first != at or piece.count == 0 or piece.reducer >= count + len(seal.helpers):
             raise PeerMisbehaved("partitions that do not cover the fragment once", seal.coordinator)
         at += piece.count
     if at != (part.count if any(member.weight for member in seal.members) else 0):
         raise PeerMisbehaved(f"partitions cover {at} of {part.count} chunks", seal.coordinator)
+
+
+def _check_helpers(seal: Seal, manifest: Manifest) -> None:
+    if not seal.helpers:
+        return
+    peers, reducers = seal.peers, {part.reducer for part in seal.parts}
+    if not (manifest.round.helpers and all(manifest.admits(helper.peer) for helper in seal.helpers)):
+        raise PeerMisbehaved("a roster with a helper that the manifest does not allow", seal.coordinator)
+    if len(set(peers)) < len(peers) or not reducers.issuperset(range(len(seal.members), len(peers))):
+        raise PeerMisbehaved("a helper that is listed twice, or has no partition", seal.coordinator)
 
 
 def check_body(body: Body, manifest: Manifest, layout: ChunkLayout) -> None:

@@ -6,7 +6,7 @@ shares are best for equal links. A slow link needs a less than proportional shar
 time as a fast one.
 
 The coordinator chooses the partitions. Members accept any choice that covers the fragment and gives each member at most
-one partition.
+one partition. :mod:`.cost` adds the relay and helpers.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 from atoll.protocol.wire.messages import Part
 
-from .deadline import SLOWEST
+from .deadline import ASSUMED, SLOWEST
 
 TOP = 2.0
 """Cap on a member's bandwidth, as a multiple of the median.
@@ -53,14 +53,19 @@ def shares(rates: Sequence[float], members: int) -> list[float]:
     return [share / total for share in raw]
 
 
-def reducer_shares(rates: Sequence[float], members: int) -> list[float]:
-    """Return :func:`shares` for stated rates, which are not trusted and are 0 where they are unknown."""
+def believed(rates: Sequence[float]) -> list[float]:
+    """Return what counts of the reducers' stated rates, which are not trusted and are 0 where they are unknown."""
     # Rates have the same lower bound as in the round deadline, so that a tiny stated rate can neither become the median
     # nor cause an overflow.
     rates = [max(min(rate, 1e15), SLOWEST) if rate > 0 else 0.0 for rate in rates]
     known = sorted(rate for rate in rates if rate > 0)
-    median = known[len(known) // 2] if known else 1.0
-    return shares([min(rate or median, median * TOP) for rate in rates], members)
+    median = known[len(known) // 2] if known else ASSUMED
+    return [min(rate or median, median * TOP) for rate in rates]
+
+
+def reducer_shares(rates: Sequence[float], members: int) -> list[float]:
+    """Return :func:`shares` for the :func:`believed` rates."""
+    return shares(believed(rates), members)
 
 
 def split_parts(seal_members: Sequence[tuple[bool, float, float]], chunks: int) -> list[Part]:

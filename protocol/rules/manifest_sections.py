@@ -225,6 +225,9 @@ class RoundSection(Section):
         description='whose links a round waits for: the "slowest" member\'s, or those of the faster "majority", while '
         "slower members contribute a rotating share of the chunks",
     )
+    helpers: Annotated[bool, Since(5), NewRuns(True)] = Field(
+        default=False, description="let peers with fast links reduce for the members without training themselves"
+    )
     # The sum of tokens along the chain must fit in 63 bits.
     weight_cap: Count = Field(le=2**40, description="maximum tokens that one contribution counts for")
     stale: Rule = Field(

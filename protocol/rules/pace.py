@@ -10,18 +10,18 @@ Rates are in bytes per second. Apart from :func:`check_pace` and :func:`course_o
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from atoll.protocol.base.errors import PeerMisbehaved
-from atoll.protocol.codecs import averages_codec, get_codec
-from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.wire.messages import Member, Part, Seal
+from atoll.protocol.wire.messages import Part, Seal
 
-from .deadline import ASSUMED
-from .load_balancing import reducer_shares
+from .cost import DIRECT, Routes, link_seconds
+from .cost import Link as Link
+from .cost import Load as Load
+from .cost import completed as completed
+from .cost import ideal_time as ideal_time
 
 SPARE = 0.03
 """The share of the training time between two rounds that a round may spend waiting for slow members."""
@@ -32,27 +32,6 @@ MARGIN = 0.9
 _ROTATION, _SHIFT = 0x9E3779B9, 0x6A09E667
 """The fractional parts of the golden ratio and of √2, times 2³². Their multiples spread evenly at every scale, so a
 member's chunks cover the model whatever its share is, and whichever rounds it misses."""
-
-
-class Link(NamedTuple):
-    """The rates of a member's link, or 0 where they are unknown."""
-
-    upload: float
-    download: float
-
-
-class Load(NamedTuple):
-    """The bytes of one contribution to a fragment and of its average, and the number of their chunks."""
-
-    contribution: float
-    average: float
-    chunks: int
-
-    @classmethod
-    def of(cls, wire: ChunkLayout, codec: str, members: Sequence[Member]) -> Load:
-        sizes, contributors = [wire.size(index) for index in range(wire.count)], sum(m.weight > 0 for m in members)
-        average = sum(averages_codec(codec).expected_size(size, contributors) for size in sizes)
-        return cls(sum(map(get_codec(codec).encoded_size, sizes)), average, wire.count)
 
 
 class Slack(NamedTuple):
@@ -78,31 +57,6 @@ def sufficient_upload(load: Load, seconds: float, spare: float) -> float:
     return load.contribution / (MARGIN * (seconds + spare))
 
 
-def completed(links: Sequence[Link]) -> list[Link]:
-    """Return the links with a usual rate for each unknown upload, and infinity for each unknown download."""
-    known = [link.upload for link in links if link.upload]
-    usual = statistics.median_high(known) if known else 0.0
-    if 2 * len(known) <= len(links):  # The few known rates may be the caps of slow links.
-        usual = max(usual, ASSUMED)
-    return [Link(link.upload or usual, link.download or math.inf) for link in links]
-
-
-def ideal_time(links: Sequence[Link], load: Load, awaited: Sequence[int], reducers: Sequence[int]) -> float:
-    """Return the ideal seconds of an all-reduce among the members ``awaited``, or infinity without ``reducers``."""
-    if not reducers:
-        return math.inf
-    shares = reducer_shares([min(links[member]) for member in reducers], len(awaited))
-    share_of = dict.fromkeys(awaited, 0.0) | {m: share for m, share in zip(reducers, shares, strict=True) if share}
-    return max(_seconds(links[member], load, share, len(awaited) - 1) for member, share in share_of.items())
-
-
-def _seconds(link: Link, load: Load, share: float = 0.0, others: int = 0) -> float:
-    """Return the seconds for which a member's link is busy if it reduces ``share`` of the fragment for ``others``."""
-    sent = (1 - share) * load.contribution + others * share * load.average
-    received = (1 - share) * load.average + others * share * load.contribution
-    return max(sent / link.upload, received / link.download)
-
-
 def choose_pace(
     links: Sequence[Link],
     load: Load,
@@ -113,6 +67,7 @@ def choose_pace(
     *,
     contributors: int = 1,
     idle: Container[int] = (),
+    routes: Routes = DIRECT,
 ) -> Pacing:
     """Find the slow members of a roster, who are always a minority, and allot them their chunks.
 
@@ -125,27 +80,32 @@ def choose_pace(
         turn: The number of the fragment's earlier outer steps, or None for a usual round.
         contributors: The fewest members with a contribution that the round must wait for.
         idle: The members without a contribution.
+        routes: The relay and the helpers.
     """
     links = completed(links)
-    everyone = sorted(range(len(links)), key=lambda member: _seconds(links[member], load))
+    everyone = sorted(range(len(links)), key=lambda member: link_seconds(links[member], load))
     bringing = [place for place, member in enumerate(everyone) if member not in idle][:contributors]
     majority = everyone[: max([len(links) // 2, *bringing]) + 1]
-    seconds = min(ideal_time(links, load, majority, reducers(among)) for among in (majority, everyone))
+    # Helpers shorten a round, but must not turn members into slow ones.
+    seconds = max(
+        min(ideal_time(links, load, majority, reducers(among), ways) for among in (majority, everyone))
+        for ways in ({routes, DIRECT} if reducers(everyone) else {routes})
+    )
 
     def spare_after(seconds: float) -> float:
         return max(SPARE * slack.interval, (slack.overlap - seconds) / 2)
 
     limit = seconds + max(spare_after(seconds), TOLERATED[0] * seconds, TOLERATED[1] * silence)
-    fast = majority + [member for member in everyone[len(majority) :] if _seconds(links[member], load) <= limit]
-    if not reducers(fast):
+    fast = majority + [member for member in everyone[len(majority) :] if link_seconds(links[member], load) <= limit]
+    if not (reducers(fast) or routes.helpers):
         fast = everyone
-    seconds = ideal_time(links, load, fast, reducers(fast))
+    seconds = ideal_time(links, load, fast, reducers(fast), routes)
     spare, slow = spare_after(seconds), dict.fromkeys(sorted(set(everyone) - set(fast)), load.chunks)
     # The other slow members have only a slow download.
     uploads = {member: links[member].upload for member in slow if load.contribution / links[member].upload > limit}
     # If a link does not carry even one chunk in time, one round in a few gets the spare time of them all.
     waits = (load.contribution / load.chunks / (MARGIN * upload) - seconds for upload in uploads.values())
-    wait = max((wait for wait in waits if wait <= silence), default=0.0)
+    wait = min(max(waits, default=0.0), silence)  # A rate that is stated too low can rise only if a chunk arrives.
     if turn is not None and wait > spare > 0 and turn % math.ceil(min(wait / spare, 2**32)) == 0:
         spare = wait
     for member, upload in uploads.items():

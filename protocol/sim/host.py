@@ -44,6 +44,7 @@ class Network(Protocol):
     offload_seconds: Callable[[Callable[..., Any], tuple[Any, ...], dict[str, Any]], float] | None
 
     def circuit_addresses(self) -> list[str]: ...
+    def relayed_share(self, host: SimHost) -> float | None: ...
     def latency_of(self, source: str, target: str) -> float: ...
     def link_between(self, source: str, target: str) -> Link: ...
     def reach(self, host: SimHost) -> frozenset[str]: ...
@@ -258,6 +259,9 @@ class SimTransport(Transport):
         if self.host.reachable:
             return [f"/dns4/{self.host.name}/tcp/31337"]
         return self.host.network.circuit_addresses()
+
+    def relayed_share(self) -> float | None:
+        return self.host.network.relayed_share(self.host)
 
     def guard(self, standing: Callable[[PeerId], Standing]) -> None:
         self._quota.standing = standing

@@ -267,6 +267,11 @@ class SimNetwork(WireObserver):
         """Return the addresses that a host behind NAT announces."""
         return [] if self.relay is None else [self.relay.address]
 
+    def relayed_share(self, host: SimHost) -> float | None:
+        """Return the share of a host's calls to others behind NAT that needed a circuit, if it made any."""
+        calls = self.relay.calls.get(host.name) if self.relay is not None else None
+        return sum(calls.values()) / len(calls) if calls else None
+
     def latency_of(self, source: str, target: str) -> float:
         """Return the default one-way latency between two hosts, in seconds."""
         return self._latency if isinstance(self._latency, float | int) else self._latency(source, target)

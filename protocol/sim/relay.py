@@ -45,6 +45,8 @@ class SimRelay:
         """The most streams that were held at once."""
         self.refusals = 0
         """The number of circuits that were refused because the relay was full."""
+        self.calls: dict[str, dict[str, bool]] = {}
+        """For each host behind NAT, the others that it has called, and whether that needed a circuit."""
         self._circuits: dict[frozenset[Nic], float] = {}
         """When each circuit was last seen with a stream."""
 
@@ -66,7 +68,10 @@ class SimRelay:
 
     def reserve(self, caller: SimHost, target: SimHost) -> bool:
         """Open or renew the circuit between two hosts, if they need one. Return False if the relay is full."""
-        if not self.carries(caller, target):
+        needs_circuit = self.carries(caller, target)
+        if not (caller.reachable or target.reachable):
+            self.calls.setdefault(caller.name, {})[target.name] = needs_circuit
+        if not needs_circuit:
             return True
         network, pair = self.host.network, frozenset([caller.transport.nic, target.transport.nic])
         if pair not in self._circuits:

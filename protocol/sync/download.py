@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 
 from blake3 import blake3
@@ -80,16 +80,19 @@ class Downloader:
     drop: Callable[[PeerId, TransportError], None]
 
     async def collect(
-        self, pieces: Sequence[Piece], donors: Sequence[PeerId], deliver: Callable[[int, bytes], None]
-    ) -> None:
+        self, pieces: Sequence[Piece], donors: Sequence[PeerId], deliver: Callable[[int, bytes], None],
+        delays: Mapping[PeerId, float] | None = None,
+    ) -> None:  # fmt: skip
         """Fetch all pieces, and call ``deliver(index, data)`` for each one in a worker thread.
+
+        A peer in ``delays`` is asked only after so many seconds. If it lacks a piece, it gets that time again.
 
         Raises:
             TransportError: Pieces are still missing and no serving peer is left.
         """
         if not pieces:
             return
-        collection = _Collection(self.transport, pieces, self.trusted(donors), deliver, self.progress)
+        collection = _Collection(self.transport, pieces, self.trusted(donors), deliver, self.progress, delays or {})
         loop = asyncio.get_running_loop()
         count = min(self.parallel, len(collection.spare))
         slots = [loop.create_task(self._slot(collection), name=f"fetch {i}") for i in range(count)]
@@ -122,7 +125,10 @@ class Downloader:
             try:
                 await self._work(collection, peer)
             except Declined as error:
-                collection.busy |= error.retry and not self._back_off(collection, peer)
+                if error.is_missing and collection.delays.get(peer):
+                    self._back_off(collection, peer, collection.delays[peer])
+                else:
+                    collection.busy |= error.retry and not self._back_off(collection, peer)
             except TransportError as error:
                 self.drop(peer, error)
                 fault = fault_of(error)
@@ -131,12 +137,12 @@ class Downloader:
                 if again and self.transport.now() - collection.heard() < self.silence:
                     self._back_off(collection, peer)
 
-    def _back_off(self, collection: _Collection, peer: PeerId) -> bool:
+    def _back_off(self, collection: _Collection, peer: PeerId, least: float = 0.0) -> bool:
         """Schedule a retry of a peer after a growing delay. Returns False if it has no retries left."""
         tries = collection.tries[peer] = collection.tries.get(peer, 0) + 1
         if tries > (RETRIES_OF_A_JOINER if self.joins() else RETRIES):
             return False
-        collection.spare[peer] = self.transport.now() + self.patience / 8 * min(tries, 4)
+        collection.spare[peer] = self.transport.now() + max(self.patience / 8 * min(tries, 4), least)
         return True
 
     async def _work(self, collection: _Collection, peer: PeerId) -> None:
@@ -188,6 +194,7 @@ class _Collection:
     donors: Sequence[PeerId]
     deliver: Callable[[int, bytes], None]
     progress: Callable[[int, int], None]
+    delays: Mapping[PeerId, float]
     left: int = 0
     spare: dict[PeerId, float] = field(default_factory=dict)
     """The peers that are not in use, each with the earliest time at which it may be asked."""
@@ -206,6 +213,8 @@ class _Collection:
         shuffled = list(self.donors)
         self.transport.random.shuffle(shuffled)
         self.spare.update(dict.fromkeys(shuffled, float("-inf")))
+        now = self.transport.now()
+        self.spare |= {peer: now + delay for peer, delay in self.delays.items() if delay and peer in self.spare}
         self._total = sum(piece.limit for piece in self.pieces)
         self._bytes = 0
         self._news = asyncio.Event()

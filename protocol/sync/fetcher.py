@@ -6,7 +6,7 @@ checkpoint blobs and averaged chunks that the plan needs. Unverified data never 
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Protocol
 
 from atoll.protocol.base.disk import Buffer
@@ -127,9 +127,13 @@ class Fetcher(Planner):
             yield step.commit, await self.chunks(step.commit.body, plan.donors, have)
 
     async def chunks(
-        self, body: Body, donors: Sequence[PeerId], have: Callable[[bytes], bytes | None] = lambda chunk_hash: None
-    ) -> list[bytes]:
-        """Fetch and verify all averaged chunks of a body. Raises :class:`TransportError` if no peer is left."""
+        self, body: Body, donors: Sequence[PeerId], have: Callable[[bytes], bytes | None] = lambda chunk_hash: None,
+        delays: Mapping[PeerId, float] | None = None,
+    ) -> list[bytes]:  # fmt: skip
+        """Fetch and verify all averaged chunks of a body. Raises :class:`TransportError` if no peer is left.
+
+        ``delays`` are as in :meth:`.download.Downloader.collect`.
+        """
         found: dict[int, bytes] = {}
         pieces = []
         part = self._layout.wire(body.fragment, body.seal.rank)
@@ -140,7 +144,7 @@ class Fetcher(Planner):
             else:
                 limit = size_limit(self._codec, part.size(index), len(body.seal.members), self._manifest.merging)
                 pieces.append(Piece(index, entry.hash, GetChunk(entry.hash), limit))
-        await self._downloader.collect(pieces, donors, found.__setitem__)
+        await self._downloader.collect(pieces, donors, found.__setitem__, delays)
         return [found[index] for index in range(len(body.chunks))]
 
     async def chunk(self, chunk_hash: bytes, donors: Sequence[PeerId]) -> bytes:

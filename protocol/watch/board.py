@@ -7,6 +7,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 import msgspec
@@ -31,6 +32,8 @@ OFFENDERS = 100
 VERSIONS = 10
 ROUNDS = 20
 """The number of recent rounds in the timeline."""
+ABORTS = 3
+"""The aborted rounds in a row after which the page says so in place of the next round."""
 PHASES = 50
 """The number of recent phases in the view."""
 PACE_STEPS = 20
@@ -363,6 +366,9 @@ class Board:
             if self.run.is_steerable and self.run.quorum > 2:
                 more += f"; start more nodes, or {quorum_remedy(len(live))}"
             return f"Waiting for nodes: {missing(len(live), self.run.quorum)}{more}."
+        aborted = list(takewhile(lambda row: row["outcome"] == "aborted", self._rounds()))
+        if len(aborted) >= ABORTS:
+            return f"The run does not advance: the last {len(aborted)} rounds were aborted ({aborted[0]['reason']})."
         if averaging := sum(peer.state == "averaging" for peer in live):
             return f"A round is in progress: {averaging} of {len(live)} nodes are averaging."
         reasons = Counter(peer.reason for peer in live if peer.reason)
@@ -399,7 +405,8 @@ def _peer(peer: PeerRow, contributor: Contributor | None, standing: Standing | N
         "reason": peer.reason or None, "device": peer.device or None,
         "connection": connection_of(peer.reachable, peer.is_relayed), "outer_step": peer.outer_step,
         "tokens": contributor.tokens if contributor else 0, "tokens_per_second": _rounded(peer.tokens_per_second),
-        "loss": _rounded(peer.loss), "version": peer.version, "stage": peer.stage, "box": peer.box or peer.peer,
+        "helper": peer.is_helper, "loss": _rounded(peer.loss), "version": peer.version, "stage": peer.stage,
+        "box": peer.box or peer.peer,
         "clipped": standing.clipped if standing else None, "offender": standing is not None and standing.is_offender,
         **link_fields(peer.link, peer.upload, peer.download),
     }  # fmt: skip

@@ -87,8 +87,10 @@ def judge(proof: bytes, chain: Manifest, signer: Signer) -> LieRow:
     from atoll.protocol.averaging.proofs import Proof, open_proof
 
     lie = open_proof(proof, chain, signer)
-    liar = next(member for member in decode(proof, Proof).seal.members if member.peer == lie.peer)
-    return LieRow(box_of_member(liar), chain.run_id.hex(), chain.phase, chain.index, lie.round, lie.outer_step)
+    boxes = {member.peer: box_of_member(member) for member in decode(proof, Proof).seal.members}
+    return LieRow(
+        boxes.get(lie.peer, lie.peer), chain.run_id.hex(), chain.phase, chain.index, lie.round, lie.outer_step
+    )
 
 
 def confirm(lie: LieRow, proof: bytes, chains: Mapping[str, Manifest], signer: Signer) -> None:

@@ -28,7 +28,7 @@ from atoll.protocol.wire import requests
 from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import GENESIS, better, encode
-from atoll.protocol.wire.peer_records import Record
+from atoll.protocol.wire.peer_records import Record, is_helper
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from . import messages
@@ -323,7 +323,7 @@ class Poller:
             row = replace(row, stage=polled.chain)
         if record is not None:
             row = replace(row, tokens=record.tokens, version=record.version, is_relayed=has_relay(record.addresses))
-            row = replace(row, upload=record.upload, download=record.download)
+            row = replace(row, upload=record.upload, download=record.download, is_helper=is_helper(record))
         if status is None:
             return row
         details = status.details or Details()

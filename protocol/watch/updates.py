@@ -87,6 +87,7 @@ class PeerRow(msgspec.Struct, frozen=True):
     tokens_per_sample: float = 0.0
     box: str | None = None
     """The id of its box, unless it is the box's first node or in no box."""
+    is_helper: bool = False
 
 
 class CommitRow(msgspec.Struct, frozen=True):

@@ -20,6 +20,11 @@ def has_relay(addresses: Iterable[str]) -> bool:
     return any(map(is_circuit, addresses))
 
 
+def relays_in(addresses: Iterable[str]) -> list[str]:
+    """Return the peer ids of the relays at which a peer with these multiaddresses holds reservations."""
+    return [text.partition("/p2p-circuit")[0].rpartition("/")[2] for text in addresses if is_circuit(text)]
+
+
 def connection_of(is_reachable: bool, is_relayed: bool) -> Connection:
     """Return the name under which ``atoll status`` and the web page show a peer's connection."""
     return "direct" if is_reachable else "relayed" if is_relayed else "outbound only"

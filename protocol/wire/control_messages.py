@@ -9,6 +9,7 @@ import msgspec
 from .messages import (
     MAX_MEMBERS,
     AnyBody,
+    AnySeal,
     Commit,
     Digest,
     Head,
@@ -17,10 +18,10 @@ from .messages import (
     Part,
     Peer,
     Ratio,
-    Seal,
     Signature,
     Vote,
     shorten_body,
+    shorten_seal,
 )
 
 Nonce = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
@@ -84,6 +85,19 @@ class Enter(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     """The bodies on this base for which the sender has seen votes in aborted rounds."""
 
 
+class Relayed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="relayed"):
+    """The share of the sender's connections to other peers behind NAT that need a relay. It precedes :class:`Enter`."""
+
+    share: Annotated[float, msgspec.Meta(ge=0, le=1)]
+
+
+class Assist(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="assist"):
+    """A helper's answer to a :class:`Call`: it will reduce at up to ``rate`` bytes per second, or any rate if 0."""
+
+    call: Nonce
+    rate: Ratio
+
+
 class Busy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="busy"):
     """Declines a :class:`Call` because the sender has already joined another coordinator's round."""
 
@@ -110,8 +124,11 @@ class Release(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
 class Sealed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="sealed"):
     """The final roster, signed by its coordinator."""
 
-    seal: Seal
+    seal: AnySeal
     signature: Signature
+
+    def __post_init__(self) -> None:
+        shorten_seal(self)
 
 
 class Ping(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="ping"):
@@ -160,6 +177,8 @@ Control = (
     | Heard
     | Call
     | Enter
+    | Relayed
+    | Assist
     | Busy
     | Refuse
     | Release

@@ -28,6 +28,7 @@ Ratio = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
 MAX_ROUND_GAP = 4096
 """The most rounds that may be aborted on one base. Peers learn round numbers from each other, so a bound is needed."""
 MAX_MEMBERS = 256
+MAX_HELPERS = 4
 MAX_CHUNKS = 1 << 20
 MAX_GROUPS = 1024
 """The most groups that a chain remembers."""
@@ -90,8 +91,18 @@ class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
         return self.nonce[16:]
 
 
+class Helper(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A peer that reduces in a round without being a member. It has neither a weight nor a vote."""
+
+    peer: Peer
+    rate: Annotated[float, msgspec.Meta(ge=1, le=1e15)]
+    """The bytes per second, each way, with which the coordinator has sized its partition."""
+    is_vouched: bool
+    """Whether the coordinator knows it as one of the organiser's servers."""
+
+
 class Part(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A partition: the member with index ``reducer`` averages the chunks ``first`` to ``first + count - 1``."""
+    """A partition: ``reducer``, an index in :attr:`Seal.peers`, averages ``count`` chunks from ``first`` on."""
 
     reducer: Natural
     first: Natural
@@ -139,8 +150,17 @@ class Seal(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     limit: Ratio | Limit
 
     @property
+    def helpers(self) -> tuple[Helper, ...]:
+        return self.helping if isinstance(self, HelpedSeal) else ()
+
+    @property
+    def peers(self) -> list[str]:
+        """The members, followed by the helpers."""
+        return [*(member.peer for member in self.members), *(helper.peer for helper in self.helpers)]
+
+    @property
     def deadline(self) -> float:
-        """The seconds that the round may take, counted by each member from when it receives the roster."""
+        """The seconds that the stated rates allow for the round (:mod:`atoll.protocol.rules.round_times`)."""
         seconds = self.limit.seconds if isinstance(self.limit, Limit) else self.limit
         return seconds.deadline if isinstance(seconds, Pace) else seconds
 
@@ -162,6 +182,31 @@ class Seal(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     def rank(self) -> int:
         """The rank of the low-rank factors in this round, or 0 if the manifest's rank applies."""
         return self.limit.rank if isinstance(self.limit, Limit) else 0
+
+
+class HelpedSeal(Seal, frozen=True):
+    """A seal with one more element, which only a round with helpers has."""
+
+    helping: Annotated[tuple[Helper, ...], msgspec.Meta(max_length=MAX_HELPERS)] = ()
+
+
+# A struct always encodes all its fields. A message therefore decodes either form of a seal as a HelpedSeal, and calls
+# shorten_seal so that a seal without the last element is encoded without it again. The same holds for bodies.
+if TYPE_CHECKING:
+    AnySeal = Seal
+else:
+    AnySeal = HelpedSeal
+
+
+def shorten_seal(message: Any) -> None:
+    """Replace the ``seal`` of a frozen message with a plain :class:`Seal` if it has no helpers."""
+    if isinstance(seal := message.seal, HelpedSeal) and not seal.helping:
+        msgspec.structs.force_setattr(message, "seal", Seal(*msgspec.structs.astuple(seal)[:-1]))
+
+
+def helped(seal: Seal, helpers: tuple[Helper, ...]) -> Seal:
+    """Return a plain seal with helpers added, or unchanged if there are none."""
+    return HelpedSeal(**msgspec.structs.asdict(seal), helping=helpers) if helpers else seal
 
 
 class ChunkEntry(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -192,7 +237,7 @@ class Body(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     parent: Digest
     state: Digest
     """The digest of the global state before this commit is applied."""
-    seal: Seal
+    seal: AnySeal
     chunks: Annotated[list[ChunkEntry], msgspec.Meta(max_length=MAX_CHUNKS)]
     """One entry per chunk of the fragment, in order. The list is empty in a lease-only commit."""
     leases: Annotated[list[Lease], msgspec.Meta(max_length=4 * MAX_MEMBERS)]
@@ -202,6 +247,9 @@ class Body(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     """The total of averaged tokens over the chain, including single-peer commits."""
     weight: Natural
     """The chain weight, as in :class:`Head`."""
+
+    def __post_init__(self) -> None:
+        shorten_seal(self)
 
     @property
     def clipped(self) -> bytes:
@@ -247,8 +295,6 @@ class ExtendedBody(Body, frozen=True):
     merged: MergeRecord | None = None
 
 
-# A struct always encodes all its fields. A message therefore decodes either form of a body as an ExtendedBody, and
-# calls shorten_body so that a body without the last element is encoded without it again.
 if TYPE_CHECKING:
     AnyBody = Body
 else:

@@ -90,8 +90,19 @@ class BoxRecord(Record, frozen=True):
     box_pass: Annotated[bytes, msgspec.Meta(max_length=MAX_PASS)] = b""
 
 
-_BOX_RECORD = encode([0] * len(BoxRecord.__struct_fields__))[:3]
-"""The array header with which an encoded :class:`BoxRecord` begins."""
+class HelperRecord(BoxRecord, frozen=True):
+    """The record of a helper, which has yet another element. Only runs with ``round.helpers`` have any."""
+
+    is_helper: bool = True
+
+
+_KINDS = {encode([0] * len(kind.__struct_fields__))[:3]: kind for kind in (BoxRecord, HelperRecord)}
+"""The longer kinds of record, by the array header with which their encoding begins."""
+
+
+def is_helper(record: Record) -> bool:
+    """Return whether a record's peer offers to reduce for the others."""
+    return isinstance(record, HelperRecord) and record.is_helper and record.state != "leaving"
 
 
 def pass_in(record: Record) -> bytes:
@@ -189,7 +200,7 @@ def _parse(data: bytes) -> tuple[_Sealed, Record]:
     The result is cached because the DHT validator, the directory and simulated peers parse the same bytes repeatedly.
     """
     sealed = decode(data, _Sealed)
-    record = decode(sealed.body, BoxRecord if sealed.body.startswith(_BOX_RECORD) else Record)
+    record = decode(sealed.body, _KINDS.get(sealed.body[:3], Record))
     if encode(sealed) != data or encode(record) != sealed.body:
         raise PeerMisbehaved("a record that is not in canonical form")
     if not (record.name.isprintable() and record.version.isprintable()):
@@ -201,7 +212,7 @@ def _parse(data: bytes) -> tuple[_Sealed, Record]:
 
 def expiry_of(data: bytes) -> float:
     """Return a signed record's expiry as Unix time, for its DHT entry. Nothing is verified: pass only own records."""
-    return decode(decode(data, _Sealed).body, BoxRecord).expires
+    return decode(decode(data, _Sealed).body, HelperRecord).expires
 
 
 # --- DHT keys and validation ---

@@ -267,6 +267,10 @@ class Transport(ABC):
     def addresses(self) -> list[str]:
         """Return the multiaddresses at which others may reach this peer, without the ``/p2p/`` part."""
 
+    def relayed_share(self) -> float | None:
+        """Return the share of this peer's recent calls to peers behind NAT that needed a circuit, if it made any."""
+        return None
+
     @abstractmethod
     def learn(self, peer: PeerId, addresses: list[str]) -> None:
         """Remember a peer's addresses, to be dialled when a stream to it is opened."""

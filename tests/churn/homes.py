@@ -20,6 +20,8 @@ FEWEST, MOST = 0.25, 8.0
 """The peers that come, as a multiple of the planned number."""
 PUNCHES = 0.0, 0.3, 0.7
 """The shares of the pairs behind NAT that can punch a hole, one of which a seed draws."""
+HELPERS = 0, RELAY, RELAY, 20
+"""The rates at which the server helps, as multiples of an uplink, one of which a seed draws."""
 CONTROL = 0.1
 """The share of a round's training time that its control messages take on an uplink. They do not shrink with the model,
 so the links get this capacity on top of what the planner is told."""
@@ -58,6 +60,7 @@ def draw_home(args, settings, seed):
         "punches": punches if args.punches is None else args.punches,
         "uneven": args.speeds or SPEEDS,
         "bandwidth": round(upload) if math.isinf(args.bandwidth) else args.bandwidth,
+        "helper": rng.choice(HELPERS) if args.helper is None else args.helper,
     }
 
 
@@ -96,6 +99,12 @@ def plain_machines(settings, links, seed, rng):
             host["upload"], is_declared = sizes.uplinks(seed, links)[index]
             machines.caps |= {name: Caps(host["upload"])} if is_declared else {}
     return machines
+
+
+def server_caps(settings, machines):
+    """Return the caps of the run's server."""
+    rate = max(settings["helper"] * machines.links.bandwidths[0], settings["relay"])
+    return Caps(rate, rate, settings["relay"], is_helper=settings["helper"] > 0)
 
 
 def add_relay(network, settings):

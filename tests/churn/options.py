@@ -78,6 +78,12 @@ def _add_swarm(add) -> None:
     add("--peers", type=span, default=(8, 8), metavar="N|A..B", help="the peers that come; seeds take a range in turn")
     add("--open", type=at_least(0), metavar="N", help="the peers with an open port [by the seed, up to a third]")
     add("--punches", type=at_least(0, float), metavar="SHARE", help="the pairs that can punch a hole [by the seed]")
+    add(
+        "--helper",
+        type=at_least(0, float),
+        metavar="FACTOR",
+        help="the server helps with this many uplinks [by the seed]",
+    )
     add("--speeds", type=at_least(1, float), metavar="FACTOR", help="the fastest peer relative to the slowest [10]")
     add("--step-time", type=above_zero, default=1.0, help="the virtual seconds of a usual inner step")
     add("--latency", type=at_least(0, float), help="the one-way delay in seconds [0.03]")

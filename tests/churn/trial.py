@@ -12,6 +12,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
+from atoll.protocol.base.rates import Caps
 from atoll.protocol.sim.loop import current_process
 
 from ..simulated import sizes, throughput
@@ -20,6 +21,7 @@ from ..simulated.archive import Archived, with_owner
 from ..simulated.faults import Chaos
 from ..simulated.lanes import staged_manifest
 from ..simulated.liars import Dishonest
+from ..simulated.server import Server
 from ..simulated.steered import SCENES, Organiser, SteeredRun, steerable
 from ..simulated.swarm import Swarm
 from ..simulated.tickets import OWNER, TicketSwarm, with_tickets
@@ -159,6 +161,9 @@ class FixedTrial(Trial):
         swarm = self.swarm = kind(run, log=False, **conditions)
         if self.is_home:
             homes.add_relay(swarm.network, settings)
+            caps, host = homes.server_caps(settings, self.machines), swarm.network.relay.host
+            host.bandwidth(upload=caps.upload, download=caps.download)
+            self.server = Server(swarm, host, caps)
         for name, host in self.machines.hosts.items():
             if args.tickets:
                 swarm.seat(name, swarm.issue(until=settings["expiry"] if name == "p0" else None))
@@ -180,7 +185,8 @@ class FixedTrial(Trial):
         quiet = CALM * inner + 5 * RECOVERS * rules.silence
         if self.links is not None:  # All peers that were away may fetch the state at once, from the same peers.
             quiet += self.links.rounds * inner * (1 + self.links.share) * max(settings["peers"] // 2, 1)
-        archived = Archived.under_churn(swarm, self.seed, seconds, self.length) if self.args.archive else None
+        caps = Caps(is_helper=self.is_home and self.seed % 2 == 1)  # It is a stranger that helps, and crashes.
+        archived = Archived.under_churn(swarm, self.seed, seconds, self.length, caps) if self.args.archive else None
         used, pending, dead, trained = 0, 0, 0.0, {}
 
         def worst():
@@ -214,6 +220,10 @@ class FixedTrial(Trial):
                 self.check_training(worst())
                 if archived is not None:
                     swarm.violations += await archived.judge()
+                    if self.is_home:
+                        self.server.peer.stop()  # Only the archive may have the state.
+                        await asyncio.sleep(rules.silence)
+                        self.server.disk.files = {}
                     swarm.violations += await archived.exodus(quiet)
             swarm.violations += await swarm.shut_down(20 * rules.silence)
 
@@ -253,10 +263,14 @@ class SteeredTrial(Trial):
         has_tickets = self.args.tickets or self.seed % 3 == 2
         settings |= {"tickets": has_tickets, "scenes": rng.choices(SCENES, k=self.args.changes)}
         run = steerable(self.manifest, admit="ticket" if has_tickets else "open")
-        self.swarm = SteeredRun(run, **self.conditions(rng))
+        conditions, link = self.conditions(rng), {}
+        if self.is_home and settings["helper"]:
+            caps = conditions["caps"]["archive"] = homes.server_caps(settings, self.machines)
+            link = {"upload": caps.upload, "download": caps.download}
+        self.swarm = SteeredRun(run, **conditions)
         if self.is_home:
             homes.add_relay(self.swarm.network, settings)
-        self.swarm.add("archive")
+        self.swarm.add("archive", **link)
         for name, host in self.machines.hosts.items():
             self.swarm.add(name, **host)
 

@@ -129,6 +129,8 @@ class Accounts:
             roster = str(fields["roster"])
             if roster not in self.seals:
                 self.seals[roster] = round_seconds(self.swarm.seals[roster], self.swarm.manifest)
+            # A member allows more for a relay, or for few reducers.
+            self.seals[roster] = max(self.seals[roster], float(str(fields["deadline"])))
         elif event == "resync":
             self.resyncs[name] += 1
             self.dropped += int(str(fields["lost_tokens"])) // 10

@@ -11,6 +11,7 @@ from atoll.protocol.archive.archive import Archive
 from atoll.protocol.archive.folder import LocalHistory
 from atoll.protocol.archive.verifier import Report, Verifier
 from atoll.protocol.base.disk import MemoryDisk
+from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.host import EPOCH
 from atoll.protocol.sim.loop import DEAD
@@ -32,9 +33,9 @@ def with_owner(manifest: Manifest) -> Manifest:
 class Archived:
     """Runs an archive on a swarm's network. It is none of the swarm's hosts, so the swarm's faults pass it by."""
 
-    def __init__(self, swarm: Swarm, name: str = "archive", **settings: Any) -> None:
+    def __init__(self, swarm: Swarm, name: str = "archive", caps: Caps = UNCAPPED, **settings: Any) -> None:
         self.swarm, self.name, self.settings = swarm, name, settings
-        self.host = swarm.network.host(name)
+        self.host, self.caps = swarm.network.host(name), caps
         self.store_disk, self.history_disk = MemoryDisk(), MemoryDisk()
         self.events: list[tuple[str, dict[str, Any]]] = []
         self.delegation: Grant | None = None
@@ -44,15 +45,16 @@ class Archived:
         self.start()
 
     @classmethod
-    def under_churn(cls, swarm: Swarm, seed: int, seconds: float, length: float) -> Archived:
+    def under_churn(cls, swarm: Swarm, seed: int, seconds: float, length: float, caps: Caps = UNCAPPED) -> Archived:
         """Return an archive that anchors, and crashes now and then for ``seconds``. A round takes ``length``."""
-        archived = cls(swarm, anchor_every=3 * length)
+        archived = cls(swarm, caps=caps, anchor_every=3 * length)
         archived.delegate(10**8)
         swarm.network.host("faults").run(lambda _: archived.crash_at_random(seed, seconds, length))
         return archived
 
     def start(self) -> None:
         async def program(transport):
+            transport.caps = self.caps
             await self.swarm.admit(self.name, transport)
             self.archive = archive = Archive(
                 transport, FastSigner(transport.peer_id), self.swarm.manifest, self.store_disk, self.history_disk,

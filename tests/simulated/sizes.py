@@ -20,7 +20,7 @@ LINK = 2e6
 """Bytes per second of the link that the slowest here stand for."""
 WINDOW = 1 << 18
 """Bytes under way on a stream over that link."""
-BYTES = ("ASSUMED", "SLOWEST", "MEASURABLE")
+BYTES = ("ASSUMED", "SLOWEST", "MEASURABLE", "USUAL_RELAY")
 """The names of what the protocol's modules say in bytes, or bytes per second, of links and transfers."""
 SLOW, FASTER = 1 / 3, 3.0
 """Share of the peers with such a link; that of the others is so many times as fast, and they do the reducing."""

@@ -315,6 +315,8 @@ class Swarm:
 
     def _life(self, name: str, transport: Transport, trains: bool, theta0: Callable[[], Any] | None = None) -> Life:
         island = self.island_for(name) if trains else None
+        if "bootstrap" in self.network.hosts and self.manifest.access.admit != "ticket":
+            transport.admission.add_bootstrap_peers([self.network.hosts["bootstrap"].peer_id])
         if name in self.caps:
             transport.caps = self.caps[name]
         store = Store(

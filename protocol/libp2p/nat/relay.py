@@ -12,7 +12,7 @@ import asyncio
 import logging
 import math
 import socket
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
@@ -95,6 +95,10 @@ class RelayClient:
     ) -> None:
         self.is_needed = True
         """Whether to announce the reservations. It is False once other peers have reached this one directly."""
+        self.is_refused = False
+        """Whether the last request for a reservation was refused because the relay is full."""
+        self._ways: deque[bool] = deque(maxlen=32)
+        """For each recent connection that we made to a peer behind NAT, whether it needed a circuit."""
         self._supervisor = supervisor
         self._book = book
         self._protocol = protocol
@@ -128,6 +132,10 @@ class RelayClient:
         if circuits or self._routes.addresses(peer):
             self._routes.heard(peer, circuits[:MAX_RELAYS], self._clock())
         return [address for address in addresses if not is_circuit(address)]
+
+    def relayed_share(self) -> float | None:
+        """See :meth:`atoll.protocol.wire.transport.Transport.relayed_share`."""
+        return sum(self._ways) / len(self._ways) if self._ways and self.is_needed else None
 
     def carries(self, where: bytes) -> bool:
         """Return whether a connection from the binary multiaddress ``where`` really comes from another machine."""
@@ -165,6 +173,8 @@ class RelayClient:
     ) -> AtollError | None:
         try:
             await self._reach(daemon, peer, routes, min(timeout / _UNHURRIED, 1.0))
+            if peer in self._used or peer not in self._answering:  # Otherwise the peer's own call has connected us.
+                self._ways.append(peer in self._used)
         except AtollError as error:
             return error
         finally:
@@ -297,6 +307,7 @@ class RelayClient:
             async with asyncio.timeout(PATIENCE):
                 await write_message(pipe, Reserve())
                 message = await read_message(pipe, Reserved | Refused, relay)
+            self.is_refused = isinstance(message, Refused) and message.reason == "full"
             if isinstance(message, Reserved):
                 log.info("other peers can connect through the relay %s", relay)
                 self._reserved[address] = math.inf

@@ -1,0 +1,124 @@
+"""A helper's side of matchmaking: it offers its link to coordinators, and reduces in the rounds that list it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+from atoll.protocol.averaging.checks import Checks
+from atoll.protocol.averaging.helper_round import HelperRound
+from atoll.protocol.averaging.round_state import Surroundings
+from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
+from atoll.protocol.base.units import human_bytes
+from atoll.protocol.rules.commits import check_seal, verify_commit
+from atoll.protocol.rules.round_slots import place
+from atoll.protocol.wire.control_messages import Assist, Call, Refuse, Sealed
+from atoll.protocol.wire.messages import Commit, Seal, hash_of, seal_bytes
+from atoll.protocol.wire.transport import PeerId
+
+from .context import Context
+
+SPARE_ROUNDS = 2
+"""A helper takes this many more rounds at once than may be in flight, because some are about to be aborted."""
+
+
+class Helping:
+    """Runs the rounds of a peer that reduces without training. It needs no particular head, as averaging has no state.
+
+    Args:
+        checks: Keeps the evidence of its averages.
+        surround: Returns the services for the round of a seal and its roster id.
+    """
+
+    def __init__(self, core: Context, checks: Checks, surround: Callable[[Seal, bytes], Surroundings]) -> None:
+        self._core = core
+        self._checks = checks
+        self._surround = surround
+        self._manifest = core.manifest
+        self._rounds: dict[bytes, HelperRound] = {}
+        self._answered: dict[PeerId, bytes] = {}
+        """The last call of each coordinator that got an offer, until its seal arrives."""
+        self._has_warned = False
+        self.is_offered = core.island is None and core.transport.caps.is_helper and core.manifest.round.helpers
+        self._rate = core.transport.caps.helping / core.manifest.whole.stages.count
+
+    def called(self, peer: PeerId, call: Call) -> None:
+        """Answer an invitation with an offer, or decline it."""
+        core = self._core
+        is_due = call.fragment < core.layout.fragments and not call.leases
+        is_due = is_due and place(call.base, call.fragment, core.layout) >= core.head.outer_step
+        if is_due and core.reachable and not core.stopping and self._has_place() and self._has_room(call.fragment):
+            self._answered[peer] = call.call
+            core.messenger.post(peer, Assist(call.call, self._rate))
+        else:
+            core.messenger.post(peer, Refuse(call.call, core.head))
+
+    def _has_place(self) -> bool:
+        running = sum(not current.outcome.done() for current in self._rounds.values())
+        return running < self._manifest.round.in_flight + SPARE_ROUNDS
+
+    def _has_room(self, fragment: int) -> bool:
+        """Return whether the evidence of a whole fragment fits. Without it, this peer would fail the checks."""
+        core, rules = self._core, self._manifest.round
+        group = (
+            min(len(core.directory.candidates()), rules.max_group) * rules.in_flight * self._manifest.whole.stages.count
+        )
+        size = group * core.codec.encoded_size(core.layout.wire(fragment).parameters) if rules.is_checked else 0
+        has_room = self._checks.evidence.has_room(size)
+        if not (has_room or self._has_warned):
+            message = f"this peer does not help with the rounds; that needs {human_bytes(size)} more free disk space"
+            core.events("warning", message=message)
+        self._has_warned = not has_room
+        return has_room
+
+    def offer_seal(self, sealed: Sealed) -> None:
+        """Start the round of a seal that follows an offer. Raises :class:`PeerMisbehaved` if it is invalid."""
+        core, seal, coordinator = self._core, sealed.seal, PeerId(sealed.seal.coordinator)
+        if self._answered.get(coordinator) != seal.nonce or all(helper.peer != core.me for helper in seal.helpers):
+            return
+        roster_id = hash_of(seal)
+        if not core.signer.verify(coordinator, seal_bytes(roster_id), sealed.signature):
+            raise PeerMisbehaved("a seal whose signature does not verify")
+        del self._answered[coordinator]
+        check_seal(seal, self._manifest, core.layout)
+        if len({part.reducer for part in seal.parts}) < len(seal.parts):
+            raise PeerMisbehaved("a seal that gives one reducer several parts")
+        if self._has_place():
+            current = HelperRound(self._surround(seal, roster_id), seal, sealed.signature, roster_id, self._rate)
+            self._rounds[roster_id] = core.flights.helped[roster_id] = current
+            core.tasks.spawn(self._run(current))
+
+    async def _run(self, current: HelperRound) -> None:
+        core, seal = self._core, current.seal
+        try:
+            with contextlib.suppress(RoundVoid):
+                await current.run()
+                share = sum(part.count for part in seal.parts if part.reducer == current.me) / len(current.chunks)
+                sent, received = current.carried
+                core.events(
+                    "helped", round=seal.round, members=len(seal.members), share=share, bytes_sent=sent,
+                    bytes_received=received,
+                )  # fmt: skip
+                # The averages stay until this peer has logged the commit, which saves it their download.
+                while core.head.outer_step <= current.place and core.transport.now() < current.ends:  # noqa: ASYNC110
+                    await asyncio.sleep(core.silence / 5)
+        finally:
+            del self._rounds[current.roster_id], core.flights.helped[current.roster_id]
+            current.release()
+
+    def committed(self, commit: Commit) -> None:
+        """End a round with its commit. Raises :class:`PeerMisbehaved` if that is invalid."""
+        current = self._rounds.get(hash_of(commit.body.seal)) if self._rounds else None
+        if current is not None and not current.outcome.done():
+            verify_commit(commit, self._manifest, self._core.layout, self._core.signer)
+            current.committed(commit)
+
+    def new_head(self) -> None:
+        """Leave the rounds whose slot another commit has taken."""
+        for current in self._rounds.values():
+            if current.place < self._core.head.outer_step:
+                current.end()
+
+    def forget(self, peer: PeerId) -> None:
+        self._answered.pop(peer, None)
