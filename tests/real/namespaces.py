@@ -34,17 +34,19 @@ class Internet(Network):
     Args:
         kinds: For each host, ``public``, ``cone`` (the router keeps the port) or ``symmetric`` (it draws a new port
             for each connection). Routers drop unsolicited packets.
+        down: The Mbit/s of each downlink, by default 1,000.
+        up: Those of each uplink, by default the same.
     """
 
-    def __init__(self, kinds: Sequence[str]) -> None:
-        super().__init__([1000.0] * len(kinds), 0.0)
+    def __init__(self, kinds: Sequence[str], down: Sequence[float] = (), up: Sequence[float] = ()) -> None:
+        super().__init__(down or [1000.0] * len(kinds), 0.0, up=up)
         self.addresses = [f"192.88.99.{10 + host}" for host in range(len(kinds))]
-        self._kinds = kinds
+        self.kinds = kinds
         self._routers: list[str] = []
 
     def _build(self) -> None:
         super()._build()
-        for host, kind in enumerate(self._kinds):
+        for host, kind in enumerate(self.kinds):
             if kind != "public":
                 self._routers.append(router := self.names[host])
                 self.names[host] = home = f"{router}h"
