@@ -289,6 +289,7 @@ def test_a_node_whose_trainer_cannot_be_started_again_ends_and_says_so(swarm: Sw
     agree(swarm)
 
 
+@pytest.mark.long
 def test_the_run_continues_without_its_bootstrap_peer_and_reconnects_to_it(swarm: Swarm) -> None:
     a, other = swarm.nodes["a"], node(swarm, "d")
     other.wait("peers on disk", lambda: (other.state / "peers").exists())

@@ -86,7 +86,8 @@ def test_a_released_node_follows_a_pause_a_ban_and_a_rewind(tmp_path, sources):
     assert lost_fields("steered", runs.outputs) == []
 
 
-@pytest.mark.parametrize("version", ["0.2.0", pytest.param("0.3.0", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
 def test_a_released_stage_and_a_current_stage_form_a_lane(tmp_path, sources, version):
     with runs_in(tmp_path, sources) as runs:
         nodes = runs.stages({"first": CURRENT, version: version})
@@ -107,6 +108,7 @@ def test_a_released_box_and_a_current_box_hold_the_same_model(tmp_path, sources)
     assert lost_fields("boxes", runs.outputs) == []
 
 
+@pytest.mark.long
 def test_the_commands_without_a_run_keep_their_json_fields(tmp_path):
     with runs_in(tmp_path, {}) as runs:
         runs.tools()

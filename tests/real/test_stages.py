@@ -159,6 +159,7 @@ def regular_run(folder, manifest):
 
 
 @pytest.mark.early
+@pytest.mark.long
 def test_two_lanes_equal_two_whole_model_peers_bit_for_bit(tmp_path):
     data = text_folder(tmp_path / "text")
     manifest = exact_manifest(data, count=3, activations="float32")

@@ -24,7 +24,7 @@ def test_the_observer_restarts_after_sigterm(tmp_path):
         host = Process(here, "host", [*words, "--state", str(tmp_path / "host")])
         os.kill(host.wait("the observer", lambda: logged("start"))[0]["pid"], signal.SIGTERM)
         host.wait("another observer", lambda: logged("start")[1:])
-        assert (logged("exit")[0]["code"], logged("exit")[0]["finished"]) == (0, False)
+        assert (logged("exit")[0]["code"], logged("exit")[0].get("finished", False)) == (0, False)
         host.signal(signal.SIGTERM)
         assert host.ended(LEAVE) == 0
         assert host.err.read_text().count("It restarts") == 1

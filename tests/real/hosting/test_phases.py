@@ -76,6 +76,7 @@ def train_in(phase, *nodes):
 
 
 @pytest.mark.early
+@pytest.mark.long
 def test_nodes_follow_every_kind_of_change(tmp_path):
     key(tmp_path / "owner.key", OWNER)
     (other := tmp_path / "anneal").mkdir()

@@ -641,7 +641,7 @@ def seals(process: Process) -> list[dict[str, Any]]:
     return [event for event in process.all("seal") if "device_bytes" in event]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")
 def test_two_nodes_of_which_one_encodes_on_its_device(device: str, tmp_path: Path) -> None:
     with place(tmp_path) as here:

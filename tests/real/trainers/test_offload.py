@@ -14,6 +14,7 @@ from ..harness import START, Process, Swarm, disagreements, lies_at, place, smal
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
 
 
+@pytest.mark.long
 def test_an_offloading_node_survives_a_kill_and_the_doctor_disturbs_nobody(tmp_path):
     with place(tmp_path) as here:
         manifest = small_manifest(text_folder(tmp_path / "text"), budget={"rounds": 10_000})

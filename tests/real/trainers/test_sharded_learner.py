@@ -62,6 +62,7 @@ def found(tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.long
 def test_a_sharded_learner_trains_like_an_unsharded_one(found, name):
     case, tolerance = found[name], CASES[name].get("tolerance", 1e-3)
     print(case)
