@@ -15,7 +15,7 @@ from tests.support import tiny_models
 from ..harness import MODEL, until
 from ..sharded_cases import OVERFLOWING
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 RANKS = 2
 ODD = MODEL | {"ffn": 51, "kv_heads": 1, "layers": 2, "tied": True}
@@ -62,7 +62,6 @@ def found(tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.long
 def test_a_sharded_learner_trains_like_an_unsharded_one(found, name):
     case, tolerance = found[name], CASES[name].get("tolerance", 1e-3)
     print(case)
