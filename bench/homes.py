@@ -38,7 +38,11 @@ PATIENCE = 900.0
 def plan_of(options: argparse.Namespace, ports: int, helper: float = 0.0) -> Plan:
     link = {"gpu": "cpu", "up": f"{options.mbit}Mbit", "down": f"{DOWNLINK * options.mbit}Mbit"}
     counts = {False: ports, True: options.nodes - ports}
-    machines = [make_machine(link | {"count": count, "nat": nat}, {key: key for key in FIELDS}) for nat, count in counts.items() if count]
+    machines = [
+        make_machine(link | {"count": count, "nat": nat}, {key: key for key in FIELDS})
+        for nat, count in counts.items()
+        if count
+    ]
     values: dict[str, Any] = {"preset": options.preset, "machines": machines, "tokens": 10**8, "rtt": "0s"}
     values |= {"batch": 1, "inner_steps": 2, "fragments": 1, "overlap": 0, "codec": "int8", "relayed": 0.75}
     return make_plan(PlanOptions.read(values | {"helper_rate": f"{helper}Mbit" if helper else None}))

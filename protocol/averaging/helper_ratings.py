@@ -56,6 +56,8 @@ class HelperRatings:
                 is_vouched = self._is_vouched(peer)
                 rating = self._ratings.get(peer, _Rating(offer if is_vouched and offer else TOP * usual))
                 rate = min(offer or math.inf, max(rating.rate, LEAST * usual), 1e15)
+                if rating.careful == CAREFUL:  # The members have measured its pace, and need a round at their own.
+                    rate = min(rate, usual)
                 found.append(Helper(peer, max(rate, 1.0), is_vouched))
         return found
 

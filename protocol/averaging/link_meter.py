@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from atoll.protocol.membership.bandwidth import Account, Reading
 from atoll.protocol.rules.commits import members_in
-from atoll.protocol.wire.messages import Commit, Seal
+from atoll.protocol.wire.messages import Commit, Seal, encode
 
 LATE = 0.1
 """A member's download was its limit if the averages arrived this share of the failure timeout after the commit."""
@@ -107,9 +107,13 @@ class LinkMeter:
 
     def _acknowledged_rate(self, is_portion: bool) -> float:
         rates = [total / at for at, total in self._receipts.values()]
+        if is_portion and rates:
+            # A portion counts as a whole, because all of it has to arrive in time. The roster, with which each stream
+            # begins, takes as long before a small portion as before a large one.
+            at, rosters = list(self._receipts.values())[-1][0], len(self._seal.parts) * len(encode(self._seal))
+            return rates[-1] + rosters * max(1 / at - 1 / self.committed_at, 0.0)
         # The last receipts may come from reducers whose own links are slow, and the first from one that lies.
-        # A portion counts as a whole, because all of it has to arrive in time.
-        return max(rates[-1 if is_portion else (len(rates) - 1) // 2 :], default=0.0)
+        return max(rates[(len(rates) - 1) // 2 :], default=0.0)
 
     def _usual_rate(self, account: Account) -> float:
         """Return the rate of a member that kept up with the round.

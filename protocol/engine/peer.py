@@ -270,6 +270,11 @@ class Peer:
         return self._core.reachable
 
     @property
+    def may_coordinate(self) -> bool:
+        """Whether this peer is among the first candidates to coordinate the next round."""
+        return self.replica is not None and self.transport.peer_id in self._succession.ordered()[:FIRST]
+
+    @property
     def fragment(self) -> int:
         """The fragment of the next round."""
         return self._core.fragment

@@ -1,0 +1,141 @@
+"""Helpers reduce for the members, earn their share, and are never needed."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from atoll.protocol.averaging.helper_round import HelperRound
+from atoll.protocol.averaging.proofs import open_proof
+from atoll.protocol.rules.cost import shares_of
+from atoll.protocol.wire.identity import FastSigner
+
+from ..support.home_links import PARAMETERS, UPLINK, add_helper, homes, rounds, told
+
+pytestmark = pytest.mark.slow
+
+ALONE = 2 * 5 / 6 * 4 * PARAMETERS / UPLINK
+"""The ideal seconds of a round of six members without a helper."""
+
+
+def helped(swarm):
+    """Return the helpers' share in each commit."""
+    seals = [body.seal for body in swarm.bodies()]
+    return [
+        sum(share for number, share in shares_of(seal.parts).items() if number >= len(seal.members)) for seal in seals
+    ]
+
+
+def on_helper_round(monkeypatch, act):
+    run = HelperRound.run
+
+    async def acting(current):
+        act(current)
+        return await run(current)
+
+    monkeypatch.setattr(HelperRound, "run", acting)
+
+
+def test_the_server_shortens_the_rounds_and_downloads_no_average():
+    swarm = homes(relay=20, helps=True)
+    seconds = rounds(swarm, 3)
+    assert helped(swarm) == [1, 1, 1]
+    assert max(seconds) < 0.7 * ALONE
+    assert swarm.server.peer.head == swarm.life("p0").peer.head
+    assert swarm.server.host.bytes_received < 1.15 * 3 * 6 * 4 * PARAMETERS
+    assert told(swarm, "commit")[-1]["helpers"] == {swarm.server.host.peer_id: 1}
+
+
+def test_a_server_with_a_low_cap_takes_a_part_and_keeps_to_its_cap():
+    swarm = homes(relay=3, helps=True, ports=6)
+    swarm.server.host.bandwidth(upload=100 * UPLINK, download=100 * UPLINK)
+    seconds = rounds(swarm, 3)
+    assert all(0.4 < share < 0.8 for share in helped(swarm))
+    assert max(seconds) < ALONE
+    sent = [fields["bytes_sent"] for event, fields in swarm.server.events if event == "helped"]
+    assert max(size / took for size, took in zip(sent, seconds, strict=True)) < 1.05 * 3 * UPLINK
+
+
+def test_a_stranger_earns_its_share():
+    swarm = homes()
+    add_helper(swarm, 20, states=1000)
+    seconds = rounds(swarm, 7)
+    assert helped(swarm)[0] < 0.5
+    assert helped(swarm)[-1] == 1
+    assert max(seconds) < 1.2 * ALONE
+    assert seconds[-1] < 0.7 * ALONE
+
+
+def test_a_server_that_is_slower_than_it_states_delays_one_round():
+    swarm = homes(relay=20, helps=True, ports=6)
+    swarm.server.host.bandwidth(upload=2 * UPLINK, download=2 * UPLINK)
+    seconds = rounds(swarm, 4)
+    assert seconds[0] > 1.5 * ALONE
+    assert max(seconds[1:]) < 1.15 * ALONE
+
+
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("fault", ["crash", "power", "stall"])
+def test_the_members_take_over_from_a_failed_helper_within_the_round(fault, monkeypatch):
+    swarm = homes()
+    helper = add_helper(swarm, 20)
+    monkeypatch.setattr("atoll.protocol.averaging.helper_ratings.TOP", 100.0)
+
+    def fail(current):
+        if fault == "stall":
+            current._throttle = lambda size: asyncio.Event().wait()
+        else:
+            swarm.network.at(swarm.network.loop.time() + 1, lambda: helper.host.crash(power_cut=fault == "power"))
+
+    _, struck, after = rounds(swarm, 3, lambda: on_helper_round(monkeypatch, fail))
+    assert helped(swarm) == [1, 1, 0]
+    assert told(swarm, "void") == []
+    assert len(told(swarm, "reassign")[0]["parts"]) == 6
+    assert struck < 3.5 * ALONE
+    assert after < 1.2 * ALONE
+
+
+def test_a_lying_helper_is_proven_and_replaced(monkeypatch):
+    swarm = homes(relay=20, helps=True)
+    swarm.conduct["bootstrap"], swarm.lied["bootstrap"] = "huge", []
+    swarm.name_of(swarm.hosts["p0"].peer_id)
+    swarm._names[swarm.server.host.peer_id] = "bootstrap"
+    swarm.ignored.add("bootstrap")
+    take = HelperRound.__init__
+
+    def corrupted(current, *arguments):
+        take(current, *arguments)
+        swarm._corrupt("bootstrap", current)
+
+    monkeypatch.setattr(HelperRound, "__init__", corrupted)
+    rounds(swarm, 2)
+    assert open_proof(swarm.proofs[0], swarm.manifest, FastSigner("anybody")).peer == swarm.server.host.peer_id
+    assert not any(map(swarm.spoiled, swarm.commits.values()))
+    assert helped(swarm) == [1, 0]
+
+
+@pytest.mark.parametrize("is_vouched", [True, False])
+def test_only_the_organisers_helper_can_name_a_free_rider_alone(is_vouched, monkeypatch):
+    swarm = homes(relay=20, helps=is_vouched, conduct={"p0": "zero"})
+    if not is_vouched:
+        monkeypatch.setattr("atoll.protocol.averaging.helper_ratings.TOP", 100.0)
+        add_helper(swarm, 20)
+    rounds(swarm, 3)
+    assert helped(swarm) == [1, 1, 1]
+    assert swarm.riders() == ({"p0": "zero"} if is_vouched else {})
+
+
+def test_a_helper_serves_several_rounds_in_flight():
+    layers = {"chunk": 2048, "layers": [[PARAMETERS // 4]] * 4}
+    swarm = homes(4, relay=20, helps=True, rules={"fragments": 4, "overlap": 8}, state=layers)
+    rounds(swarm, 8)
+    assert swarm.manifest.round.in_flight > 1
+    assert min(helped(swarm)) == 1
+    assert told(swarm, "void") == []
+
+
+def test_a_run_without_the_setting_has_no_helper():
+    swarm = homes(3, helps=True, rules={"helpers": False})
+    rounds(swarm, 1)
+    assert (swarm.manifest.protocol, helped(swarm)) == (4, [0])
