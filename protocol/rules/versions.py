@@ -85,6 +85,10 @@ FEATURES: tuple[Feature, ...] = (
     Feature(4, "model", "pretrained_hash", is_any_value=True),
     Feature(4, "inner", "schedule_start"),
     Feature(4, "inner", "schedule_done"),
+    Feature(5, "model", "lora_tokens", is_any_value=True),
+    Feature(5, "model", "added_rows", is_any_value=True),
+    Feature(5, "model", "dequantize", is_any_value=True),
+    Feature(5, "data", "reader", is_any_value=True),
 )
 
 
