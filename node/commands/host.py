@@ -68,10 +68,10 @@ def host(
 ) -> int:
     """Plan, sign and start a run with everything that volunteers need, and print how they join.
 
-    The server introduces newcomers, shares the data, relays for nodes behind NAT, archives and anchors the run, and
-    serves its web page. If the model fits, an observer adds the validation loss. The command takes the options of
-    `atoll plan`, `atoll bootstrap` and `atoll observe`. Unless you say otherwise, it plans for nodes behind NAT with
-    20 Mbit/s of upload and 100 Mbit/s of download, and fine-tunes for 3 epochs.
+    The server introduces newcomers, shares the data, relays for nodes behind NAT, helps with the averaging, archives
+    and anchors the run, and serves its web page. If the model fits, an observer adds the validation loss. The command
+    takes the options of `atoll plan`, `atoll bootstrap` and `atoll observe`. Unless you say otherwise, it plans for
+    nodes behind NAT with 20 Mbit/s of upload and 100 Mbit/s of download, and fine-tunes for 3 epochs.
 
     Started again with the same state folder, it resumes the run. It remembers the server's options, and those that you
     give replace them.
@@ -93,9 +93,10 @@ def register(app: typer.Typer, bootstrap: Command) -> None:
     """Add the command to the application. ``bootstrap`` is passed in, because this package may not import it."""
     roles = ("manifest", "state", "json", "share_data", "data", "archive", "relay")
     own = ("address", "state", "data", "val_data", "listen", "seed", "timeout", "log", "http")
+    planned = ("parameters", "layers", "width", "output", "force", "as_json", "relay_rate", "helper_rate")
     _inherited[:] = [
         Inherited(
-            inherit(host, plan, without=("parameters", "layers", "width", "output", "force", "as_json", "relay_rate")),
+            inherit(host, plan, without=planned),
             inherit(host, bootstrap, without=roles),
             inherit(host, observe, without=(*own, "max_upload", "max_download")),
         )

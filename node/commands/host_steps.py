@@ -264,6 +264,8 @@ class Host:
         name = values.pop("name", None)
         values |= {key: Path(values[key]) for key in ("machines", "plot") if key in values}
         values |= {"relay_rate": self._options.get("relay_rate"), "output": folder.manifest, "force": True}
+        caps = read_caps(self._options.get("max_upload"), self._options.get("max_download"))
+        values |= {"server": replace(caps, is_helper=self._options.get("helper", True))}
         given = PlanOptions.read(values).given
         if (given.model.preset is None) == (given.model.model is None):
             raise UsageError("choose the model with one of --model NAME and --preset 150m")

@@ -97,6 +97,12 @@ def plan(
     ] = None,
     layers: Annotated[int | None, option("--layers", "With --parameters: the number of layers.", group=MODEL)] = None,
     width: Annotated[int | None, option("--width", "With --parameters: the hidden size.", group=MODEL)] = None,
+    helper_rate: Annotated[
+        str | None, _machine("--helper-rate", "The rate of a helper on the relay's server.", "RATE", "no helper")
+    ] = None,
+    relayed: Annotated[
+        float | None, _machine("--relayed", "The share of the pairs behind NAT that cannot punch a hole.", "SHARE", "1")
+    ] = None,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 
