@@ -212,7 +212,8 @@ def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables)
         if "error_feedback" not in given:
             full["codec"]["error_feedback"] = SPARSE_FEEDBACK
         # A run that older nodes can join keeps the only density that they know.
-        if lowest_version({"codec": {"density": NEW_DENSITY}}) in (full["protocol"], lowest_version(full)):
+        stated = full["protocol"] if isinstance(full["protocol"], int) else PROTOCOL
+        if lowest_version({"codec": {"density": NEW_DENSITY}}) <= max(stated, lowest_version(full)):
             full["codec"].setdefault("density", NEW_DENSITY)
         outer = raw.get("outer", {})
         if isinstance(outer, Mapping) and "momentum" not in outer and outer.get("optimizer", "sgd") == "sgd":
