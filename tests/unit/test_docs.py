@@ -1,0 +1,113 @@
+"""The links of the documents, the code's mentions of them, and the commands that they show."""
+
+import re
+import shlex
+import subprocess
+from pathlib import Path
+
+import pytest
+import typer.main
+
+from atoll.__main__ import app
+from atoll.node.organiser.drafts.settings import manifest_fields
+from tests.reference import PAGES as GENERATED
+
+TREE = Path(__file__).resolve().parents[2]
+FENCED = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
+COMMAND = typer.main.get_command(app)
+
+pytestmark = pytest.mark.skipif(not (TREE / ".git").exists(), reason="needs a git checkout")
+
+
+def documents():
+    return [*TREE.glob("*.md"), *(TREE / "docs").rglob("*.md")]
+
+
+def anchors(document):
+    headings = re.findall(r"^#+ (.+)$", FENCED.sub("", document.read_text("utf-8")), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def links(document):
+    """Yield the file and the anchor of each link within the repository."""
+    for target in re.findall(r"\]\(([^)\s:]+)\)", FENCED.sub("", document.read_text("utf-8"))):
+        path, _, anchor = target.partition("#")
+        yield (document.parent / path).resolve() if path else document, anchor
+
+
+def leads_somewhere(file, anchor):
+    return file.exists() and (not anchor or anchor in anchors(file))
+
+
+def test_links_lead_somewhere():
+    found = {(document, *link) for document in documents() for link in links(document)}
+    assert len(found) > 200
+    assert [
+        f"{document}: {file}#{anchor}" for document, file, anchor in found if not leads_somewhere(file, anchor)
+    ] == []
+
+
+def test_every_page_can_be_reached_from_the_readme():
+    reached = [TREE / "README.md"]
+    for document in reached:
+        reached += {file for file, _ in links(document) if file.suffix == ".md" and file.exists()} - set(reached)
+    assert set(documents()) - set(reached) == set()
+
+
+def test_the_pages_that_files_mention_exist():
+    command = ["git", "grep", "-IoE", r"\bdocs/[A-Za-z0-9_/-]+\.md", "--", ".", ":!tests/fixtures"]
+    found = subprocess.run(command, cwd=TREE, capture_output=True, text=True, check=True).stdout.splitlines()
+    assert len(found) > 80
+    assert [line for line in found if not (TREE / line.rpartition(":")[2]).exists()] == []
+
+
+def check(line, is_whole):
+    """Parse a command without running it. Unless it ``is_whole``, check only the names of its options."""
+    words = shlex.split(line, comments=True)[1:]
+    words = words[: words.index(">")] if ">" in words else words
+    command = COMMAND
+    if " ".join(words[:2]) in command.commands:
+        words[:2] = [" ".join(words[:2])]
+    while words and hasattr(command, "commands") and not words[0].startswith("-"):
+        command = command.commands[words.pop(0)]
+    if is_whole:
+        command.make_context("atoll", list(words), parent=typer.Context(COMMAND))
+    known = {name for option in command.params for name in (*option.opts, *option.secondary_opts)} | {"-h", "--help"}
+    assert {word for word in words if word.startswith("-")} <= known
+    settings = {match[1] for word in words if (match := re.fullmatch(r"(\w+\.\w+)=.*", word))}
+    assert settings <= {*manifest_fields(), "table.key"}
+
+
+def test_the_commands_of_the_guides_and_the_reference_parse():
+    pages = [TREE / "README.md", *(TREE / "docs").glob("*.md"), *(TREE / "docs/reference").glob("*.md")]
+    checked, wrong = 0, []
+    for page in pages:
+        if page.name in GENERATED:
+            continue
+        text = page.read_text("utf-8").replace("\\\n", " ")
+        shown = [(line, True) for line in re.findall(r"^    (?:\w+=\S+ )*(atoll [^[\n]*)$", text, re.MULTILINE)]
+        shown += [(line, False) for line in re.findall(r"`(atoll [^`]*)`", text)]
+        for line, is_whole in shown:
+            checked += 1
+            try:
+                check(line, is_whole)
+            except Exception as error:
+                wrong.append(f"{page.relative_to(TREE)}: {line}: {error!r}")
+    assert checked > 200
+    assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_whole"),
+    [
+        ("atoll host --peers 4", False),
+        ("atoll run restart", False),
+        ("atoll plan --nodes many", True),
+        ("atoll node", True),
+        ("atoll run set ADDRESS --key owner.key round.quorom=3", True),
+    ],
+)
+def test_a_wrong_command_is_noticed(line, is_whole, monkeypatch):
+    monkeypatch.delenv("ATOLL_ADDRESS", raising=False)
+    with pytest.raises(Exception, match=r"peers|restart|integer|(?i:address)|quorom"):
+        check(line, is_whole)
