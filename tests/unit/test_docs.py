@@ -63,7 +63,7 @@ def test_the_pages_that_files_mention_exist():
 
 def check(line, is_whole):
     """Parse a command without running it. Unless it ``is_whole``, check only the names of its options."""
-    words = shlex.split(line, comments=True)[1:]
+    words = shlex.split(line.replace("--commit ID", "--commit " + "0" * 64), comments=True)[1:]
     words = words[: words.index(">")] if ">" in words else words
     command = COMMAND
     if " ".join(words[:2]) in command.commands:
