@@ -2,7 +2,7 @@
 #
 #   docker build -f docker/Dockerfile -t atoll:local .
 #
-# Build arguments, all empty by default (docs/containers.md has examples):
+# Build arguments, all empty by default (docs/reference/containers.md has examples):
 #   PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS   pip's settings for your own package index
 #   TORCH_INDEX_URL   an extra index that is used only for PyTorch, such as the one for CPU builds or a CUDA version
 #   CUDA              the suffix of a PyTorch build, such as cu130. Leave it empty for the CPU, where any build works.

@@ -1,4 +1,4 @@
-"""The main features of a run, the pairs that docs/planning.md lists as refused, and few runs that cover all others."""
+"""The main features of a run, the pairs that docs/reference/planner.md refuses, and few runs that cover all others."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ WORDS = {"other architectures": "gpt2", "own module": "your own", "rounds by tim
 
 def refused_pairs():
     """Return the pairs in the table of the docs. A cell may name several features."""
-    page = (Path(__file__).parents[1] / "docs" / "planning.md").read_text()
+    page = (Path(__file__).parents[1] / "docs/reference/planner.md").read_text()
     rows = re.findall(r"^\| (.*?) \| (.*?) \|", page.partition("## What combines")[2].partition("\n## ")[0], re.M)[2:]
     known = {feature.lower(): feature for group in GROUPS for feature in group}
     cells = [[[known[name] for name in cell.lower().split(", ")] for cell in row] for row in rows]

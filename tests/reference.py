@@ -19,6 +19,7 @@ from pydantic import BaseModel
 from atoll.__main__ import app
 from atoll.node.commands.options.help import explain, usage_of
 from atoll.node.models import config
+from atoll.protocol.rules.field_marks import NewRuns
 from atoll.protocol.rules.manifest import Manifest
 
 DOCS = Path(__file__).parents[1] / "docs" / "reference"
@@ -68,10 +69,7 @@ def commands(command: Any, name: str) -> Iterator[tuple[str, Any]]:
 def commands_page() -> str:
     found = list(commands(typer.main.get_command(app), "atoll"))
     index = " · ".join(f"[{name.removeprefix('atoll ')}](#{name.replace(' ', '-')})" for name, _ in found[1:])
-    links = (
-        "[Joining a run](../joining.md#units) lists the units, and [Troubleshooting](../troubleshooting.md) "
-        "the exit codes."
-    )
+    links = "[Units and values](units.md) lists the units, and [Troubleshooting](../troubleshooting.md) the exit codes."
     blocks = ["# Command reference", GENERATED, links, index]
     for name, command in found:
         blocks.append(f"## {name}")
@@ -128,6 +126,9 @@ def field_rows(model: type[BaseModel]) -> dict[str, list[str]]:
     for name, field in schema["properties"].items():
         values = schema["$defs"][field["$ref"].rpartition("/")[2]] if "$ref" in field else field
         default = "" if field.get("default") is None else f"`{json.dumps(field['default'])}`"
+        for mark in model.model_fields[name].metadata:
+            if isinstance(mark, NewRuns):
+                default += f", and `{json.dumps(mark.value)}` in a new run"
         rows[name] = [f"`{name}`", allowed(values), default, prose(model.model_fields[name].description)]
     return rows
 
@@ -151,7 +152,7 @@ def manifest_page() -> str:
         "# Manifest reference",
         GENERATED,
         "A manifest is the TOML file that defines a run. The default of a field applies when the file omits it; "
-        "`atoll manifest new` may choose another value for a new run. [Organising a run](../organising.md) explains "
+        "a new run may get another value, which is shown unless it depends on the run. [Tuning](../tune.md) explains "
         "how to choose values, and [the specification](../spec/records.md#the-manifest) has the constraints "
         "between fields.",
         "## Top level",

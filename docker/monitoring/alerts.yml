@@ -1,4 +1,4 @@
-# Prometheus alert rules for an atoll run. docs/monitoring.md describes them and the metrics.
+# Prometheus alert rules for an atoll run. docs/reference/monitoring.md describes them and the metrics.
 groups:
   - name: atoll
     rules:

@@ -79,7 +79,7 @@ def create_run(
         rounds: The number of times that every weight is averaged.
         batch_size: The typical samples in one step of one peer. It sizes the first leases of the sampler, and caps a
             contribution's weight at that of eight rounds. Without it, the cap is practically off.
-        peers: The number of peers that you expect. Giving it turns on robust merging (docs/merging.md).
+        peers: The number of peers that you expect. Giving it turns on robust merging (docs/spec/dishonest-members.md).
         quorum: The number of peers that a round needs. The default is 2, or more than half of ``peers``.
         codec: How updates are compressed.
         fragments: The number of parts of the model that are averaged in turn.

@@ -16,7 +16,10 @@ from atoll.protocol.rules.pace import MARGIN, Pacing, Slack, choose_pace, suffic
 from .machines import Machine
 
 LINK_OVERHEAD = 1.15
-"""The time of a transfer relative to its bytes divided by the link's rate. Measured: docs/benchmarks.md, Slow links."""
+"""The time of a transfer relative to its bytes divided by the link's rate.
+
+Measured: docs/reference/results.md, Slow links.
+"""
 ROUND_TRIPS = 5
 """The round trips of matchmaking, opening streams and voting."""
 DAEMON_RATE = 240e6

@@ -1,4 +1,7 @@
-"""Predicts the memory, speed and duration of a run with given settings. docs/planning.md explains the model."""
+"""Predicts the memory, speed and duration of a run with given settings.
+
+docs/reference/planner.md explains the model.
+"""
 
 from __future__ import annotations
 

@@ -26,7 +26,10 @@ MAX_INNER_STEPS = 500
 MIN_ROUNDS = 20
 """Rounds are not lengthened so much that the run has fewer."""
 SPARSE_ROUNDS = 130
-"""The fewest rounds with which ``sparse`` is chosen. Its error feedback needs many rounds (docs/learning.md)."""
+"""The fewest rounds with which ``sparse`` is chosen.
+
+Its error feedback needs many rounds (docs/reference/results.md).
+"""
 FRAGMENTS = 4
 """With this many fragments, the link can be busy all the time while the overlap is only a quarter of a round."""
 GROWTH = 1.25
@@ -107,7 +110,7 @@ def _best_stages(job: Job, fixed: Mapping[str, Any]) -> int:
 
 
 def _candidates(job: Job, fixed: Mapping[str, Any], stages: int) -> Iterator[Settings]:
-    """Yield settings in the order of their cost in learning, as measured in docs/learning.md."""
+    """Yield settings in the order of their cost in learning, as measured in docs/reference/results.md."""
     replicas = sum(as_nodes(machine, stages).count for machine in job.machines) // stages
     batch = fixed.get("batch") or scaling.batch_size(job.shape, job.tokens, replicas, job.optimizer)
     if "batch" not in fixed:

@@ -28,7 +28,7 @@ def keep_freed_memory(kept: int = KEPT) -> bool:
     """Make malloc reuse freed blocks of up to :data:`LARGEST` bytes. Return False if glibc is not in use.
 
     A round allocates and frees hundreds of chunks of about a megabyte. By default glibc maps each one afresh, and
-    mapping and zeroing those pages takes about a fifth of a peer's CPU time (docs/benchmarks.md).
+    mapping and zeroing those pages takes about a fifth of a peer's CPU time (docs/reference/results.md).
 
     Args:
         kept: The most freed bytes to retain at the top of each heap, or -1 for all.

@@ -1,7 +1,7 @@
 """The ``int4`` codec, which stores two values per byte in blocks of 64 that share a scale.
 
 Blocks and scales are the same as in ``int8``. The sixteen levels are the normal quantiles of NF4 (arXiv:2305.14314)
-rounded to multiples of 1/127, so a decoded value is exactly an integer times the scale. docs/dev/decisions.md explains
+rounded to multiples of 1/127, so a decoded value is exactly an integer times the scale. docs/spec/codecs.md explains
 the choice.
 """
 

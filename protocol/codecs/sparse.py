@@ -17,7 +17,7 @@ STRETCH = 4096
 KEPT = 64
 """The lowest density, and the only one before protocol 4."""
 NEW_DENSITY = 256
-"""The density of new runs. Lower ones cost more loss (docs/learning.md)."""
+"""The density of new runs. Lower ones cost more loss (docs/reference/results.md)."""
 MAGNITUDE_LIMIT = 0xBF0
 """The exponent and top four mantissa bits of ``MAX_MAGNITUDE``. Infinities and NaN exceed it."""
 

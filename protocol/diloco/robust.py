@@ -3,7 +3,8 @@
 Centered clipping (arXiv 2106.11257) looks for the point a at which Σ wᵢ·clip(xᵢ − a, τ) = 0, where ``clip`` shortens a
 vector to the length τ, and a very long one even more. That point is a linear combination of the contributions xᵢ, so
 the iteration runs on their Gram matrix and never touches a chunk's values. Only a chunk's reducer computes any of this,
-and all peers decode its result, so the bits may differ between machines. docs/merging.md explains the choices.
+and all peers decode its result, so the bits may differ between machines. docs/spec/dishonest-members.md explains the
+choices.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a peer remembers of the committed rosters of a run with allowances (docs/merging.md)."""
+"""What a peer remembers of the committed rosters of a run with allowances (docs/spec/dishonest-members.md)."""
 
 from __future__ import annotations
 

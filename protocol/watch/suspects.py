@@ -14,7 +14,7 @@ from .lies import LieRow
 _IDLE = {"zero": "zeros", "average": "the previous average", "copy": "a copy of another member's contribution"}
 
 Suspect = dict[str, Any]
-"""A row of the JSON field ``suspects``, which docs/monitoring.md describes."""
+"""A row of the JSON field ``suspects``, which docs/reference/monitoring.md describes."""
 
 
 def removal_of(manifest: Manifest) -> str | None:

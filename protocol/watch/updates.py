@@ -9,7 +9,7 @@ from .links import Link
 
 
 class About(msgspec.Struct, frozen=True):
-    """What a visitor needs to know before joining. docs/monitoring.md describes the fields."""
+    """What a visitor needs to know before joining. docs/reference/monitoring.md describes the fields."""
 
     model: str | None = None
     data: str | None = None

@@ -1,4 +1,4 @@
-"""The read-only web application: the page, the JSON API and ``/metrics`` (docs/monitoring.md)."""
+"""The read-only web application: the page, the JSON API and ``/metrics`` (docs/reference/monitoring.md)."""
 
 from __future__ import annotations
 

@@ -64,7 +64,7 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
     @property
     def speed(self) -> int:
-        """How many times the median member's work counts for each of its peers (docs/merging.md)."""
+        """How many times the median member's work counts for each of its peers (docs/spec/dishonest-members.md)."""
         return (self.granted or 1) if isinstance(self, ExtendedTicket) else 1
 
     def names(self, peer: str) -> bool:

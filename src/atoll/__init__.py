@@ -1,6 +1,6 @@
 """atoll: peer-to-peer training of neural networks on unreliable machines that join and leave.
 
-:func:`create_run` and :func:`join` train your own PyTorch model in your own loop; see docs/python-api.md. The names of
+:func:`create_run` and :func:`join` train your own PyTorch model in your own loop; see docs/own-loop.md. The names of
 that API are imported on first use, so ``import atoll`` does not load PyTorch.
 """
 

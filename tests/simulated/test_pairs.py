@@ -215,7 +215,9 @@ def organiser(tmp_path_factory):
 @pytest.mark.long_after(12)
 @pytest.mark.parametrize("features", cover(GROUPS), ids=", ".join)
 def test_features_train_together(organiser, features, tmp_path):
-    assert organiser.create(features, tmp_path / "run.toml"), "a pair is refused, but not listed in docs/planning.md"
+    assert organiser.create(features, tmp_path / "run.toml"), (
+        "a pair is refused, but not listed in docs/reference/planner.md"
+    )
     manifest = Manifest.load(tmp_path / "run.toml")
     run = LearningRun(manifest, features)
 

@@ -269,7 +269,7 @@ def _complete_round(section: dict[str, Any], tables: Tables) -> None:
 
 
 def _complete_stale(section: dict[str, Any]) -> None:
-    """Shorten stale contributions by default (docs/learning.md), which requires a single round in flight."""
+    """Shorten stale contributions by default (docs/reference/results.md), which requires a single round in flight."""
     overlap, fragments, steps = (section.get(key) for key in ("overlap", "fragments", "inner_steps"))
     if not (isinstance(overlap, int) and isinstance(fragments, int) and isinstance(steps, int)) or steps < 1:
         return  # Validation reports these fields.

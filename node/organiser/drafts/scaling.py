@@ -1,6 +1,6 @@
 """Derives the training settings of a new run from its model size, token budget and number of peers.
 
-docs/planning.md lists the rules with their sources, and says at which sizes they have been checked.
+docs/reference/planner.md lists the rules with their sources, and says at which sizes they have been checked.
 """
 
 from __future__ import annotations

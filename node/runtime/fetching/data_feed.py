@@ -324,7 +324,9 @@ class DataFeed:
         if not is_background and not self._has_warned_of_estimate and (misfit := self._misfit(part, reply.sequences)):
             self._has_warned_of_estimate = True
             remedy = "tokens_per_byte in [data]" if self._session.data.source == "hub" else 'files = "auto" in [data]'
-            self._warn(f"{name} {misfit}; the organiser can correct this with {remedy} (docs/data.md)")
+            self._warn(
+                f"{name} {misfit}; the organiser can correct this with {remedy} (docs/reference/data-sources.md)"
+            )
 
     async def _ask(self, worker: DataWorker, part: Part, is_background: bool) -> Reply:
         """Return a worker's reply, and report its downloads from the Hub meanwhile."""

@@ -1,4 +1,4 @@
-"""A box: a machine that runs one node for each of its GPUs in a run with stages (docs/stages.md, Boxes).
+"""A box: a machine that runs one node for each of its GPUs in a run with stages (docs/reference/stages.md, Boxes).
 
 The first node runs in this process, with the state folder's own identity, and chooses the stages of all. Each other
 node is a child process with its own identity, port and subfolder, which is started again if it dies.

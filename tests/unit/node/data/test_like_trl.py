@@ -1,4 +1,7 @@
-"""Each format gives the token ids and labels of TRL's SFTTrainer. docs/data.md lists the intended differences."""
+"""Each format gives the token ids and labels of TRL's SFTTrainer.
+
+docs/reference/data-formats.md lists the exceptions.
+"""
 
 import json
 

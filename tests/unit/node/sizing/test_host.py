@@ -19,7 +19,7 @@ BILLION = ModelShape.from_parameters(10**9)
 
 
 def table():
-    """Return the rows of the table in docs/memory.md."""
+    """Return the rows of the table in docs/reference/memory.md."""
     large = ModelShape.from_hf_config(LLAMA_8B, 2048)
     models = {
         "150M": (ModelShape.from_preset("150m"), False),
@@ -41,7 +41,7 @@ def table():
 
 
 def test_the_table_in_the_manual_equals_the_calculation():
-    assert table() in (Path(__file__).parents[4] / "docs" / "memory.md").read_text("utf-8"), f"\n{table()}"
+    assert table() in (Path(__file__).parents[4] / "docs/reference/memory.md").read_text("utf-8"), f"\n{table()}"
 
 
 @pytest.mark.parametrize("codec", CODECS)

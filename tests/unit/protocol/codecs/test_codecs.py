@@ -297,7 +297,7 @@ def test_zeros_that_sparse_had_to_keep_stay_zeros() -> None:
 @pytest.mark.usefixtures("_kernels")
 @pytest.mark.parametrize("distribution", ["normal", "t3"])
 def test_errors_are_those_of_the_documents(distribution: str) -> None:
-    """docs/dev/decisions.md."""
+    """docs/spec/codecs.md."""
     rng = np.random.default_rng(1)
     n = 4096 * 32
     values = (rng.standard_normal(n) if distribution == "normal" else rng.standard_t(3, n)).astype(np.float32)

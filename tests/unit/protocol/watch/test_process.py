@@ -86,7 +86,9 @@ def test_the_rules_the_dashboard_and_the_docs_name_the_real_metrics_and_fields(u
         *run["relay"],
         *(key for name in ("peers", "leaderboard", "rounds") for row in run[name] for key in row),
     }
-    documented = set(re.findall(r"`(\w+)`", (MONITORING.parents[1] / "docs/monitoring.md").read_text("utf-8")))
+    documented = set(
+        re.findall(r"`(\w+)`", (MONITORING.parents[1] / "docs/reference/monitoring.md").read_text("utf-8"))
+    )
     assert (served | fields) - documented == set()
 
 
