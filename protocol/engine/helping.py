@@ -1,4 +1,4 @@
-"""A helper's side of matchmaking: it offers its link to coordinators, and reduces in the rounds that list it."""
+"""A helper's side of a run: it offers its link to coordinators, and reduces in the rounds that list it."""
 
 from __future__ import annotations
 
@@ -7,20 +7,61 @@ import contextlib
 from collections.abc import Callable
 
 from atoll.protocol.averaging.checks import Checks
-from atoll.protocol.averaging.helper_round import HelperRound
+from atoll.protocol.averaging.round import Round
 from atoll.protocol.averaging.round_state import Surroundings
 from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.commits import check_seal, verify_commit
 from atoll.protocol.rules.round_slots import place
-from atoll.protocol.wire.control_messages import Assist, Call, Refuse, Sealed
-from atoll.protocol.wire.messages import Commit, Seal, hash_of, seal_bytes
+from atoll.protocol.wire.control_messages import Assist, Call, Control, Reassign, Refuse, Sealed, Voided
+from atoll.protocol.wire.messages import Commit, Part, Seal, hash_of, seal_bytes
 from atoll.protocol.wire.transport import PeerId
 
 from .context import Context
 
 SPARE_ROUNDS = 2
 """A helper takes this many more rounds at once than may be in flight, because some are about to be aborted."""
+
+
+class HelperRound(Round):
+    """A round in which this peer only reduces. It lasts until its commit is known, or its members have given up.
+
+    Args:
+        rate: The most bytes per second of averages to send, or 0 for no limit.
+    """
+
+    def __init__(self, around: Surroundings, seal: Seal, signature: bytes, roster_id: bytes, rate: float) -> None:
+        super().__init__(around, seal, signature, roster_id, None)
+        self._rate, self._sent_by = rate, self.started
+        self._throttle = self._keep_rate if rate else None
+
+    async def _keep_rate(self, size: int) -> None:
+        self._sent_by += size / self._rate
+        await asyncio.sleep(max(self._sent_by - self.around.transport.now(), 0))
+
+    def receive(self, peer: PeerId, message: Control) -> None:
+        if isinstance(message, Reassign | Voided):
+            super().receive(peer, message)
+
+    def _take(self, part: Part) -> None:
+        if part.reducer == self.me:
+            super()._take(part)
+
+    async def _lead(self) -> None:
+        while not self.outcome.done():
+            self._give_up_if_hopeless()
+            await self._changed.wait(self.silence / 5)
+
+    async def _screen_when_whole(self) -> None:
+        """The members check the averages."""
+
+    async def _complete(self, commit: Commit) -> None:
+        """The peer fetches the other partitions as it follows the commit."""
+
+    def end(self) -> None:
+        """Leave the round, unless its outcome is known."""
+        if not self.outcome.done():
+            self.outcome.set_exception(RoundVoid("its helper has left"))
 
 
 class Helping:

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from atoll.protocol.averaging.helper_round import HelperRound
 from atoll.protocol.averaging.proofs import open_proof
+from atoll.protocol.engine.helping import HelperRound
 from atoll.protocol.rules.cost import shares_of
 from atoll.protocol.wire.identity import FastSigner
 

@@ -47,7 +47,6 @@ def test_a_hidden_member_gives_up_with_the_last_reachable_one():
         await until(swarm, lambda: len(swarm.named("void")) == 2)
 
     swarm.network.run(main())
-    assert [(name, "are gone" in fields["reason"]) for _, name, fields in swarm.named("void")] == [
-        ("p0", True),
-        ("p1", True),
-    ]
+    (first, one, _), (second, other, _) = swarm.named("void")
+    assert (one, other) == ("p0", "p1")
+    assert second - first < swarm.manifest.round.silence

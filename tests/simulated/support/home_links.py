@@ -21,7 +21,7 @@ NEW_RUN = {"robust": True, "check": True, "allowance": 1, "pace": "majority", "h
 
 
 def homes(peers=6, ports=0, *, relay=50.0, punches=0.0, helps=False, conduct=None, rules=None, **sections):
-    """Return a swarm whose last peers have the open ports. ``relay`` is the server's rate as a multiple of an uplink."""
+    """Return a swarm whose last peers have the open ports. ``relay`` is the server's rate in uplinks."""
     rules = {**NEW_RUN, "quorum": peers // 2 + 1, "inner_steps": 10, **(rules or {})}
     sections = {"codec": {"name": "float32"}, "state": {"chunk": PARAMETERS // CHUNKS}, **sections}
     run = manifest(parameters=PARAMETERS, round=rules, budget={"rounds": 1000}, **sections)

@@ -134,6 +134,7 @@ def test_a_record_that_cannot_be_published_ends_nothing(tmp_path: Path, monkeypa
 
         transport: Any = SimpleNamespace(
             wall=lambda: next(walls),
+            caps=SimpleNamespace(relay=0.0),
             addresses=lambda: ["/ip4/192.0.2.1/tcp/4001"],
             dht=SimpleNamespace(publish=publish),
         )

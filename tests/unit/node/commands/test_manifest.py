@@ -237,7 +237,7 @@ def test_an_edited_draft_is_what_new_would_have_made(
     for comment in ("", "# mine\n"):
         Path("reef.toml").write_text(text + comment)
         unsigned = new_manifest("reef", **options, access={"steerable": True})
-        rules = {"robust": True, "check": True, "allowance": 1, "pace": "majority"}
+        rules = {"robust": True, "check": True, "allowance": 1, "pace": "majority", "helpers": True}
         unsigned = unsigned.replace(round=rules, outer={"group_scaling": True})
         assert read_draft("reef.toml") == unsigned
         assert run(["manifest", "sign", "reef.toml", "--key", "owner.key"]) == 0

@@ -29,10 +29,14 @@ def new(text, options):
 @pytest.mark.parametrize(
     ("options", "wanted"),
     [
-        ("", (4, True, True)),
-        ("--no-robust", (4, False, True)),
+        ("", (5, True, True)),
+        ("--no-robust", (5, False, True)),
         ("--no-group-scaling --codec lowrank --protocol 3", (3, True, False)),
-        ("--no-robust --no-group-scaling --set access.steerable=false --set round.pace=slowest", (1, False, False)),
+        (
+            "--no-robust --no-group-scaling --set access.steerable=false --set round.pace=slowest "
+            "--set round.helpers=false",
+            (1, False, False),
+        ),
         ("--protocol 1", (1, False, False)),
         ("--protocol 2", (1, False, False)),
     ],

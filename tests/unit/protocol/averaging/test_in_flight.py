@@ -80,6 +80,7 @@ class FakeRound:
         deadline: float = 30.0,
     ) -> None:
         self.place, self.roster_id, self.peers, self.me = at, bytes([at]) * 32, list(peers), 0
+        self.times = SimpleNamespace(deadline=deadline)
         self.seal = SimpleNamespace(
             round=number, coordinator="me", members=[SimpleNamespace(want=5)], deadline=deadline
         )  # fmt: skip

@@ -29,6 +29,7 @@ def test_the_omitted_values():
         ("round", "check"): False,
         ("round", "allowance"): 0,
         ("round", "pace"): "slowest",
+        ("round", "helpers"): False,
         ("outer", "group_scaling"): False,
         ("codec", "version"): 1,
         ("codec", "density"): 64,
@@ -68,7 +69,8 @@ def test_the_first_versions():
         Feature(4, "inner", "schedule_start"),
         Feature(4, "inner", "schedule_done"),
     ]
-    assert sorted(FEATURES, key=str) == sorted(expected, key=str)
+    released = [feature for feature in FEATURES if feature.version <= 4]
+    assert sorted(released, key=str) == sorted(expected, key=str)
 
 
 def test_the_values_of_new_runs():
@@ -77,6 +79,7 @@ def test_the_values_of_new_runs():
         "round.check": True,
         "round.allowance": 1,
         "round.pace": "majority",
+        "round.helpers": True,
         "outer.group_scaling": True,
     }
     assert sorted(WITH_ROBUST) == ["round.allowance", "round.check"]
