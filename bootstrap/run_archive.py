@@ -83,7 +83,7 @@ class RunArchive:
         self._gossip, self._signer, self._disks, self._settings = gossip, signer, disks, settings
         self._log, self._transport, self._events = gossip.log, gossip.transport, gossip.events
         count = len(self._log.first.chains)
-        self._quotas = [RunQuota(settings.budget // count) for _ in range(count)]
+        self._quotas = [RunQuota(settings.budget // count, self._transport.now) for _ in range(count)]
         self._restorers: dict[bytes, Restorer] = {}
         self._past: dict[bytes, GapCloser] = {}
         self._open = contextlib.ExitStack()
@@ -232,6 +232,8 @@ class RunArchive:
 
     async def restore_points(self, outer_step: int | None = None) -> RestorePoints:
         """Return what the archive can restore, with the bases at ``outer_step``, by default at the newest step."""
+        for quota in self._quotas if outer_step is not None else ():
+            quota.promise()
         chains = [await self._points(quota.line) for quota in self._quotas]
         return RestorePoints.of(chains, outer_step)
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 
 from .history import History
 from .restore_points import Segment
 
 MAX_CHECKPOINTS = 48
 """The most checkpoints that are kept, however small they are."""
+PROMISE, MOST_DEFERRED = 120.0, 360.0
+"""Seconds for which trimming waits after a state was offered, and the most for which repeated offers can defer it."""
 
 
 def least_needed(steps: Sequence[int], every: int) -> int:
@@ -30,10 +34,12 @@ class RunQuota:
 
     Args:
         budget: The limit in bytes for checkpoints and averages. Checkpoints take at most half of it.
+        now: Returns the time in seconds.
     """
 
-    def __init__(self, budget: int) -> None:
-        self.budget = budget
+    def __init__(self, budget: int, now: Callable[[], float] = time.monotonic) -> None:
+        self.budget, self._now = budget, now
+        self._promised_until, self._deferred_since = -math.inf, math.inf
         self.histories: dict[bytes, History] = {}
         """The history of each phase, by the chain's run id."""
         self.line: list[Segment] = []
@@ -46,9 +52,15 @@ class RunQuota:
         heights |= {run: -1 for run in histories if run not in heights}
         return [(histories[run], height) for run, height in heights.items() if run in histories and self.line]
 
+    def promise(self) -> None:
+        """Remove nothing for a while unless the disk is full, because a transition may name any restorable state."""
+        self._promised_until = self._now() + PROMISE
+
     def trim(self, room: int) -> None:
-        ordered = self._ordered()
-        if not ordered:
+        ordered, now = self._ordered(), self._now()
+        is_deferred = now < min(self._promised_until, self._deferred_since + MOST_DEFERRED)
+        self._deferred_since = min(self._deferred_since, now) if is_deferred else math.inf
+        if is_deferred or not ordered:
             return
         most = min(self.budget // 2 // ordered[0][0].checkpoint_size, MAX_CHECKPOINTS)
         for _ in range(sum(len(history.checkpoints.all()) for history, _ in ordered) - most):

@@ -84,6 +84,8 @@ class PhaseFollower:
         self._offers = OfferServer(gossip.transport, gossip.log, self._has_base)
         self._peers: dict[Peer, None] = {}
         self._last_known: list[PeerId] = []
+        self._witnessed: Phase | None = None
+        """The last phase that this peer saw begin. It needs no ending to tell it how far that phase has come."""
         self._is_reachable = True
         self._wake = Wakeup()
         self._is_stopping = False
@@ -171,7 +173,8 @@ class PhaseFollower:
         try:
             await asyncio.wait([task, change], return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
-                change.result()
+                newest = change.result()
+                self._witnessed = None if any(map(self._log.has_ended, newest.manifest.chains)) else newest
                 if not (self._peers or self._is_stopping):
                     task.cancel()
                 for peer in self._peers:
@@ -236,7 +239,7 @@ class PhaseFollower:
             return partial(self._initial, chain)
         store.start, handover = chain.start, self._handovers[chain.index]
         await handover.obtain(self.phase)
-        await handover.begin(self.phase, store)
+        await handover.begin(self.phase, store, self._offers.promised())
         return partial(handover.bases.read, chain.bases[chain.index].digest, store)
 
     async def base(self, index: int = 0) -> GlobalState:
@@ -252,7 +255,7 @@ class PhaseFollower:
             return
         if self.is_superseded:
             raise Superseded
-        if self._log.has_ended(peer.manifest) and not peer.store.seen.height:
+        if self._log.has_ended(peer.manifest) and not peer.store.seen.height and self.phase is not self._witnessed:
             message = (
                 "peers report that the run has finished, so this one waits for the final state. To train on, the "
                 "organiser can use `atoll run extend`, or `atoll run rewind` if the report is false"

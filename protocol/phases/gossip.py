@@ -161,14 +161,17 @@ class PhaseGossip:
         disks: The state folder, or None to store nothing.
         bootstrap: The peers of the run address.
         events: Receives the events ``announcement``, ``warning`` and ``refused``.
+        takes_any_ending: Whether to believe every peer that a chain has finished, as a bootstrap peer must if it has no
+            archive. By default only the bootstrap peers are believed.
     """
 
     def __init__(
         self, transport: Transport, log: PhaseLog, disks: Disks | None = None, *, bootstrap: Sequence[PeerId] = (),
-        events: Events = lambda event, /, **fields: None,
+        events: Events = lambda event, /, **fields: None, takes_any_ending: bool = False,
     ) -> None:  # fmt: skip
         self.transport = transport
         self.log = log
+        log.may_send_ending = lambda peer: takes_any_ending or peer in self.bootstrap
         self.events = Refusals(events, transport.now)
         self.others: Callable[[], Iterable[PeerId]] = tuple
         """Returns further peers to talk to, such as those in a chain's directory."""

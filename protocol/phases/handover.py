@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
 from atoll.protocol.base.disk import REFUSED
@@ -208,10 +208,10 @@ class Handover:
 
     # --- starting the new chain
 
-    async def begin(self, phase: Phase, store: Store) -> None:
-        """Prepare the store of the chain in ``phase``, once the base is here."""
+    async def begin(self, phase: Phase, store: Store, promised: Collection[bytes] = ()) -> None:
+        """Prepare the store of the chain in ``phase``, once the base is here. The ``promised`` chains are kept."""
         await self._try(partial(self._carry_over, phase, store))
-        await self._try(partial(self._tidy, phase, list(self._log.known.values())))
+        await self._try(partial(self._tidy, phase, list(self._log.known.values()), promised))
 
     def _carry_over(self, phase: Phase, store: Store) -> None:
         """Move the residual and the uncommitted progress that were saved at the base into the new store."""
@@ -228,11 +228,12 @@ class Handover:
             store.save_progress(NO_DIGEST, *progress)
         old.forget_progress()
 
-    def _tidy(self, phase: Phase, known: Sequence[Phase]) -> None:
+    def _tidy(self, phase: Phase, known: Sequence[Phase], promised: Collection[bytes]) -> None:
         """Remove older stores and bases. Those of the previous phase stay, because a rival transition may need them."""
         newer = [other for other in known if other.number >= phase.number]
         running = [other for other in phase.line if other.state == "running"]
         kept = {*newer, *running[-2:], *(other.holding(other.bases[self._index]) for other in newer)}
+        kept |= {other for other in known if any(chain in promised for chain in other.chain_ids)}
         for other in known:
             if other not in kept and other.state == "running" and other.error is None:
                 self._disks.remove(store_folder(other.manifest.chains[self._index]))

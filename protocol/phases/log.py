@@ -40,6 +40,8 @@ class PhaseLog:
         """All phases by id, including those that lost to another transition from the same phase."""
         self._announcements: dict[bytes, Announcement] = {}
         self._endings: set[bytes] = set()
+        self.may_send_ending: Callable[[str], bool] = lambda peer: True
+        """Whose endings are added. The owner does not sign an ending, so whoever can form a quorum can forge one."""
         self._sealed: dict[bytes, bytes] = {}
 
     @classmethod
@@ -90,7 +92,7 @@ class PhaseLog:
         elif isinstance(content, Announcement):
             is_new = self._add_announcement(key, content)
         else:
-            is_new = self._add_ending(key, content.commit)
+            is_new = (sender is None or self.may_send_ending(sender)) and self._add_ending(key, content.commit)
         if is_new:
             self._sealed[key] = sealed
         return is_new

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from itertools import pairwise
 from typing import Annotated
 
@@ -28,6 +28,8 @@ PROTOCOL = "offers/1"
 MAX_OFFERS = 256
 TIMEOUT = 30.0
 """Seconds for one request, which may wait for the digest of a large model."""
+PROMISE = 600.0
+"""Seconds for which an offered state is kept, so that a transition that names it finds it."""
 
 
 class _Request(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -51,6 +53,7 @@ class OfferServer:
         self._transport, self._log, self._has_base = transport, log, has_base
         self._peers: dict[bytes, Peer] = {}
         self._left: dict[bytes, list[Base]] = {}
+        self._promised_until: dict[bytes, float] = {}
         self._reading = asyncio.Lock()
 
     async def start(self) -> None:
@@ -66,23 +69,36 @@ class OfferServer:
         self._peers[chain] = peer
         try:
             yield
-            self._left[chain] = await self._transport.offload(_logged, peer)
+            self._left[chain] = await self._transport.offload(_logged, peer, peer.store.restorable())
         finally:
             del self._peers[chain]
 
-    async def _offers(self, run_id: bytes) -> list[Base]:
+    def promised(self) -> set[bytes]:
+        """Return the chains whose offered states must stay, and stop offering those whose stores may be removed."""
+        running = [phase for phase in self._log.phases if phase.state == "running"]
+        kept = {one for phase in running[-2:] for one in phase.chain_ids}
+        self._left = {one: bases for one, bases in self._left.items() if one in kept}
+        return {chain for chain, until in self._promised_until.items() if self._transport.now() < until}
+
+    async def offers(self, run_id: bytes) -> list[Base]:
+        """Return the states of a chain that this peer can rebuild, and keep them for :data:`PROMISE` seconds."""
         running = [phase for phase in self._log.phases if phase.state == "running" and phase.error is None]
         chain = next((one for phase in running for one in phase.manifest.chains if one.run_id == run_id), None)
-        kept = {one for phase in running[-2:] for one in phase.chain_ids}  # Older stores are removed.
-        self._left = {one: bases for one, bases in self._left.items() if one in kept}
         if chain is None:
             return []
+        # Anybody may ask, so a chain that only a promise has kept is not promised again.
+        newest, until = self._log.newest, self._transport.now() + PROMISE
+        kept = {one for phase in running[-2:] for one in phase.chain_ids} | {base.chain for base in newest.bases}
+        if run_id not in kept:
+            return [] if chain.phase else [base_at(chain, chain.start.head, NO_DIGEST, 0, 0)]
+        self._promised_until[run_id] = until
         found = self._left.get(run_id, [])
         if (peer := self._peers.get(run_id)) is not None and peer.head.height:
             position = peer.replica.position
+            promised = peer.store.promise(peer.head, lambda: self._transport.now() < until)
             digest = await peer.replica.digest(self._transport)
             is_current = peer.replica.position is position
-            found = await self._transport.offload(_logged, peer)
+            found = await self._transport.offload(_logged, peer, promised)
             if is_current:
                 found.append(Base(run_id, position.head, digest, position.tokens, position.cursor))
         has_start = not chain.phase or self._has_base(chain)
@@ -90,12 +106,12 @@ class OfferServer:
 
     async def _reply(self, peer: PeerId, request: _Request) -> bytes:
         async with self._reading:  # Rounds need the other threads.
-            return encode(_Offers(await self._offers(request.chain)))
+            return encode(_Offers(await self.offers(request.chain)))
 
 
-def _logged(peer: Peer) -> list[Base]:
-    """Return the recent states before a peer's head that its store can restore, oldest first."""
-    head, restorable = peer.head, peer.store.restorable()
+def _logged(peer: Peer, restorable: Collection[bytes]) -> list[Base]:
+    """Return the recent states before a peer's head whose ids are in ``restorable``, oldest first."""
+    head = peer.head
     entries = peer.store.chain(head.id, max(head.height - MAX_OFFERS, 0))
     return [
         Base(peer.manifest.run_id, entry.head, child.state, entry.position.tokens, entry.position.cursor)

@@ -115,6 +115,8 @@ class Store:
         """The id of the newest logged commit whose state can be restored from this disk."""
         self._takes_checkpoints = True
         """False after a download did not fit on the disk, until a download or a checkpoint fits again."""
+        self._promised: dict[bytes, Callable[[], bool]] = {}
+        """The starting states that :meth:`promise` keeps, by id, each with the test of whether it still must."""
         self.log = CommitLog(disk, run_id, self._warn)
         self._unlogged = Unlogged(run_id, layout.parameters, self._warn)
         self.lineage = Lineage(disk, self.log.entries, self._warn)
@@ -350,16 +352,30 @@ class Store:
         """Remove old checkpoints and commits after the checkpoint of ``head`` has been saved.
 
         This keeps that checkpoint, the previous one on its chain, and the log from the oldest kept checkpoint on.
-        Incomplete checkpoints are removed unless they are newer than the oldest kept checkpoint.
+        Incomplete checkpoints are removed unless they are newer than the oldest kept checkpoint. What :meth:`promise`
+        has returned stays restorable.
 
         Args:
             head: The current head.
             keep: Ids of further checkpoints to keep, because other peers are downloading them.
             since: A height from which to keep the log in any case, because other peers still need it.
         """
-        self._keep({*self._leading_to(head), *keep}, since)
+        promised = {start for start, is_binding in self._promised.items() if is_binding()}
+        self._keep({*self._leading_to(head), *keep, *promised}, 0 if NO_DIGEST in promised else since)
         # An abandoned download that is older than all checkpoints that peers keep cannot be resumed.
         remove_up_to(self.disk, min((held.head.height for held in self.checkpoints.all()), default=0))
+
+    def promise(self, head: Head, is_binding: Callable[[], bool]) -> set[bytes]:
+        """Keep the recent states restorable while ``is_binding()`` holds, and return their ids. Does not read the disk.
+
+        What only an earlier promise has kept is not promised again, so that repeated calls cannot fill the disk. A full
+        disk ends all promises.
+        """
+        starts = self._leading_to(head)
+        starts |= {NO_DIGEST} if len(starts) < 2 else set()
+        earlier = {start: test for start, test in self._promised.items() if test()}
+        self._promised = earlier | dict.fromkeys(starts, is_binding)
+        return {*starts, *self.log.above(starts)} & self.restorable().keys()
 
     def _chain(self, head: Head) -> set[bytes]:
         """Return the ids of a commit and of its ancestors, as far as the log knows them."""

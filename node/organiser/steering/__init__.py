@@ -380,6 +380,7 @@ class Steering:
             kind: Kind = "pause" if proposal.status == "paused" else "stop"
             self._log.add(seal(phase.next_transition(kind, phase.bases, now=now), self._owner))
         phase = self._log.newest
+        await self._secure(phase.bases)
         given = await self._publish()
         if self._log.newest is not phase:
             raise UsageError("another change was signed at the same time, and has won; see `atoll run history`")
@@ -398,6 +399,16 @@ class Steering:
         rest = "; the others get it from them" if nodes - followed else ""
         say(f"{several(len(given), 'peer')} took it, among them {len(followed)} of {several(len(nodes), 'node')}{rest}")
         return {"given_to": len(given), "nodes": len(nodes), "followed": len(followed)}
+
+    async def _secure(self, bases: Sequence[Base]) -> None:
+        """Give the transition first to peers that have its bases. The others would leave their chain and then wait."""
+        for base in bases:
+            holders = self._finder.holders(base)
+            if holders and not await fetch_phases(self._transport, self._log, holders, min(self._timeout, 10.0)):
+                raise NetworkError(
+                    f"no peer that has the state of outer step {base.head.outer_step} has confirmed the change; "
+                    "look at `atoll run history` before you try again"
+                )
 
     async def _publish(self) -> list[PeerId]:
         peers = [*self.bootstrap(), *self._others()]

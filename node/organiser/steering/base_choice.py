@@ -38,8 +38,15 @@ class BaseFinder:
         self._turns = {peer: asyncio.Lock() for peer in [*bootstrap, *others]}
         """A peer is asked about one chain at a time, because it accepts only a few streams from a stranger."""
         self._silent: set[PeerId] = set()
+        self._offered: dict[tuple[PeerId, bytes], Sequence[Base]] = {}
+        """The last answer of each peer about each chain."""
         self.has_archive = False
         """Whether a bootstrap peer offered a state of every chain when :meth:`newest` last asked."""
+
+    def holders(self, base: Base) -> list[PeerId]:
+        """Return the peers whose last answer offered this state."""
+        offered = self._offered.items()
+        return [peer for (peer, _), bases in offered if any(one.digest == base.digest for one in bases)]
 
     async def newest(self) -> list[Base]:
         """Return each chain's newest state at an outer step that all chains have reached.
@@ -71,6 +78,7 @@ class BaseFinder:
             with contextlib.suppress(TransportError):
                 found = await ask_points(self._transport, peer, outer_step)
                 if found.bases:
+                    self._offered = {(peer, base.chain): [base] for base in found.bases}
                     return list(found.bases)
                 ranges, has_archive = [*ranges, *found.ranges], True
         chains = await asyncio.gather(*map(self._along_line, indices))
@@ -128,6 +136,7 @@ class BaseFinder:
         if self._silent == self._turns.keys():
             self._silent.clear()
         await asyncio.gather(*map(ask, self._turns))
+        self._offered |= {(peer, chain): answers.get(peer, ()) for peer in self._turns}
         return answers
 
 

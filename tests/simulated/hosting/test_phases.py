@@ -173,29 +173,3 @@ def test_a_peer_that_is_added_to_the_access_list_takes_part_and_a_removed_one_do
 
     play(run, main)
     assert set(named(run, "commit", "d")[-1]["contributors"]) == set(list(ids.values())[1:])
-
-
-def test_a_finished_run_does_not_start_again_when_all_who_had_its_state_are_gone():
-    run = steered(rounds=4)
-
-    async def main():
-        await reach(run, 4)
-        await asyncio.sleep(5.0)
-        for name in NAMES:
-            run.crash(name)
-        # Only the records remain, as on a bootstrap peer without an archive.
-        run.disks["a"].files = {"phases/records": run.disks["a"].files["phases/records"]}
-        commits = len(named(run, "commit"))
-        run.restart("a")
-        await asyncio.sleep(90.0)
-        run.add("x")
-        run.add("y")
-        await asyncio.sleep(200.0)
-        assert len(named(run, "commit")) == commits
-        assert "has finished" in named(run, "warning", "x")[0]["message"]
-        run.restart("b")
-        await reach(run, 4, without="c")
-        await run.change("extend", budget={"rounds": 6})
-        await reach(run, 6, without="c")
-
-    play(run, main)

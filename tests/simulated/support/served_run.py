@@ -49,7 +49,8 @@ class ServedRun(SteeredRun):
             return await super()._follow(name, transport)
         signer, self.serving = FastSigner(transport.peer_id), asyncio.current_task()
         log, book = EventLog(None, echo=self.logged.append), SimpleNamespace(note=dict)
-        gossip = PhaseGossip(transport, PhaseLog(self.manifest, signer), FolderDisks(self.folder), events=log.write)
+        phases, disks = PhaseLog(self.manifest, signer), FolderDisks(self.folder)
+        gossip = PhaseGossip(transport, phases, disks, events=log.write, takes_any_ending=self.options is None)
         async with gossip:
             files = PhaseFiles(transport, FileServer(transport, bool), self.folder, None, None, print)
             self.roles = Roles(gossip, signer, self.folder, None, self.options, files, log, book, self.warnings.append)
