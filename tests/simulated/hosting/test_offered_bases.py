@@ -31,10 +31,10 @@ def steered():
 
 
 async def offered(run, phase):
-    """Return the states after a commit that the first peer offers."""
+    """Return the states after an outer step that the first peer offers."""
     peer, host = run.hosts["a"].peer_id, run.network.host(f"asker {len(run.network.hosts)}")
     bases = await host.run(lambda transport: offers.ask_offers(transport, peer, phase.id, 10.0))
-    return [base for base in bases if base.head.height]
+    return [base for base in bases if base.head.outer_step]
 
 
 def signed(phase, kind, base):
@@ -109,6 +109,7 @@ def test_a_change_is_not_published_unless_a_peer_with_its_base_takes_it():
         await terminal.reach(3)
         run.add("late")
         run.network.cut("late", ["p0", "p1"])
+        await asyncio.sleep(5)
         steering = await terminal.open()
         proposal, choose = await steering.rewind(2, Change()), steering._bases
 
