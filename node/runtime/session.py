@@ -125,7 +125,7 @@ class Session:
     state: StateFolder | None = None
     """The locked folder, which restores files that disappear."""
     proofs: ProofKeeper | None = None
-    """Stores the proofs of lies that this session's peers find, and brings them to the bootstrap peers."""
+    """Stores the proofs of lies that this session's peers find, and exchanges news of liars with bootstrap peers."""
     _peer: weakref.ref[Peer] | None = None
 
     def cursor(self) -> int | Cursor | None:
@@ -153,12 +153,16 @@ class Session:
         """Return the bootstrap peers: those ``given`` in the run's address, and any that the organiser has added."""
         return given if self.steering is None else self.steering.follower.gossip.bootstrap
 
-    def attending(self, peer: Peer) -> contextlib.AbstractAsyncContextManager[None]:
-        """Return the context for ``peer.run()``. When the phase ends, the peer leaves and it raises ``Superseded``."""
+    @asynccontextmanager
+    async def attending(self, peer: Peer) -> AsyncIterator[None]:
+        """Wrap ``peer.run()``. When the phase ends, the peer leaves and this raises ``Superseded``."""
         self._peer = weakref.ref(peer)  # A peer that has ended must not keep its copy of the model.
-        if self.proofs is not None:
-            peer.on_proof = partial(self.proofs.add, peer.manifest)
-        return contextlib.nullcontext() if self.steering is None else self.steering.follower.attending(peer)
+        async with contextlib.AsyncExitStack() as stack:
+            if self.proofs is not None:
+                await stack.enter_async_context(self.proofs.attending(peer))
+            if self.steering is not None:
+                await stack.enter_async_context(self.steering.follower.attending(peer))
+            yield
 
     def event(self, event: str, /, **fields: Any) -> None:
         """Log an event. A field named ``peer`` refers to another peer, and is stored as ``from``."""

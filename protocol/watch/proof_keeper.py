@@ -1,11 +1,13 @@
-"""Keeps proofs of lies in a state folder, and brings them to the bootstrap peers (docs/spec/archive.md)."""
+"""Keeps proofs of lies, brings them to the bootstrap peers, and learns of others there (docs/spec/archive.md)."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
-from typing import Any, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 import msgspec
 
@@ -22,6 +24,11 @@ from . import lies
 from .credits import Credits, read_tallies
 from .lies import GetLies, GetProof, LieRow, OfferProof, Request, proof_path
 
+if TYPE_CHECKING:
+    from atoll.protocol.engine.peer import Peer
+
+IDLE_ASKS_EVERY = 600.0
+"""The most seconds between two requests for the list of liars."""
 RETRY = 30.0
 """Seconds until a proof is offered again to a bootstrap peer that has not answered."""
 TRANSFERS = 4
@@ -42,6 +49,8 @@ class ProofKeeper:
         self._gossip, self._signer, self._folder, self._is_bootstrap = gossip, signer, folder, is_bootstrap
         self._log, self._transport = gossip.log, gossip.transport
         self._lies: dict[str, LieRow] = {}
+        self._listed: set[str] = set()
+        """The liars that the bootstrap peers have named."""
         self._offered: set[tuple[PeerId, LieRow]] = set()
         self._transferring: set[PeerId] = set()
         self._storing = asyncio.Lock()
@@ -65,6 +74,33 @@ class ProofKeeper:
     async def _add(self, chain: Manifest, proof: bytes) -> None:
         with contextlib.suppress(PeerMisbehaved):
             await self._keep(chain, proof)
+
+    @contextlib.asynccontextmanager
+    async def attending(self, peer: Peer) -> AsyncIterator[None]:
+        """Wrap ``peer.run()``: keep the proofs that the peer makes, and tell it of the liars that others have found."""
+        peer.on_proof = partial(self.add, peer.manifest)
+        informing = self._tasks.spawn(self._inform(peer), name="liars")
+        try:
+            yield
+        finally:
+            informing.cancel()
+
+    async def _inform(self, peer: Peer) -> None:
+        """Ask for the liars at the start and around the peer's rounds, and then ever more rarely."""
+        now, tick = self._transport.now, peer.manifest.round.silence / 2
+        ask_at, pause = now(), tick
+        before: tuple[int, bool] | None = None
+        while peer.island is not None and peer.manifest.round.is_checked:
+            activity = peer.contributed, peer.state == "averaging"
+            # The next coordinator chooses the reducers, and need not have been in the round that had the lie.
+            if activity != before or peer.may_coordinate:
+                before, ask_at, pause = activity, now(), tick
+            if now() >= ask_at:
+                self._listed |= {lie.peer for lie in await lies.ask_lies(self._transport, self._gossip.bootstrap)}
+                ask_at, pause = now() + pause, min(2 * pause, IDLE_ASKS_EVERY)
+            if liars := {*self._listed, *self._lies}:  # A box can gain nodes at any time.
+                peer.exclude(sorted(liars))
+            await asyncio.sleep(tick)
 
     # --- storing
 

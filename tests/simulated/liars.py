@@ -10,20 +10,27 @@ import argparse
 import asyncio
 import json
 import random
+import shutil
 import statistics
+import tempfile
+import weakref
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import numpy as np
 from blake3 import blake3
 
 from atoll.protocol.averaging.proofs import open_proof
 from atoll.protocol.codecs import kernels
+from atoll.protocol.phases.gossip import PhaseGossip
+from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.attestation import inputs_digest
 from atoll.protocol.rules.averaged_chunk import pack
 from atoll.protocol.rules.commits import averaged_of, bitmap
 from atoll.protocol.rules.offenders import free_riders, idle_of, judged_of, standings
+from atoll.protocol.watch.proof_keeper import ProofKeeper
 from atoll.protocol.wire.control_messages import Doubt
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import hash_of
@@ -53,7 +60,10 @@ def checked(*, chunks=16, **sections):
 
 @dataclass
 class Dishonest(Swarm):
-    """The peers named in ``conduct`` misbehave in that way, check nothing, and vote for whatever is proposed."""
+    """The peers named in ``conduct`` misbehave in that way, check nothing, and vote for whatever is proposed.
+
+    If the network has a host named ``bootstrap``, the honest peers bring their proofs there and ask it for the liars.
+    """
 
     conduct: dict[str, str] = field(default_factory=dict)
     frozen: int = 0
@@ -75,6 +85,7 @@ class Dishonest(Swarm):
         self.largest = 0.0
         """The largest committed average, as a multiple of the largest chunk that an honest member brought."""
         self.rounds = {}
+        self._folder = None
 
     def island_for(self, name):
         island = super().island_for(name)
@@ -102,7 +113,39 @@ class Dishonest(Swarm):
             return flight
 
         life.peer._rounds._launch, life.peer.on_proof = launched, self._proven
+        if "bootstrap" in self.network.hosts and name not in self.conduct:
+            self._share_proofs(name, life.peer)
         return life
+
+    def start(self, name, **more):
+        async def serve(transport):
+            async with self._keeper("bootstrap", transport):
+                await asyncio.Event().wait()
+
+        if self._folder is None and "bootstrap" in self.network.hosts:
+            self._folder = tempfile.mkdtemp(prefix="atoll-proofs-")
+            weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
+            self.network.hosts["bootstrap"].run(serve)
+        super().start(name, **more)
+
+    def _keeper(self, name, transport):
+        signer, folder = FastSigner(transport.peer_id), Path(self._folder, name)
+        folder.mkdir(exist_ok=True)
+        bootstrap = [self.network.hosts["bootstrap"].peer_id]
+        gossip = PhaseGossip(transport, PhaseLog(self.manifest, signer), bootstrap=bootstrap)
+        return ProofKeeper(gossip, signer, folder, is_bootstrap=name == "bootstrap")
+
+    def _share_proofs(self, name, peer):
+        """Make ``peer.run`` do what a node's session does."""
+        run = peer.run
+
+        async def attended():
+            async with self._keeper(name, peer.transport) as keeper, keeper.attending(peer):
+                keep = peer.on_proof
+                peer.on_proof = lambda proof: (self._proven(proof), keep(proof))
+                await run()
+
+        peer.run = attended
 
     def _proven(self, proof):
         self.proofs.append(proof)

@@ -175,8 +175,12 @@ def test_a_session_knows_the_cursor_once_its_peer_has_a_state():
     class Newcomer:
         replica = None
 
+    async def attend(peer):
+        async with session.attending(peer):
+            pass
+
     session, peer = Session(*[None] * 10), Newcomer()
-    session.attending(peer)
+    asyncio.run(attend(peer))
     assert session.cursor() is None
     peer.replica = SimpleNamespace(position=SimpleNamespace(cursor=7))
     assert session.cursor() == 7
