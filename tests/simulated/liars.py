@@ -113,7 +113,7 @@ class Dishonest(Swarm):
             return flight
 
         life.peer._rounds._launch, life.peer.on_proof = launched, self._proven
-        if "bootstrap" in self.network.hosts and name not in self.conduct:
+        if "bootstrap" in self.network.hosts and life.island is not None and name not in self.conduct:
             self._share_proofs(name, life.peer)
         return life
 

@@ -24,7 +24,7 @@ def served(peers, conduct, **rules):
 
 @pytest.mark.slow
 def test_a_proven_liar_reduces_no_more():
-    options = f"{QUIET} --peers 8 --planned 8 --open 8 --averaging 10 --rounds 6 --dishonest subtle"
+    options = f"{QUIET} --peers 8 --planned 8 --open 8 --averaging 10 --rounds 6 --helper 0 --dishonest subtle"
     trial = prepare(parse(options.split()), 1)
     assert trial.run().violations == []
     swarm = trial.swarm
@@ -34,13 +34,19 @@ def test_a_proven_liar_reduces_no_more():
 
 
 def test_newcomers_and_restarted_peers_know_of_a_liar():
-    swarm = served(4, {"p3": "huge"}).play(2)
-    lied = len(swarm.lied["p3"])
-    for name in ("p0", "p1", "p2"):
-        swarm.restart(name)
-    swarm.add("new")
-    swarm.play(6)
-    assert len(swarm.lied["p3"]) == lied > 0
+    swarm = served(4, {"p3": "huge"})
+
+    async def main():
+        await asyncio.sleep(8)
+        lied, reached = len(swarm.lied["p3"]), swarm.best.outer_step
+        for name in ("p0", "p1", "p2"):
+            swarm.restart(name)
+        swarm.add("new")
+        while swarm.best.outer_step < reached + 4:
+            await asyncio.sleep(1)
+        assert len(swarm.lied["p3"]) == lied > 0
+
+    swarm.network.run(main())
     assert "sim-p3" in swarm.life("new").peer._rounds.checks.liars
     assert swarm.violations == []
 
