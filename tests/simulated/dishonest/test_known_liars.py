@@ -7,11 +7,7 @@ import pytest
 
 from atoll.protocol.watch import lies
 
-from ...churn import parse
-from ...churn.trial import prepare
 from ..liars import Dishonest, checked
-
-QUIET = "--faults= --speeds 1 --punches 0 --overlap 0 --fragments 1 --set codec.name=int8 --step-time 0.5"
 
 
 def served(peers, conduct, **rules):
@@ -24,13 +20,11 @@ def served(peers, conduct, **rules):
 
 @pytest.mark.slow
 def test_a_proven_liar_reduces_no_more():
-    options = f"{QUIET} --peers 8 --planned 8 --open 8 --averaging 10 --rounds 6 --helper 0 --dishonest subtle"
-    trial = prepare(parse(options.split()), 1)
-    assert trial.run().violations == []
-    swarm = trial.swarm
-    assert len(swarm.bodies()) >= 4
+    """The groups take turns, so most coordinators have not seen the lie."""
+    swarm = served(9, {"p1": "huge"}, max_group=4, quorum=3).play(10)
+    assert (swarm.violations, swarm.best.outer_step >= 10) == ([], True)
     # The round after the proof may have begun already.
-    assert swarm.lied[trial.liar][swarm.named_after[trial.liar] + 1 :] == []
+    assert swarm.lied["p1"][swarm.named_after["p1"] + 1 :] == []
 
 
 def test_newcomers_and_restarted_peers_know_of_a_liar():
