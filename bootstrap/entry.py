@@ -176,7 +176,12 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         stack.enter_context(on_signals(stop.set))
         warn = partial(_warn, log)
         gossip = PhaseGossip(
-            transport, phases, FolderDisks(run.folder), bootstrap=others, events=archive_events(log.write, warn)
+            transport,
+            phases,
+            FolderDisks(run.folder),
+            bootstrap=others,
+            events=archive_events(log.write, warn),
+            takes_any_ending=options.archive is None,
         )
         await stack.enter_async_context(gossip)
         await gossip.refresh(REFRESH_WITHIN)

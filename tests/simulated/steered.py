@@ -16,6 +16,7 @@ from atoll.protocol.phases.disks import Disks, store_folder
 from atoll.protocol.phases.follower import PhaseFollower
 from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
 from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.phases.offers import PROMISE
 from atoll.protocol.pipeline.member import LaneMember
 from atoll.protocol.pipeline.network import StageNetwork, chain_transports
 from atoll.protocol.pipeline.peer import StagePeer
@@ -236,7 +237,8 @@ class SteeredRun:
         bases, holders = [], []
         for chain in phase.manifest.chains:
             peers = [(name, peer) for name, peer in self.running(phase, chain.index) if among is None or name in among]
-            held = {name: list(peer.store.restorable().values()) if rewinds else [peer.head] for name, peer in peers}
+            offered = {name: self._offered(peer) for name, peer in peers}
+            held = {name: offered[name] if rewinds else [peer.head] for name, peer in peers}
             counts = Counter(head for heads in held.values() for head in heads)
             heads = [head for head, count in counts.items() if count >= 2 and (head.height or not rewinds)]
             if not heads:
@@ -252,6 +254,12 @@ class SteeredRun:
                 cursor = max(cursor, *(peer.replica.position.cursor for _, peer in peers), key=leased_at)
             bases.append(base_at(chain, head, bytes.fromhex(digest), tokens, cursor))
         return bases, holders
+
+    def _offered(self, peer):
+        """Return the heads that a peer would offer, and make it keep them as a request for its offers does."""
+        until = self.network.loop.time() + PROMISE
+        promised = peer.store.promise(peer.head, lambda: self.network.loop.time() < until)
+        return [head for key, head in peer.store.restorable().items() if key in promised]
 
     def _digest(self, phase, chain, head):
         judge = self.judges[phase.id]
