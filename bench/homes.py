@@ -19,10 +19,10 @@ from typing import Any
 from tests.real.harness import Place, Process, disagreements, place
 from tests.real.namespaces import Internet
 
-from atoll.node.organiser.drafts.new_draft import make_draft
+from atoll.node.organiser.drafts.new_draft import write_draft
+from atoll.node.organiser.drafts.signing import sign_draft
 from atoll.node.planning.machines import FIELDS, make_machine
 from atoll.node.planning.planner import Plan, PlanOptions, make_plan
-from atoll.protocol.wire.identity import load_or_create_identity
 
 from .support.common import Failed, end_on_sigterm
 from .support.network import Unavailable
@@ -96,8 +96,8 @@ def report(case: str, seconds: list[float], plan: Plan, aborted: int) -> float:
 
 def measure(options: argparse.Namespace, ports: int, folder: Path) -> float:
     plan = plan_of(options, ports)
-    manifest = make_draft(plan.draft_options(), "homes").manifest
-    (folder / "run.toml").write_text(manifest.sign(load_or_create_identity(folder / "owner.key")).to_toml())
+    write_draft(folder / "run.toml", plan.draft_options())
+    sign_draft(folder / "run.toml", folder / "owner.key")
     kinds = ["public" if node < ports else ("cone", "symmetric")[node % 2] for node in range(options.nodes)]
     servers = [SERVER, HELPER * options.mbit]
     up, down = ([*servers, *[factor * options.mbit] * options.nodes] for factor in (1, DOWNLINK))

@@ -33,8 +33,8 @@ from .reducer import Reducer
 from .round_state import CHUNK_RETRY, Surroundings
 from .voting import Voting
 
-UNEVEN, AHEAD = 1.5, 2
-"""A partition keeps step with one that is this many times as large, and is sent at most this many chunks ahead."""
+UNEVEN = 1.5
+"""A partition keeps step with one that is this many times as large."""
 
 
 class Round(Reassignment, Voting):
@@ -221,7 +221,7 @@ class Round(Reassignment, Voting):
             return None
 
         async def wait(position: int) -> None:
-            share = (position - part.first + 1 - AHEAD) / part.count
+            share = (position - part.first) / part.count
             while self._arrived[largest.first, largest.count] < share * largest.count and not self._moved:
                 if (left := self.started + share * self.times.ideal - self.around.transport.now()) <= 0:
                     return  # A reducer that is behind the model holds up no other.

@@ -269,7 +269,8 @@ class Voting(Checking):
         }
         alive = [member for member in expected_members(self.seal) if self._alive(member)] if found else []
         is_enough = bool(alive) and (self._notary is None or self._notary.is_enough(alive))
-        return sorted(found - {self.me}) if is_enough and 2 * len(found) <= len(self.members) else []
+        has_full = any(self._empty.isdisjoint(digests[p.first : p.first + p.count]) for p in self.seal.parts)
+        return sorted(found - {self.me}) if is_enough and (has_full or 2 * len(found) <= len(self.members)) else []
 
     def _blame_empty_reducers(self) -> None:
         for reducer in self._empty_reducers() if self.has_commit or self.is_fruitless else ():
@@ -408,8 +409,10 @@ class Voting(Checking):
         if any(self.chunks[index] is not None for index in missing):
             return False
         parts, patience = list(self._parts()), self.silence / 2
-        if self._is_paced and (self.has_commit or self.me in self._slow):
-            # Nobody waits for this member, so it lets its streams finish for as long as they deliver.
+        # A large reducer can propose long before its averages have left, and fetching them would double its traffic.
+        is_on_time = self.around.transport.now() < self.started + 1.5 * self.times.ideal
+        if is_on_time or (self._is_paced and (self.has_commit or self.me in self._slow)):
+            # This member lets its streams finish for as long as they deliver.
             parts = [part for part in parts if not self._work[part.first, part.count].done()]
             since = max(since, self._held_at)
             patience += 2 * len(parts) * self._download_seconds / len(self.chunks)
