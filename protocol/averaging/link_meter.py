@@ -7,6 +7,7 @@ the member times the receipts (:class:`LinkMeter`).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from atoll.protocol.membership.bandwidth import Account, Reading
@@ -46,9 +47,13 @@ class Burst:
 
 
 class LinkMeter:
-    """The measurements of the member with index ``me`` in one round. Times are seconds since the seal."""
+    """The measurements of the member with index ``me`` in one round. Times are seconds since the seal.
 
-    def __init__(self, seal: Seal, me: int, silence: float) -> None:
+    ``allowed`` is the time within which a slow member's portion must arrive.
+    """
+
+    def __init__(self, seal: Seal, me: int, silence: float, allowed: float = math.inf) -> None:
+        self._allowed = max(allowed, 1e-3)
         self._seal = seal
         self._me = me
         self._silence = silence
@@ -58,6 +63,11 @@ class LinkMeter:
         self._first: tuple[float, int] | None = None
         """When a slow member's first average arrived, and the bytes received until then."""
         self.committed_at = float("inf")
+
+    @property
+    def receipts(self) -> int:
+        """The number of reducers that have sent one."""
+        return len(self._receipts)
 
     def acknowledged(self, reducer: int, size: int, at: float, *, sent: int) -> None:
         """Record a member's receipt. Only the first of each reducer counts.
@@ -94,7 +104,8 @@ class LinkMeter:
             is_cut = is_late or is_fruitless
         elif is_cut and is_portion:
             # Missing bytes show only that the link is slower than the portion needed, and not by how much.
-            upload = max(upload, max(arrived, due / 2) * account.contribution / max(self.committed_at, 1e-3))
+            needed = max(arrived, due / 2) * account.contribution + min(due, len(seal.parts)) * len(encode(seal))
+            upload = max(upload, needed / min(self._allowed, max(self.committed_at, 1e-3)))
         elif is_cut and not upload:  # Not even the first chunk reached each reducer in time.
             most = min(due, len(seal.parts)) * account.contribution / max(self.committed_at, 1e-3)
             upload = min(most, seal.members[me].upload or most)
@@ -108,10 +119,9 @@ class LinkMeter:
     def _acknowledged_rate(self, is_portion: bool) -> float:
         rates = [total / at for at, total in self._receipts.values()]
         if is_portion and rates:
-            # A portion counts as a whole, because all of it has to arrive in time. The roster, with which each stream
-            # begins, takes as long before a small portion as before a large one.
-            at, rosters = list(self._receipts.values())[-1][0], len(self._seal.parts) * len(encode(self._seal))
-            return rates[-1] + rosters * max(1 / at - 1 / self.committed_at, 0.0)
+            # A portion counts as a whole, because all of it has to arrive in time. Each stream begins with the roster.
+            at, total = list(self._receipts.values())[-1]
+            return (total + len(rates) * len(encode(self._seal))) / at
         # The last receipts may come from reducers whose own links are slow, and the first from one that lies.
         return max(rates[(len(rates) - 1) // 2 :], default=0.0)
 

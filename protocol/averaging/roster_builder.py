@@ -18,11 +18,26 @@ from atoll.protocol.rules.pace import Slack, choose_pace
 from atoll.protocol.rules.versions import MERGING_PROTOCOL
 from atoll.protocol.wire.control_messages import Ballot, Enter
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import Head, Helper, Limit, Member, Pace, Part, Portion, Seal, Vote, hash_of, helped
+from atoll.protocol.wire.messages import (
+    Head,
+    Helper,
+    Limit,
+    Member,
+    Pace,
+    Part,
+    Portion,
+    Seal,
+    Vote,
+    encode,
+    hash_of,
+    helped,
+)
 from atoll.protocol.wire.transport import PeerId
 
 NOISE = 0.25
 """Measured rates within this share of the median count as equal, so that noise does not unbalance the partitions."""
+SEAL_BYTES = 300
+"""About what a signed seal has besides its members."""
 
 
 @dataclass
@@ -156,6 +171,7 @@ def make_seal(
                 contributors=rules.contributors,
                 idle=[number for number, member in enumerate(members) if not member.weight and rules.contributors > 1],
                 routes=routes,
+                roster=len(encode(members)) + SEAL_BYTES,
             )
             awaited = [number for number in awaited if number not in pacing.slow]
             if pacing.slow:

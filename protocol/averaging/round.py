@@ -305,6 +305,13 @@ class Round(Reassignment, Voting):
     async def _exchange(self, part: Part, progress: Progress) -> None:
         """Exchange a partition with its reducer until all averages have arrived, reconnecting while the round lasts."""
         around, reducer = self.around, self.peers[part.reducer]
+        if self.theta is not None and not self._is_sent_to(part):
+            # Each stream begins with the roster, which would keep a small portion from arriving in time.
+            due = sum(map(self._is_sent_to, self.seal.parts))
+            while self.meter.receipts < due and not (self.outcome.done() or self.proposals):
+                await self._changed.wait(self.silence)
+            if self.meter.receipts < due:
+                return  # The averages exist already, and are fetched by hash.
         while True:
             stream: Stream | None = None
             try:
@@ -334,6 +341,10 @@ class Round(Reassignment, Voting):
                     self._shut(stream)
                     await stream.close()
             await asyncio.sleep(self.silence * CHUNK_RETRY)
+
+    def _is_sent_to(self, part: Part) -> bool:
+        """Return whether this member's contribution, or its portion, has any chunk of a partition."""
+        return self._course(part).start(self.me) < part.first + part.count
 
     async def serve(self, stream: Stream, hello: Hello) -> None:
         """Serve a reduce stream that a member opened to this peer. Raises TransportError."""

@@ -103,7 +103,7 @@ class RoundState:
         self.started = around.transport.now()
         self.times = times_of(seal, around.manifest, around.relay, around.usual)
         self.ends = self.started + self.times.deadline
-        self.meter = LinkMeter(seal, self.me, self.silence)
+        self.meter = LinkMeter(seal, self.me, self.silence, self.times.ideal + self.times.spare)
         self._held_at = self.started
         """The time at which the latest average arrived."""
         self.place = place_of(seal, around.layout)

@@ -68,6 +68,7 @@ def choose_pace(
     contributors: int = 1,
     idle: Container[int] = (),
     routes: Routes = DIRECT,
+    roster: float = 0.0,
 ) -> Pacing:
     """Find the slow members of a roster, who are always a minority, and allot them their chunks.
 
@@ -81,6 +82,7 @@ def choose_pace(
         contributors: The fewest members with a contribution that the round must wait for.
         idle: The members without a contribution.
         routes: The relay and the helpers.
+        roster: The bytes of the roster, with which each stream to a reducer begins.
     """
     links = completed(links)
     everyone = sorted(range(len(links)), key=lambda member: link_seconds(links[member], load))
@@ -104,12 +106,15 @@ def choose_pace(
     # The other slow members have only a slow download.
     uploads = {member: links[member].upload for member in slow if load.contribution / links[member].upload > limit}
     # If a link does not carry even one chunk in time, one round in a few gets the spare time of them all.
-    waits = (load.contribution / load.chunks / (MARGIN * upload) - seconds for upload in uploads.values())
+    chunk, streams = load.contribution / load.chunks, len(reducers(fast)) + len(routes.helpers)
+    waits = ((chunk + roster) / (MARGIN * upload) - seconds for upload in uploads.values())
     wait = min(max(waits, default=0.0), silence)  # A rate that is stated too low can rise only if a chunk arrives.
     if turn is not None and wait > spare > 0 and turn % math.ceil(min(wait / spare, 2**32)) == 0:
         spare = wait
     for member, upload in uploads.items():
-        slow[member] = max(int(min(upload / sufficient_upload(load, seconds, spare), 1.0) * load.chunks), 1)
+        carried = MARGIN * upload * (seconds + spare)
+        fit = max((carried - streams * roster) / chunk, min(carried / (chunk + roster), streams))
+        slow[member] = max(int(min(fit, load.chunks)), 1)
     return Pacing(seconds, spare, slow)
 
 
