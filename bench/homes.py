@@ -67,7 +67,7 @@ class Homes:
 
     def rounds(self, count: int) -> list[float]:
         """Wait for the next commits to which all nodes contribute in full, and return the seconds of each."""
-        found = []
+        found: list[float] = []
         while len(found) < count:
 
             def commits() -> list[dict[str, Any]]:

@@ -14,6 +14,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Self
 
 PREFIX = "atb"
 QUEUE = 7
@@ -74,7 +75,7 @@ class Network:
         self._up = list(up or mbit)
         self._delays: list[subprocess.Popen[str]] = []
 
-    def __enter__(self) -> Network:
+    def __enter__(self) -> Self:
         if os.geteuid() != 0:
             raise Unavailable("network namespaces need root")
         sweep()
