@@ -32,7 +32,8 @@ def option(
     """
     flags = names.split()
     if env:
-        settings.setdefault("envvar", "ATOLL_" + flags[0].removeprefix("--").upper().replace("-", "_"))
+        name = flags[0].partition("/")[0].removeprefix("--")
+        settings.setdefault("envvar", "ATOLL_" + name.upper().replace("-", "_"))
     return typer.Option(
         *flags, help=help, metavar=metavar, rich_help_panel=group, show_default=default or True, **settings
     )

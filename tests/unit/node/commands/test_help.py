@@ -40,6 +40,7 @@ def test_short_help_is_one_screen_and_long_help_is_complete(name, show):
             for flag in (*parameter.opts, *parameter.secondary_opts):
                 assert re.search(rf"^  (\S+, )*{flag}(,| |$)", long, re.MULTILINE), flag
             assert not parameter.envvar or f"[env: {parameter.envvar}]" in long
+            assert re.fullmatch("[A-Z_]*", parameter.envvar or ""), "a shell cannot set this variable"
 
 
 def test_groups_metavars_and_defaults(show):
