@@ -23,8 +23,9 @@ class Caps:
 
     @property
     def helping(self) -> float:
-        """The rate that a helper offers: its caps, or else its relay's. It is 0 if there is neither."""
-        return rate if (rate := min(self.upload, self.download)) < math.inf else self.relay
+        """The rate that a helper offers: its upload cap or else its relay's, within its download cap. 0 is no limit."""
+        upload = self.upload if self.upload < math.inf else self.relay or math.inf
+        return rate if (rate := min(upload, self.download)) < math.inf else 0.0
 
 
 UNCAPPED = Caps()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from atoll.protocol.base.rates import format_rate, parse_rate
+from atoll.protocol.base.rates import Caps, format_rate, parse_rate
 
 
 @pytest.mark.parametrize(
@@ -29,3 +29,9 @@ def test_a_printed_rate_reads_back():
     texts = [format_rate(rate) for rate in rates]
     assert texts == ["100 bit/s", "512 kbit/s", "1 Mbit/s", "20 Mbit/s", "2.5 Gbit/s"]
     assert [parse_rate(text) for text in texts] == pytest.approx(rates, rel=1e-3)
+
+
+def test_only_an_upload_cap_lets_a_helper_exceed_its_relays_rate():
+    assert Caps(download=900, relay=10).helping == Caps(relay=10).helping == 10
+    assert Caps(upload=900, relay=10).helping == Caps(download=900).helping == 900
+    assert (Caps(upload=900, download=5, relay=5).helping, Caps().helping) == (5, 0)
