@@ -133,6 +133,8 @@ def make_plan(options: PlanOptions) -> Plan:
     tokens = options.tokens if options.epochs is None else tokens_for(options.epochs, epoch)
     if options.is_tuned and tokens is None:
         raise UsageError("--tokens: missing; fine-tuning has no usual budget, so give one such as 50M, or --epochs")
+    if options.relayed is not None and not any(kind.is_behind_nat for kind in kinds):
+        raise UsageError("--relayed: no machine is behind NAT; add --relay-rate, or set nat = true in --machines")
     relay, helper = _server_rates(options)
     job = Job(
         shape, tuple(kinds), tokens or TOKENS_PER_PARAMETER * shape.trained,

@@ -202,6 +202,11 @@ def test_nodes_behind_nat_share_the_cap_of_the_relay(plan, tmp_path):
     assert run(["plan", *line.split(), "--machines", "m.toml"]) == 2
 
 
+def test_a_relayed_share_needs_machines_behind_nat(capsys):
+    assert run(["plan", *HOME.split(), "--relayed", "0.3"]) == 2
+    assert "no machine is behind NAT" in capsys.readouterr().err
+
+
 def test_unequal_machines_add_up_and_the_slowest_link_sets_the_round(plan, tmp_path):
     (tmp_path / "m.toml").write_text(
         '\ufeff[[machine]]\ncount = 2\ngpu = "NVIDIA H100"\nup = "1Gbit"\n[[machine]]\ncount = 3\ngpu = "RTX 3060"\n'
