@@ -295,7 +295,10 @@ class Poller:
             update.chains.append(ready)
             if rest := self._held.popleft()[len(ready) :]:
                 self._held.appendleft(rest)
-        update.peers = [row for peer, polled in self._polled.items() if (row := self._row(peer, polled)) is not None]
+        shown, own = dict(self._polled), self._transport.peer_id
+        if own in self._records and is_helper(self._records[own][1]):  # A server does not poll itself.
+            shown.setdefault(own, _Polled())
+        update.peers = [row for peer, polled in shown.items() if (row := self._row(peer, polled)) is not None]
         is_running = self._phase.state == "running"
         update.problems = self._census.problems() if self._manifest.stage_manifests and is_running else []
         update.phases = self._phase_rows

@@ -9,9 +9,10 @@ import pytest
 from atoll.protocol.averaging.proofs import open_proof
 from atoll.protocol.engine.helping import HelperRound
 from atoll.protocol.rules.cost import shares_of
+from atoll.protocol.watch.poller import Poller
 from atoll.protocol.wire.identity import FastSigner
 
-from ..support.home_links import PARAMETERS, UPLINK, add_helper, homes, rounds, told
+from ..support.home_links import PARAMETERS, SERVER, UPLINK, add_helper, homes, rounds, told
 
 pytestmark = pytest.mark.slow
 
@@ -139,3 +140,15 @@ def test_a_run_without_the_setting_has_no_helper():
     swarm = homes(3, helps=True, rules={"helpers": False})
     rounds(swarm, 1)
     assert (swarm.manifest.protocol, helped(swarm)) == (4, [0])
+
+
+def test_the_server_shows_as_a_helper_on_its_own_page():
+    swarm, updates = homes(3, helps=True), []
+
+    async def main():
+        await asyncio.sleep(3)
+        poller = Poller(swarm.server.peer.transport, FastSigner(SERVER), swarm.manifest)
+        updates.append(await poller.last_update(1.0))
+
+    swarm.network.run(main())
+    assert [peer.peer for peer in updates[0].peers if peer.is_helper] == [SERVER]
