@@ -18,7 +18,6 @@ from atoll.node.islands.ranks.world import World, open_world
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho, several
 from atoll.node.monitor.watch import NodeWatch
-from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.pipeline.whole import WholeModel
 from atoll.protocol.rules.phases import Phase
@@ -34,7 +33,7 @@ from .member import run_member
 from .names import public_name
 from .options import NodeOptions, ObserverOptions
 from .peer_runner import CUT_OFF, IDLE, IN_ORDER, PROGRESS_EVERY, UseOfTime, divergence_detector, run_peer, saving_every
-from .session import Session, log_exit, open_chains, open_session, started, telling_failure
+from .session import Session, check_helping, log_exit, open_chains, open_session, started, telling_failure
 
 __all__ = [
     "CUT_OFF", "EXPORTS", "IDLE", "IN_ORDER", "LEAVING", "MAX_CONTRIBUTORS", "PROGRESS_EVERY", "UseOfTime", "Waiting",
@@ -151,8 +150,7 @@ async def _fetch_and_observe(
 
     async def run_phase() -> None:
         nonlocal evaluator, evaluated, is_first
-        if options.caps.is_helper and not session.manifest.round.helpers:
-            raise UsageError("this run takes no helpers (round.helpers); `atoll observe` follows it without helping")
+        check_helping(session.manifest, options.caps)
         bootstrap = session.bootstrap(RunAddress.parse(options.address).peer_ids)
         async with open_chains(session, bootstrap, options.timeout):
             if is_first and not options.every:

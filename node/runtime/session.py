@@ -253,6 +253,7 @@ async def open_session(
                 raise phases.newest.error
             manifest = phases.newest.manifest
             check_admitted(manifest, signer.peer_id, folder, transport.passes)
+            check_helping(manifest, caps)
             source = DataConfig.from_table(manifest.data) if local_data is None else local_data(manifest)
             await serve_manifest(transport, to_toml(first).encode())
             store = open_store(stack, folder, first if first.stage_manifests else manifest, log)
@@ -277,6 +278,12 @@ async def open_session(
             elif check is None or session.steering is None:
                 await _fetch_model(session, run.peer_ids, timeout, check)
         yield session
+
+
+def check_helping(manifest: Manifest, caps: Caps) -> None:
+    """Raise :class:`UsageError` if this peer is a helper, and the run takes none."""
+    if caps.is_helper and not manifest.round.helpers:
+        raise UsageError("this run takes no helpers (round.helpers); `atoll observe` follows it without helping")
 
 
 def check_admitted(manifest: Manifest, peer: str, folder: Path, passes: Passes | None = None) -> None:

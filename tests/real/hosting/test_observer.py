@@ -1,4 +1,4 @@
-"""The observer of ``atoll host``, in a run with tickets."""
+"""The observer of ``atoll host``, in a run with tickets, and ``atoll helper``."""
 
 import os
 import signal
@@ -28,3 +28,17 @@ def test_the_observer_restarts_after_sigterm(tmp_path):
         host.signal(signal.SIGTERM)
         assert host.ended(LEAVE) == 0
         assert host.err.read_text().count("It restarts") == 1
+
+
+@pytest.mark.long
+def test_a_helper_is_refused_before_it_fetches_a_run_that_takes_none(tmp_path):
+    server = "--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{free_port()}", "--http", "off", "--no-observer"
+    address, state = tmp_path / "address", tmp_path / "helper"
+    with place(tmp_path) as here:
+        words = ["host", *SMALL, "--data", "private", "--set", "protocol=4", *server, "--address-file", str(address)]
+        host = Process(here, "host", [*words, "--state", str(tmp_path / "host")])
+        host.wait("its address", address.exists)
+        helper = Process(here, "helper", ["helper", f"@{address}", "--state", str(state)])
+        assert helper.ended(120) == 2
+        assert "takes no helpers" in helper.err.read_text()
+        assert not (state / "manifest.toml").exists()  # It is saved before the model is downloaded.
