@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from atoll.protocol.base.errors import Fault, PeerMisbehaved
 from atoll.protocol.rules.cost import Routes, cut, divide
 from atoll.protocol.rules.deadline import chunk_seconds, transfer_seconds
+from atoll.protocol.rules.versions import MERGING_PROTOCOL
 from atoll.protocol.wire.control_messages import Reassign
 from atoll.protocol.wire.messages import Part, Seal
 from atoll.protocol.wire.transport import PeerId
@@ -105,6 +106,8 @@ class Reassignment(RoundState, ABC):
         able.sort(key=lambda member: member != self.me)
         busy, given = self._in_work(), list[Part]()
         relayed = [m for m in fit if members[m].peer in relay.reserved and m not in (*able, *self._doubtful)]
+        if self.around.manifest.protocol < MERGING_PROTOCOL:  # The first release cannot use a relay.
+            relayed = []
         for run in runs:
             free = [member for member in able if busy[member] < MAX_REDUCED // 2]
             if not free:

@@ -197,7 +197,7 @@ def test_nodes_behind_nat_share_the_cap_of_the_relay(plan, tmp_path):
         pytest.approx(1.15 * 3.2 * 1.5 + 0.8, rel=0.02),
     )
     helped = plan(f"{line} --machines m.toml --helper-rate 20Gbit --up 100Mbit")
-    assert (helped["helper_share"], helped["averaging_seconds"]) == (1, pytest.approx(1.15 * 32, rel=0.02))
+    assert (helped["helper_share"], helped["averaging_seconds"]) == (1, pytest.approx(1.15 * 32 + 0.8, rel=0.02))
     (tmp_path / "m.toml").write_text("[[machine]]\nnat = 1\n")
     assert run(["plan", *line.split(), "--machines", "m.toml"]) == 2
 
