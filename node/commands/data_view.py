@@ -8,9 +8,8 @@ from typing import Any
 import typer
 
 from atoll.node.data.counting import first_documents
-from atoll.node.data.schedule import Schedule
 from atoll.node.data.sequences import Tally
-from atoll.node.data.shards import val_tokens_of
+from atoll.node.data.shards import schedule_for
 from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.packing import NO_LOSS, Packed
 from atoll.node.data.tokens.tokenizer import ByteTokenizer, Tokenizer
@@ -24,12 +23,13 @@ OPEN, CLOSE = "⟦", "⟧"
 def view(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, count: int) -> dict[str, Any]:
     """Return the JSON fields that describe one epoch of the data and its first ``count`` examples."""
     index, tally = survey.index, survey.tally or Tally()
-    schedule = Schedule(index, context, 0, val_tokens_of(config, is_bytes=isinstance(tokenizer, ByteTokenizer)))
+    schedule = schedule_for(config, index, context, is_bytes=isinstance(tokenizer, ByteTokenizer))
+    units = sum(source.units for source in schedule.sources)
     uncounted = [shard for shard in index.shards if not shard.is_validation and not shard.sequences]
     counted = sum(sum(shard.sequences) for shard in index.shards)
     # A sequence of plain text shares one token with the next, and all others are trained.
-    text = min((schedule.units - counted) * context, sum(shard.tokens for shard in uncounted))
-    tokens, room = text + tally.tokens, schedule.units * context + counted
+    text = min((units - counted) * context, sum(shard.tokens for shard in uncounted))
+    tokens, room = text + tally.tokens, units * context + counted
     counts = {
         "trained_tokens": text + tally.trained,
         "padding_tokens": room - tokens,
@@ -37,16 +37,22 @@ def view(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int,
         "truncated_examples": tally.truncated,
         "dropped_examples": tally.dropped + tally.rejected,
     }
-    first = first_documents(survey, config, tokenizer, context, max(count, 1))
-    has_examples = tally.has_examples or any(is_example for _, is_example in first)
+    starts = {name: part.first_shard for name, part in zip(index.sources, survey.parts, strict=False) if name}
+    first = {
+        name: first_documents(survey, config, tokenizer, context, max(count, 1), shard)
+        for name, shard in (starts or {"": 0}).items()
+    }
+    has_examples = tally.has_examples or any(is_example for found in first.values() for _, is_example in found)
     return {
         "context": context,
         "packing": config.packing if has_examples else None,
         "is_estimated": bool(uncounted),
-        "sequences": schedule.units,
+        "sequences": units,
         "tokens": tokens,
         **(dict.fromkeys(counts) if has_examples and survey.tally is None else counts),
-        "examples": [_example(ids, tokenizer) for ids, _ in first[:count]],
+        "examples": [
+            _example(ids, tokenizer) | {"source": name or None} for name in first for ids, _ in first[name][:count]
+        ],
     }
 
 
@@ -67,14 +73,17 @@ def print_view(found: dict[str, Any]) -> None:
     """Print the result of :func:`view`."""
     for number, example in enumerate(found["examples"], 1):
         counts = f"{len(example['ids']):,} tokens, {sum(example['trained']):,} of them {OPEN}trained{CLOSE}"
-        typer.echo(f"\nexample {number}: {counts}")
+        of = f", from {harmless(example['source'])}" if example["source"] else ""
+        typer.echo(f"\nexample {number}{of}: {counts}")
         for span in example["spans"]:
             text = harmless(span["text"])
             typer.echo(typer.style(OPEN + text + CLOSE, fg="green") if span["trained"] else text, nl=False)
         typer.echo()
     about = "about " * found["is_estimated"]
     how = {"best-fit": ", packed by best fit", "single": ", one example each"}.get(found["packing"], "")
-    typer.echo(f"\none epoch: {about}{found['sequences']:,} sequences at a context of {found['context']:,}{how}")
+    typer.echo(
+        f"\none epoch{' of every source' * bool(found['sources'])}: {about}{found['sequences']:,} sequences at a context of {found['context']:,}{how}"
+    )
     if found["trained_tokens"] is None:
         typer.echo("the examples of this Hub data set are not counted; name one of its files to see their numbers")
         return

@@ -39,7 +39,7 @@ SettingsArgument = Annotated[
 ]
 _data = partial(data_option, env=False)
 NewDataOption = Annotated[
-    list[str] | None, _data("--data", "Train on these folders, files or hf://OWNER/NAME. Repeatable.", "PATH")
+    list[str] | None, _data("--data", "Train on these folders, files or hf://OWNER/NAME[:WEIGHT]. Repeatable.", "PATH")
 ]
 NewValDataOption = Annotated[list[str] | None, _data("--val-data", "New validation data. Repeatable.", "PATH")]
 PeerOption = Annotated[

@@ -15,6 +15,7 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.sync.file_list import OnProgress
 
 from .cache import ShardCache, disk_errors
+from .formats.overlap import Overlap
 from .formats.report import Report
 from .schedule import Part
 from .sequences import Tally
@@ -39,29 +40,43 @@ def count_examples(
         DataError: No example is left for training or for validation.
         NetworkError: A file on the Hub cannot be downloaded.
     """
-    index, is_hub = survey.index, config.source == "hub"
-    sizes = [sum(member.piece.size for member in members) for members in index.members()]
-    if is_hub and not survey.example_shards and isinstance(tokenizer, ByteTokenizer):
+    for own in survey.parts or [survey]:
+        _count(survey, own, config, tokenizer, context, on_progress)
+    tallies = [own.tally for own in survey.parts if own.tally is not None]
+    if tallies and (len(tallies) == len(survey.parts) or any(tally.has_examples for tally in tallies)):
+        survey.tally = sum(tallies, Tally())
+
+
+def _count(
+    survey: Survey, own: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, on_progress: OnProgress
+) -> None:
+    """Count the shards of ``own``, which is ``survey`` itself or one of its parts."""
+    index, is_hub = survey.index, own.revision is not None
+    listed = enumerate(own.index.members(), own.first_shard)
+    sizes = {number: sum(member.piece.size for member in members) for number, members in listed}
+    if is_hub and not own.example_shards and isinstance(tokenizer, ByteTokenizer):
         return
-    if is_hub and sum(sizes) > COUNTED_HUB_BYTES:
-        if survey.example_shards and config.tokens_per_byte is None:
+    if is_hub and sum(sizes.values()) > COUNTED_HUB_BYTES:
+        if own.example_shards and config.tokens_per_byte is None:
             _estimate(survey, config, tokenizer, context, sizes)
         return
-    chosen = range(len(sizes)) if is_hub else survey.example_shards
+    chosen = list(sizes) if is_hub else [own.first_shard + number for number in own.example_shards]
     total, done, size = Tally(), 0, sum(sizes[number] for number in chosen)
     counted, scored = list(index.shards), 0
     with _shards(survey, config, tokenizer, context) as (shards, cache):
         shards.encoder.report = survey.report
         # The rows of local files have been read and reported before.
         shards.row_report = survey.report if is_hub else Report()
-        validation = shards.schedule.validation
+        if is_hub and (survey.parts or any(shard.is_validation for shard in index.shards)):
+            shards.overlap = survey.overlap = survey.overlap or Overlap()
+        validation = [part for part in shards.schedule.validation if part.shard in sizes]
         for number in chosen:
             shard, counts = index.shards[number], []
             for part in (Part(number, at) for at in range(shard.parts)):
                 if not shard.is_validation or part in validation:
                     tally = shards.count(part)
                     if is_hub and not total.has_examples and not tally.has_examples:
-                        survey.tally = total  # It is plain text.
+                        own.tally = total  # It is plain text.
                         return
                     total, scored = total + tally, scored + (part in validation)
                     counts.append(tally.sequences)
@@ -71,30 +86,33 @@ def count_examples(
                 counted[number] = msgspec.structs.replace(shard, sequences=tuple(counts))
             shutil.rmtree(cache.shards)
             cache.shards.mkdir()
-    survey.tally = total
+    own.tally = total
     if not total.has_examples:
         return
     survey.index = msgspec.structs.replace(index, shards=counted, context=context)
-    has_train = any(sum(s.sequences) if s.sequences else s.tokens for s in counted if not s.is_validation)
-    if not has_train or (scored == len(validation) and not total.held_out):
+    trained = [counted[number] for number in sizes if not counted[number].is_validation]
+    has_train = not trained or any(sum(s.sequences) if s.sequences else s.tokens for s in trained)
+    if not has_train or (0 < scored == len(validation) and not total.held_out):
+        where = f" of {own.origin or own.selection.files[0].root}" * (own is not survey)
         reasons = "; ".join([*survey.report.lines(), *total.lines(context)])
         raise DataError(
-            f"no example is left for {'validation' if has_train else 'training'}: "
+            f"no example{where} is left for {'validation' if has_train else 'training'}: "
             + (reasons or "give more data, or some with --val-data")
         )
 
 
-def _estimate(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, sizes: list[int]) -> None:
+def _estimate(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, sizes: dict[int, int]) -> None:
     """Scale the sequences in some parts of the first shard to all shards, whose bytes are ``sizes``."""
-    index = survey.index
-    parts = index.shards[0].parts
+    index, first = survey.index, min(sizes)
+    parts = index.shards[first].parts
     numbers = range(0, parts, -(-parts // SAMPLED_PARTS))
     with _shards(survey, config, tokenizer, context) as (shards, _):
         shards.encoder.report = shards.row_report = survey.report
-        tally = sum((shards.count(Part(0, number)) for number in numbers), Tally())
+        tally = sum((shards.count(Part(first, number)) for number in numbers), Tally())
     if tally.examples:
-        per_byte = MARGIN * max(tally.sequences, 1) * context * parts / (len(numbers) * sizes[0])
-        for number, (shard, size) in enumerate(zip(index.shards, sizes, strict=True)):
+        per_byte = MARGIN * max(tally.sequences, 1) * context * parts / (len(numbers) * sizes[first])
+        for number, size in sizes.items():
+            shard = index.shards[number]
             # The schedule rounds each part down, and takes the validation tokens from some.
             tokens = int(per_byte * size) + 2 * context * shard.parts
             index.shards[number] = msgspec.structs.replace(shard, tokens=tokens)
@@ -102,20 +120,20 @@ def _estimate(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context:
 
 
 def first_documents(
-    survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, count: int
+    survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, count: int, shard: int = 0
 ) -> list[Encoded]:
     """Return the first examples as they are trained, and of plain text the first sequence of each document."""
     with _shards(survey, config, tokenizer, context) as (shards, _):
         if survey.tally is None and not survey.report.lines():  # Nothing of the Hub data set has been read yet.
             shards.encoder.report = shards.row_report = survey.report
-        return shards.first(count)
+        return shards.first(count, shard)
 
 
 @contextlib.contextmanager
 def _shards(
     survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int
 ) -> Iterator[tuple[ShardTokenizer, ShardCache]]:
-    paths = None if config.source == "hub" else [Path(str(file.path)) for file in survey.selection.files]
+    paths = [file.path for file in survey.selection.files if file.path is not None]
     config = config.model_copy(update={"revision": survey.revision})
     with tempfile.TemporaryDirectory(prefix="atoll-data-") as folder:
         cache = ShardCache(Path(folder))

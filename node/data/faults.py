@@ -1,4 +1,4 @@
-"""Names what a manifest without ``examples = true`` trains wrongly. Such a run keeps its tokens, so it only warns."""
+"""Names what a manifest without ``examples`` or ``reader`` trains wrongly. Such a run keeps its tokens, and only warns."""
 
 from __future__ import annotations
 
@@ -8,21 +8,33 @@ from collections.abc import Iterable, Iterator
 
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
+from atoll.protocol.base.printable import printable
+from atoll.protocol.sync.file_list import split_paths
 
 from .formats.columns import NAMES, is_examples
 from .formats.documents import SAMPLE_ROWS, Chunk, Reader, find_column, find_columns, format_of
 from .formats.examples import PREFERENCE, UNPAIRED
 from .formats.streams import Source
+from .index import Index
+from .selection import Candidate, assign_splits, local_candidates
+from .tokens.packing import Encoder
 from .tokens.tokenizer import Tokenizer
 
 MAX_FILES = 4
 """The most files that are looked into."""
+COMPARED_ROWS, RENDERED_ROWS = 1000, 20
+"""The first rows of a file that are read, and tokenised, both as the run does and as a new run would."""
 REMEDY = "The run keeps its tokens. A new manifest from `atoll manifest new` has none of these faults."
 CUT = (
     "conversations are cut at the end of each sequence and attend to each other, and the loss can miss an answer or "
     "its end-of-turn token"
 )
 JOINED = "prompts and answers are joined with a newline as plain text, and the prompts are trained too"
+MISREAD = (
+    "rows of {} are misread or left out, as happens to conversations in Python's spelling, NaN, empty answers, "
+    "answers marked with loss or masked, and the formats of other services"
+)
+TEMPLATE = "the chat template drops reasoning or rows with tools, or the header that it appends is trained"
 NO_BOS = "documents lack the BOS token that the tokenizer puts before a text"
 
 
@@ -37,12 +49,14 @@ def find_faults(
         columns: The column of each file in the index.
         sources: The beginnings of data files that are on this machine. They reveal more than the index.
     """
+    sources = list(itertools.islice((source for source in sources if source.is_first), MAX_FILES))
     if config.examples:
-        return []
+        found = (_first_reader(config, tokenizer, source) for source in sources if not config.reader)
+        return [fault for fault in found if fault][:1]
     keys = list(dict.fromkeys(column for column in (*columns, config.text_field) if column))
     faults: list[str] = []
     kinds = set()
-    for source in itertools.islice((source for source in sources if source.is_first), MAX_FILES):
+    for source in sources:
         kinds.add(format_of(source.name))
         with contextlib.suppress(DataError):
             keys.append(column := find_column(source, config.text_field))
@@ -52,6 +66,44 @@ def find_faults(
     if tokenizer is not None and tokenizer.start and not is_chat and kinds != {"tokens"}:
         faults.append(NO_BOS)
     return list(dict.fromkeys(faults))
+
+
+def held_out_faults(config: DataConfig, index: Index) -> list[str]:
+    """Return a sentence if the run trains on files that a new run would hold out."""
+    trained = {
+        m.file.name
+        for s, members in zip(index.shards, index.members(), strict=True)
+        for m in members
+        if not s.is_validation
+    }
+    files = [Candidate(file.name, file.size) for file in index.files]
+    with contextlib.suppress(DataError):
+        if config.source != "hub" and config.path is not None:  # Only the files themselves have a card beside them.
+            files = local_candidates(split_paths(config.path), split_paths(config.val_path))
+    with contextlib.suppress(DataError):
+        skipped = assign_splits(files)
+        if names := [f.name for f in files if f.name in trained and (f.split != "train" or f.name in skipped)]:
+            return [f"it trains on {printable(', '.join(names[:3]))}, which is not in the data set's training split"]
+    return []
+
+
+def _first_reader(config: DataConfig, tokenizer: Tokenizer | None, source: Source) -> str | None:
+    """Return how the first rows of a file differ from what a run with ``reader = 2`` makes of them."""
+    if format_of(source.name) in ("text", "tokens"):
+        return None
+    both = (config, config.model_copy(update={"reader": 2}))
+    try:
+        old, new = (
+            list(itertools.islice(Reader(c).read(source, find_columns(source, c)), COMPARED_ROWS)) for c in both
+        )
+        if old != new:
+            return MISREAD.format(printable(source.name))
+        if tokenizer is None or not (chats := [c for c in old if c.example and c.example.messages][:RENDERED_ROWS]):
+            return None
+        before, after = ([tokens.tolist() for tokens, _ in Encoder(tokenizer, c).encode(chats)] for c in both)
+    except DataError as error:
+        return f"a new run would refuse this data: {error}"
+    return TEMPLATE if before != after else None
 
 
 def _words(chunks: list[Chunk]) -> list[list[str]]:

@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from atoll.node.models.data_config import DataConfig
-from atoll.node.models.hub import REPOSITORY, hub_errors
+from atoll.node.models.hub import REPOSITORY, REVISION, hub_errors
 from atoll.protocol.base.errors import DataError, NetworkError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.sync.file_list import SCHEME as SCHEME
 from atoll.protocol.sync.file_list import Piece, hash_range, split_paths
 
 from .formats.columns import NAMES
@@ -20,11 +21,10 @@ from .formats.documents import check_features, format_of
 from .formats.rows import column_key
 from .formats.streams import compression_of
 from .index import Index, IndexedFile, Shard, group, shard_size
-from .selection import Candidate, select
+from .selection import Adjust, Candidate, select
 from .survey import Survey
 from .tokens.tokenizer import ByteTokenizer, Tokenizer
 
-SCHEME = "hf://"
 TEXT_SHARE = {"text": 1.0, "json": 0.8, "csv": 0.8, "arrow": 0.8, "parquet": 1.5}
 """The assumed bytes of text for each byte of an uncompressed file. Parquet compresses its columns itself."""
 COMPRESSION_RATIO = 2.5
@@ -43,10 +43,7 @@ class Location(NamedTuple):
     def parse(cls, text: str) -> Location:
         match = re.fullmatch(r"hf://(?:datasets/)?([^/@]+(?:/[^/@]+)?)(?:@([^/]+))?(?:/(.*))?", text)
         if match is None or not re.fullmatch(REPOSITORY, match[1]):
-            raise DataError(
-                f"{printable(text)} does not name a Hub data set; write hf://OWNER/NAME, and do not mix it with local "
-                "paths"
-            )
+            raise DataError(f"{printable(text)} does not name a Hub data set; write hf://OWNER/NAME")
         return cls(match[1], match[2], (match[3] or "").strip("/"))
 
     def holds(self, name: str) -> bool:
@@ -57,11 +54,20 @@ def repository_of(config: DataConfig) -> Location:
     """Return the first location of ``config``, after checking that all are in the same repository and revision."""
     first, *others = map(Location.parse, (split_paths(config.path) or [""]) + split_paths(config.val_path))
     if any(other[:2] != first[:2] for other in others):
-        raise DataError("a run can use only one Hub data set and revision; download the others and use local files")
+        raise DataError("several Hub data sets need protocol 5; download the others and use local files")
     return first
 
 
-def survey_hub(config: DataConfig, tokenizer: Tokenizer | None) -> Survey:
+def address_of(config: DataConfig, file: IndexedFile) -> tuple[DataConfig, str]:
+    """Return the table and the name with which a Hub file of an index is downloaded."""
+    if file.origin is None:
+        return config, file.name
+    repository, revision, name = Location.parse(file.origin)
+    commit = revision if re.fullmatch(REVISION, revision or "") else None
+    return config.model_copy(update={"path": SCHEME + repository, "val_path": None, "revision": commit}), name
+
+
+def survey_hub(config: DataConfig, tokenizer: Tokenizer | None, adjust: Adjust = list) -> Survey:
     """Build the index of a Hub data set from its file listing, without downloading any file.
 
     Raises:
@@ -88,8 +94,10 @@ def survey_hub(config: DataConfig, tokenizer: Tokenizer | None) -> Survey:
                         entry.path, entry.size, digest=entry.lfs.sha256 if entry.lfs else entry.blob_id,
                         is_named=any(place.path == entry.path for place in train + validation),
                         split="validation" if is_validation else None,
+                        root=next((place.path for place in train if place.holds(entry.path)), ""),
                     )  # fmt: skip
-    selection = select([candidates[path] for path in sorted(candidates)], config.text_field, str(config.path), config)
+    found = adjust([candidates[path] for path in sorted(candidates)])
+    selection = select(found, config.text_field, str(config.path), config, info.card_data)
     if validation and not any(file.split == "validation" for file in selection.files):
         raise DataError(f"{config.val_path} has no data files; correct --val-data")
     _check_listing(config.model_copy(update={"revision": info.sha}), selection.files, is_gated=bool(info.gated))
@@ -145,7 +153,7 @@ def _tokens_per_byte(name: str, tokenizer: Tokenizer | None) -> float:
     expansion = COMPRESSION_RATIO if compression_of(name) else 1.0
     if (kind := format_of(name)) == "tokens":
         return expansion / 2
-    return expansion * TEXT_SHARE[kind] / (1.0 if isinstance(tokenizer, ByteTokenizer) else BYTES_PER_TOKEN)
+    return expansion * TEXT_SHARE[kind] / (1.0 if isinstance(tokenizer, ByteTokenizer | None) else BYTES_PER_TOKEN)
 
 
 def check_access(config: DataConfig, name: str) -> None:
@@ -154,6 +162,13 @@ def check_access(config: DataConfig, name: str) -> None:
 
     with hub_errors(repository_of(config).repository, "data set", DataError):
         get_hf_file_metadata(_url(config, name), retry_on_errors=True)
+
+
+def check_sources(config: DataConfig, index: Index) -> None:
+    """Do :func:`check_access` for each Hub data set of an index."""
+    files = (file for file in reversed(index.files) if file.origin or config.source == "hub")
+    for file in {(file.origin or "").partition("@")[0]: file for file in files}.values():
+        check_access(*address_of(config, file))
 
 
 def download(config: DataConfig, name: str, piece: Piece, target: Path) -> None:

@@ -27,6 +27,8 @@ class IndexedFile(ListedFile, frozen=True, omit_defaults=True):
     """A data file. ``column`` is the key of its text column, or None if it is detected after the download."""
 
     column: str | None = None
+    origin: str | None = None
+    """For a Hub file among several sources, ``hf://OWNER/NAME@COMMIT/PATH``. Peers do not share such a file."""
 
 
 class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -40,6 +42,8 @@ class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     is_validation: bool = False
     sequences: tuple[Annotated[int, msgspec.Meta(ge=0, le=1 << 32)], ...] = ()
     """The number of training sequences in each part, if the shard holds examples and these were counted."""
+    source: int = 0
+    """The position of its source in ``Index.sources``."""
 
 
 class Member(NamedTuple):
@@ -57,6 +61,8 @@ class Index(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     shards: list[Shard]
     context: int | None = None
     """The context for which sequences were counted."""
+    sources: list[str] = []
+    """The names of the weighted sources, followed by "" if there is ``--val-data``."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)
@@ -80,6 +86,9 @@ class Index(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
                 raise ValueError(f"it has more than {MAX_PARTS} parts")
             if any(len(shard.sequences) not in (0, shard.parts) for shard in index.shards):
                 raise ValueError("its counts do not match its parts")
+            numbers = [number for number, _ in itertools.groupby(shard.source for shard in index.shards)]
+            if numbers != list(range(len(index.sources) or 1)) and index.shards:
+                raise ValueError("its shards do not match its sources")
             trained = (shard for shard in index.shards if not shard.sequences or any(shard.sequences))
             if not any(shard.tokens and not shard.is_validation for shard in trained):
                 raise ValueError("it has no training data")

@@ -17,18 +17,20 @@ from blake3 import blake3
 from atoll.node.models.config import AnyModelConfig, DataConfig
 from atoll.node.models.hub import cache_home
 from atoll.protocol.base.errors import DataError, UsageError
-from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, locate, split_paths
+from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, local_paths, locate, parse_index
 
 from . import hub, text
 from .cache import write_atomically
 from .counting import count_examples
-from .faults import REMEDY, find_faults
+from .faults import REMEDY, find_faults, held_out_faults
 from .formats.documents import format_of
 from .formats.streams import Source, compression_of
 from .index import Index
+from .mixture import Mixture
 from .schedule import MIXED
 from .selection import local_candidates, select
 from .shards import schedule_of
+from .sources import has_sources, survey_sources
 from .survey import Survey, survey_local
 from .tokens.tokenizer import Tokenizer
 
@@ -85,7 +87,7 @@ def join_paths(paths: Paths | None) -> str | None:
 
 def sharded_table(data: Paths, val_data: Paths | None = None, text_field: str | None = None) -> dict[str, Any]:
     """Return the ``[data]`` table that reads these local paths or Hub names shard by shard."""
-    is_hub = any(path.startswith(hub.SCHEME) for path in as_list(data) + as_list(val_data))
+    is_hub = bool(as_list(data)) and all(path.startswith(hub.SCHEME) for path in as_list(data) + as_list(val_data))
     table = {"path": join_paths(data), "val_path": join_paths(val_data), "text_field": text_field}
     return {"source": "hub" if is_hub else "files"} | {key: value for key, value in table.items() if value}
 
@@ -115,11 +117,11 @@ def data_table(
         if val_data or (text_field and paths == ["stdlib"]):
             raise UsageError(f"--val-data and --text-field describe files, and do not go with --data {paths[0]}")
         return {"source": paths[0]} | ({"text_field": text_field} if text_field else {})
-    if not any(path.startswith(hub.SCHEME) for path in paths + as_list(val_data)):
+    if "weights" not in (further or {}) and not any(path.startswith(hub.SCHEME) for path in paths + as_list(val_data)):
         for path in paths:
             text.refuse_keys(Path(path))
         candidates = local_candidates(paths, as_list(val_data))
-        rules = {key: value for key, value in (further or {}).items() if key in ("examples", "columns")}
+        rules = {key: value for key, value in (further or {}).items() if key in ("examples", "columns", "reader")}
         config = DataConfig.from_table(sharded_table([], None, text_field) | rules)
         files = select(candidates, text_field, ", ".join(paths), config).files
         is_plain = all(f.split == "train" and format_of(f.name) == "text" and not compression_of(f.name) for f in files)
@@ -142,11 +144,17 @@ def _is_clean(data: bytes) -> bool:
 def survey_of(config: DataConfig, tokenizer: Tokenizer | None, context: int | None = None) -> Survey:
     """Read the local files of ``config``, or list its Hub data set. With a ``context``, examples are also packed."""
     on_progress, on_survey = _watchers.get()
-    survey = (
-        hub.survey_hub(config, tokenizer) if config.source == "hub" else survey_local(config, tokenizer, on_progress)
-    )
+    if has_sources(config):
+        survey = survey_sources(config, tokenizer, on_progress)
+    elif config.source == "hub":
+        survey = hub.survey_hub(config, tokenizer)
+    else:
+        survey = survey_local(config, tokenizer, on_progress)
     if config.examples and tokenizer is not None and context is not None:
         count_examples(survey, config, tokenizer, context, on_progress)
+    if survey.overlap is not None:
+        survey.overlap.report(survey.report)
+        survey.overlap = None
     on_survey(survey)
     return survey
 
@@ -158,29 +166,32 @@ def pin_sharded(config: DataConfig, tokenizer: Tokenizer, context: int | None = 
     """
     if config.source == "private":
         return config.model_copy(update={"files": PRIVATE})
-    for path in split_paths(config.path) if config.source == "files" else ():
-        text.refuse_keys(Path(path))
+    for path in local_paths(config.path):
+        text.refuse_keys(path)
     survey = survey_of(config, tokenizer, context)
     digest = survey.index.digest()
     write_atomically(cache_home() / "files" / digest, [survey.index.encode()])
     pins = {"files": digest, "count": len(survey.index.files), "revision": survey.revision}
+    pins["revisions"] = SEPARATOR.join(f"{name}@{commit}" for name, commit in survey.revisions.items()) or None
     if survey.tally is not None and not survey.tally.has_examples:
         pins["packing"] = None  # The trainer need not prepare for several examples in a sequence.
     return config.model_copy(update=pins)
 
 
-def with_epoch_units(config: DataConfig, model: AnyModelConfig) -> DataConfig:
+def with_epoch_units(config: DataConfig, model: AnyModelConfig, budget: int = 0) -> DataConfig:
     """Return pinned data with ``epoch_units``, if the run needs protocol 4 anyway or asks for it with a value above 0.
 
-    It is unchanged if its index is not on this machine.
+    It is unchanged if its index is not on this machine. A mixture works with any value, so it keeps a given one, and
+    otherwise gets one that suits a run of ``budget`` sequences.
     """
     is_wanted = config.examples if config.epoch_units is None else config.epoch_units > 0
     if not is_wanted or config.source not in ("files", "hub") or (content := read_pinned(config)) is None:
         return config
     schedule = schedule_of(config, Index.decode(content), model)
-    if config.epoch_units is None and (schedule.slots > 0).sum() <= FEW_PARTS:
+    if config.epoch_units is None and sum((one.slots > 0).sum() for one in schedule.sources) <= FEW_PARTS:
         return config
-    return config.model_copy(update={"epoch_units": schedule.units})
+    units = config.epoch_units or schedule.window(budget) if isinstance(schedule, Mixture) else schedule.units
+    return config.model_copy(update={"epoch_units": units})
 
 
 def read_pinned(config: DataConfig, *paths: Path) -> bytes | None:
@@ -219,8 +230,8 @@ def open_index(
     is_local = config.source != "hub" and config.path is not None
     if config.source != "private" and (content := read_pinned(config, *known)) is not None:
         index = Index.decode(content)
-        roots = [Path(path) for path in split_paths(config.path) + split_paths(config.val_path)]
-        return index, locate(index.files, roots, _watchers.get()[0]) if is_local else None
+        roots = local_paths(config.path, config.val_path)
+        return index, locate(parse_index(content), roots, _watchers.get()[0]) if is_local else None
     survey = survey_of(config, tokenizer, context)
     if config.source != "private" and config.files not in (None, survey.index.digest()):
         raise DataError(
@@ -229,17 +240,17 @@ def open_index(
             "--val-data, or ask the organiser to put the manifest's .files folder next to it, so that the difference "
             "can be named"
         )
-    return survey.index, [Path(str(file.path)) for file in survey.selection.files] if is_local else None
+    return survey.index, [file.path for file in survey.selection.files if file.path] if is_local else None
 
 
 def recipe_of(config: DataConfig, tokenizer: Path | None, context: int) -> bytes:
     """Return what the token files of a run depend on besides its index. ``tokenizer`` is the pinned folder."""
-    table = config.model_dump(exclude_none=True, exclude={"path", "val_path", "epoch_units"})
+    table = config.model_dump(exclude_none=True, exclude={"path", "val_path", "epoch_units", "weights", "positions"})
     return json.dumps([table, tokenizer and tokenizer.name, context], sort_keys=True).encode()
 
 
 def old_faults(config: DataConfig, tokenizer: Tokenizer, index: Index | None, sources: Sequence[Source]) -> list[str]:
-    """Return a warning for each way in which a manifest without ``examples`` trains on the wrong tokens.
+    """Return a warning for each way in which a manifest without ``examples`` or ``reader`` trains on the wrong tokens.
 
     Args:
         config: The run's data.
@@ -247,10 +258,11 @@ def old_faults(config: DataConfig, tokenizer: Tokenizer, index: Index | None, so
         index: The index of the data, if it is known.
         sources: Files of the data that are on this machine.
     """
-    if config.examples:
+    if config.reader:
         return []
     files = index.files if index is not None else []
     found = find_faults(config, tokenizer, [file.column for file in files], sources)
-    if any(re.search(r"(^|/)cache-[^/]*\.arrow$", file.name) for file in files):
+    found += held_out_faults(config, index) if index is not None else []
+    if not config.examples and any(re.search(r"(^|/)cache-[^/]*\.arrow$", file.name) for file in files):
         found = [*found, "the cache files of a save_to_disk folder are trained on as if they were data"]
     return [f"this manifest trains on the wrong tokens: {'; '.join(found)}. {REMEDY}"] if found else []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 
+from .mixture import Mixture
 from .schedule import Part, Schedule
 
 WINDOW = 300.0
@@ -31,7 +32,7 @@ class Speed:
         return self._amount / self._seconds if self._amount > 0 and self._seconds > 0 else self._assumed
 
 
-def parts_ahead(schedule: Schedule, spans: Iterable[tuple[int, int]], units: float) -> Iterator[Part]:
+def parts_ahead(schedule: Schedule | Mixture, spans: Iterable[tuple[int, int]], units: float) -> Iterator[Part]:
     """Yield the parts that the first ``units`` of some spans need, each once and in order. An epoch is the most."""
     seen: set[Part] = set()
     left = min(units, schedule.units)

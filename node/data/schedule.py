@@ -47,6 +47,7 @@ class Schedule:
         context: The number of predicted tokens in a sequence.
         seed: The seed of the order.
         val_tokens: The most tokens in the validation set.
+        source: The source of the index whose shards are visited.
 
     Attributes:
         slots: The number of sample units that each part gives in an epoch, by its position in the index.
@@ -54,13 +55,15 @@ class Schedule:
         validation: The parts that the validation set is taken from.
     """
 
-    def __init__(self, index: Index, context: int, seed: int, val_tokens: int) -> None:
-        self.context, self.seed = context, seed
-        counts = np.array([shard.parts for shard in index.shards], np.int64)
+    def __init__(self, index: Index, context: int, seed: int, val_tokens: int, source: int = 0) -> None:
+        self.context, self.seed, self.names = context, seed, [""]
+        shards = [shard for shard in index.shards if shard.source == source]
+        self._offset = sum(shard.source < source for shard in index.shards)
+        counts = np.array([shard.parts for shard in shards], np.int64)
         self._shard = np.repeat(np.arange(len(counts)), counts)
         self._first = np.cumsum(counts) - counts
-        tokens = (np.array([shard.tokens for shard in index.shards], np.int64) // counts)[self._shard]
-        is_validation = np.array([shard.is_validation for shard in index.shards])[self._shard]
+        tokens = (np.array([shard.tokens for shard in shards], np.int64) // counts)[self._shard]
+        is_validation = np.array([shard.is_validation for shard in shards])[self._shard]
         self.has_validation_files = bool(is_validation.any())
         pool = np.flatnonzero((is_validation == self.has_validation_files) & (tokens > 0))
         if counts[self._shard[pool]].max(initial=1) > 1:  # An observer should not have to download several large files.
@@ -71,21 +74,29 @@ class Schedule:
         if not self.has_validation_files:
             tokens[chosen] -= np.minimum(tokens[chosen] // HELD_OUT_SHARE, self.quota)
         self.slots = np.where(is_validation | (tokens == 0), 0, np.maximum((tokens - 1) // context, 1))
-        for first, shard in zip(self._first, index.shards, strict=True):
+        for first, shard in zip(self._first, shards, strict=True):
             if shard.sequences and index.context == context:
                 self.slots[first : first + shard.parts] = shard.sequences
         self.units = int(self.slots.sum())
         self._used = np.flatnonzero(self.slots)
         self._epochs: dict[int, _Epoch] = {}
 
+    @property
+    def sources(self) -> list[Schedule]:
+        """Only this schedule. This and :meth:`split` make it a :class:`.mixture.Mixture` of one source."""
+        return [self]
+
+    def split(self, units: NDArray[np.int64]) -> Iterator[tuple[Schedule, list[int], NDArray[np.int64]]]:
+        yield self, list(range(len(units))), units
+
     def part(self, position: int) -> Part:
         """Return the part at a position among all parts of the index."""
         shard = int(self._shard[position])
-        return Part(shard, position - int(self._first[shard]))
+        return Part(self._offset + shard, position - int(self._first[shard]))
 
     def slots_of(self, part: Part) -> int:
         """Return the number of sample units that a part gives in an epoch."""
-        return int(self.slots[self._first[part.shard] + part.number])
+        return int(self.slots[self._first[part.shard - self._offset] + part.number])
 
     def held_out(self, part: Part, tokens: int) -> range:
         """Return the positions of the validation tokens in a part that has ``tokens`` tokens."""

@@ -14,6 +14,7 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import portable_name, walk
 
+from .formats.card import card_splits, read_card
 from .formats.documents import NoTextColumn, find_columns, format_of
 from .formats.saved import leftovers
 from .formats.streams import Source, detect_encoding, head_of, plain_name
@@ -23,6 +24,8 @@ SPLITS: dict[str, Split] = {
     "train": "train", "training": "train", "val": "validation", "valid": "validation", "validation": "validation",
     "dev": "validation", "eval": "validation", "test": "test", "testing": "test",
 }  # fmt: skip
+_MORE_SPLITS: dict[str, Split] = SPLITS | {"evaluation": "validation", "holdout": "test", "heldout": "test"}
+"""The words of ``data.reader = 2``, which also finds them in names such as testset and TestData."""
 MAX_FILES = 200_000
 
 _JUNK = re.compile(r"(^|/)(thumbs\.db|ehthumbs\.db|desktop\.ini|icon\r|~\$[^/]*|(__macosx|__pycache__)/.*)$|~$", re.I)
@@ -48,6 +51,8 @@ class Candidate:
         is_named: Whether the user named this very file, as opposed to its folder.
         split: What the file is used for. It is None until that is decided.
         column: The key of the text column, or None if the file has not been looked into.
+        root: The path that the user has named, under which the file was found.
+        listed: The splits for which the card of the data set lists the file, or None if no card lists any files.
     """
 
     name: str
@@ -57,6 +62,18 @@ class Candidate:
     is_named: bool = False
     split: Split | None = None
     column: str | None = None
+    root: str = ""
+    listed: list[str] | None = None
+
+    @property
+    def within(self) -> str:
+        """The file's path in the folder or the Hub data set in which it was found."""
+        return self.name if self.path is None else self.path.relative_to(self.root).as_posix()
+
+    @property
+    def identity(self) -> str:
+        """What two sources with the same file have in common."""
+        return self.digest or os.path.realpath(str(self.path))
 
 
 @dataclass
@@ -65,6 +82,10 @@ class Selection:
 
     files: list[Candidate] = field(default_factory=list)
     skipped: dict[str, str] = field(default_factory=dict)
+
+
+Adjust = Callable[[list[Candidate]], list[Candidate]]
+"""Returns the files of a source from which to select, given all that were found."""
 
 
 def is_clutter(name: str, *, descriptions: bool = True) -> str | None:
@@ -92,12 +113,26 @@ def local_candidates(paths: Sequence[str | Path], val_paths: Sequence[str | Path
                 while name in names:
                     name = f"_/{name}"
                 names.add(name)
-                found[real] = Candidate(name, path.stat().st_size, path, is_named=is_file, split=split)
+                found[real] = Candidate(name, path.stat().st_size, path, is_named=is_file, split=split, root=str(root))
     return sorted(found.values(), key=lambda file: file.name)
 
 
+def _apply_cards(candidates: Sequence[Candidate], card: object) -> None:
+    """Record what the ``card`` of a Hub data set lists, or the cards of local folders."""
+    for root in {file.root for file in candidates}:
+        files = [file for file in candidates if file.root == root and not file.is_named]
+        names = [file.within for file in files]
+        splits = card_splits(read_card(Path(root, "README.md")) if files and files[0].path else card, names)
+        for file, name in zip(files, names, strict=True) if splits else ():
+            file.listed = splits.get(name, [])
+
+
 def select(
-    candidates: Sequence[Candidate], text_field: str | None, where: str, config: DataConfig | None = None
+    candidates: Sequence[Candidate],
+    text_field: str | None,
+    where: str,
+    config: DataConfig | None = None,
+    card: object = None,
 ) -> Selection:
     """Choose the files to use. Local files are looked into, and Hub files are judged by their names.
 
@@ -106,6 +141,7 @@ def select(
         text_field: The text column that the user has chosen.
         where: The location of the data set, for messages.
         config: The run's data, which replaces ``text_field``. Without it, the rules of older manifests apply.
+        card: The metadata of a Hub data set.
 
     Raises:
         DataError: There is no training data, or a file that should be data cannot be used.
@@ -126,7 +162,8 @@ def select(
         stale = leftovers({file.name: file.path for file in candidates})
         skip(lambda file: None if file.is_named or file.name not in stale else _by_name(file) or stale[file.name])
     skip(_unusable)
-    _assign_splits(result.files)
+    unsplit = assign_splits(result.files, card) if config.reader else _assign_splits(result.files)
+    skip(lambda file: unsplit.get(file.name))
     skip(lambda file: "test split" if file.split == "test" else None)
     is_tokenised = any(format_of(file.name) == "tokens" and _split_words(file.name) for file in result.files)
     if is_tokenised:
@@ -193,13 +230,17 @@ def _find_column(file: Candidate, config: DataConfig, *, may_skip: bool) -> str 
     return None
 
 
-def _split_words(name: str) -> list[tuple[Split, bool]]:
+def _split_words(name: str, *, is_wide: bool = False) -> list[tuple[Split, bool]]:
     """Return the splits that a path mentions, innermost first, and whether each is the only word of its component."""
+    splits = _MORE_SPLITS if is_wide else SPLITS
+    if is_wide:
+        name = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()
+        name = re.sub(r"(?<=[a-z])(sets?|data(set)?|split)(?![a-z])", "", re.sub(r"(h[eo]ld)[ _-]out", r"\1out", name))
     folder, _, _ = name.lower().rpartition("/")
     found = []
     for component in (Path(plain_name(name)).stem, *reversed(folder.split("/"))):
         words = [word for word in re.findall(r"[^\W\d_]+", component) if word not in ("of", "set", "data", "split")]
-        found += [(SPLITS[word], len(words) == 1) for word in words if word in SPLITS]
+        found += [(splits[word], len(words) == 1) for word in words if word in splits]
     return found
 
 
@@ -220,19 +261,54 @@ def check_all_used(selection: Selection, candidates: Sequence[Candidate], paths:
             )
 
 
-def _assign_splits(files: Sequence[Candidate]) -> None:
-    """Set each file's split.
+def assign_splits(files: Sequence[Candidate], card: object = None) -> dict[str, str]:
+    """Set each file's split as ``load_dataset`` finds it, and return why the files that are in no split are skipped."""
+    skipped: dict[str, str] = {}
+    _apply_cards(files, card)
+    found = {f.name: {_first_split(split) for split in f.listed if split} for f in files if f.listed and not f.split}
+    roots = {file.root for file in files if "train" in found.get(file.name, ())}
+    for file in (file for file in files if file.listed is not None and file.split is None):
+        splits = found.get(file.name, set())
+        order: tuple[Split, ...] = ("test", "validation", "train")
+        file.split = next((split for split in order if split in splits), None)
+        if not file.listed or (splits == {None} and file.root in roots):
+            skipped[file.name] = "the card does not list it for training or validation"
+    rest = [file for file in files if file.split is None and file.name not in skipped]
+    _assign_splits(rest, is_wide=True)
+
+    def kind(file: Candidate) -> tuple[str, str]:
+        """Tables are alternatives within a whole data set, and plain text only within a folder."""
+        is_text = format_of(file.name) == "text"
+        return file.root, f"{Path(file.name).parent}/{Path(plain_name(file.name)).suffix}" if is_text else ""
+
+    rest = [file for file in rest if file.split == "train" and not file.is_named and not _is_script(file)]
+    words = {file.name: _split_words(file.name, is_wide=True) for file in rest}
+    named = {kind(f): f.name for f in rest if any(is_alone or not kind(f)[1] for _, is_alone in words[f.name])}
+    unnamed = (file for file in rest if not words[file.name] and kind(file) in named and not file.listed)
+    return skipped | {file.name: f"in no split, while {named[kind(file)]} is for training" for file in unnamed}
+
+
+def _first_split(name: str) -> Split | None:
+    return next((split for split, _ in _split_words(name.replace(".", "_"), is_wide=True)), None)
+
+
+def _assign_splits(files: Sequence[Candidate], *, is_wide: bool = False) -> dict[str, str]:
+    """Set each file's split by its name. None is skipped.
 
     A longer name such as corpus_val.txt counts only beside files that are named for training, or beside corpus.txt.
+    With ``is_wide``, it always counts for a table that was found in a folder.
     """
     stems = {_stem_words(file.name) for file in files}
-    undecided = [(file, _split_words(file.name)) for file in files if file.split is None]
+    undecided = [(file, _split_words(file.name, is_wide=is_wide)) for file in files if file.split is None]
     has_train = any(split == "train" for _, words in undecided for split, _ in words)
     for file, words in undecided:
         own = _stem_words(file.name)
         rest = tuple(word for word in own if word not in SPLITS)
         counts = has_train or (rest != own and rest in stems)
+        if is_wide and not file.is_named and format_of(file.name) != "text":
+            counts |= bool(_split_words(file.within, is_wide=True))
         file.split = next((split for split, is_alone in words if is_alone or counts), "train")
     if all(file.is_named and file.split != "train" for file, _ in undecided):
         for file, _ in undecided:
             file.split = "train"
+    return {}

@@ -20,10 +20,12 @@ from atoll.protocol.base.errors import DataError
 
 from . import hub
 from .cache import ShardCache, disk_errors, write_atomically
-from .formats.documents import Chunk, Reader, find_columns
+from .formats.documents import Chunk, Reader, find_columns, format_of
+from .formats.overlap import Overlap
 from .formats.report import Report
 from .formats.streams import Source
 from .index import Index, Member
+from .mixture import Mixture
 from .samples import Batch
 from .schedule import Part, Schedule
 from .sequences import Layout, Sequences, Tally, batch_of, token_file
@@ -38,9 +40,19 @@ PATIENCE = 600.0
 """Seconds for which a trainer waits for a deleted token file. Its supervisor usually restarts it much earlier."""
 
 
-def schedule_of(config: DataConfig, index: Index, model: AnyModelConfig) -> Schedule:
+def schedule_of(config: DataConfig, index: Index, model: AnyModelConfig) -> Schedule | Mixture:
     """Return the schedule of a run."""
-    return Schedule(index, model.context, model.seed, val_tokens_of(config, is_bytes=model.tokenizer_hash is None))
+    return schedule_for(config, index, model.context, model.seed, is_bytes=model.tokenizer_hash is None)
+
+
+def schedule_for(
+    config: DataConfig, index: Index, context: int, seed: int = 0, *, is_bytes: bool
+) -> Schedule | Mixture:
+    """Return the schedule for a context. Its slots and validation parts do not depend on the seed."""
+    val_tokens = val_tokens_of(config, is_bytes=is_bytes)
+    if config.weights or index.sources:
+        return Mixture(config, index, context, seed, val_tokens)
+    return Schedule(index, context, seed, val_tokens)
 
 
 def val_tokens_of(config: DataConfig, *, is_bytes: bool) -> int:
@@ -54,17 +66,21 @@ class ShardReader:
     Attributes:
         row_report: Collects what is unused or left out when rows are read.
         on_source: Called with each piece before it is read.
+        overlap: Receives the rows that are read.
     """
 
     def __init__(self, config: DataConfig, index: Index, paths: Sequence[Path] | None, cache: ShardCache) -> None:
-        self._config, self._index, self._paths, self._cache = config, index, paths, cache
+        self._config, self._index, self._cache = config, index, cache
+        local = (number for number, file in enumerate(index.files) if file.origin is None)
+        self._paths = dict(zip(local, paths or (), strict=False))
+        self.overlap: Overlap | None = None
         self._members = index.members()
         self.row_report = Report()
         self.on_source: Callable[[Source], None] = lambda source: None
 
     def fetch(self, shard: int) -> int:
         """Do the slow work that precedes tokenising a shard, and return the number of broken rows that were skipped."""
-        reader = Reader(self._config, self.row_report)
+        reader = self._reader(shard)
         if self._index.shards[shard].parts == 1:
             for member in self._members[shard]:
                 self._source(member)
@@ -73,24 +89,37 @@ class ShardReader:
             self._discard_downloads(shard)
         return reader.broken
 
+    def _reader(self, shard: int) -> Reader:
+        return Reader(self._config.of_source(self._index.shards[shard].source), self.row_report)
+
+    def _is_on_hub(self, member: Member) -> bool:
+        return self._config.source == "hub" or member.file.origin is not None
+
     def _discard_downloads(self, shard: int) -> None:
         """Delete the files from the Hub. Pieces that came from peers stay, so that the node can pass them on."""
-        for member in self._members[shard] if self._config.source == "hub" else ():
+        for member in filter(self._is_on_hub, self._members[shard]):
             self._cache.download(member.piece.digest).unlink(missing_ok=True)
 
     def _source(self, member: Member) -> Source:
-        if self._paths is not None:
+        if member.number in self._paths:
             return source_of(member, self._paths[member.number])
         source = source_of(member, self._cache.download(member.piece.digest), is_extracted=True)
-        if self._config.source == "hub" and not source.path.exists():
-            hub.download(self._config, member.file.name, member.piece, source.path)
+        if self._is_on_hub(member) and not source.path.exists():
+            hub.download(*hub.address_of(self._config, member.file), member.piece, source.path)
         return source
 
     def _read(self, shard: int, reader: Reader) -> Iterator[Chunk]:
+        config, is_held = (
+            self._config.of_source(self._index.shards[shard].source),
+            self._index.shards[shard].is_validation,
+        )
         for member in self._members[shard]:
             self.on_source(source := self._source(member))
-            column = member.file.column
-            yield from reader.read(source, find_columns(source, self._config) if column is None else column)
+            column, is_text = member.file.column, format_of(source.name) == "text"
+            for chunk in reader.read(source, find_columns(source, config) if column is None else column):
+                if self.overlap is not None:
+                    self.overlap.add(chunk, is_validation=is_held, is_text_file=is_text)
+                yield chunk
 
 
 class ShardTokenizer(ShardReader):
@@ -99,7 +128,7 @@ class ShardTokenizer(ShardReader):
     Args:
         config: The run's data.
         index: Its index.
-        paths: The local path of each file, or None if the pieces come from the Hub or are put into the cache.
+        paths: The path of each local file, or None if the pieces come from the Hub or are put into the cache.
         cache: Where the token files go.
         tokenizer: The run's tokenizer.
         context: The run's context, which is needed to keep examples whole. By default it is that of the index.
@@ -122,12 +151,12 @@ class ShardTokenizer(ShardReader):
         self.encoder = Encoder(tokenizer, config, self.row_report)
 
     @cached_property
-    def schedule(self) -> Schedule:
+    def schedule(self) -> Schedule | Mixture:
         """The slots and the validation parts of the run. They do not depend on its seed."""
         if self._context is None:
             raise ValueError("whole examples need a context")
         is_bytes = isinstance(self._tokenizer, ByteTokenizer)
-        return Schedule(self._index, self._context, 0, val_tokens_of(self._config, is_bytes=is_bytes))
+        return schedule_for(self._config, self._index, self._context, is_bytes=is_bytes)
 
     def prepare(self, part: Part) -> int:
         """Write the token file of a part unless it exists, and return the number of broken rows that were skipped."""
@@ -154,10 +183,10 @@ class ShardTokenizer(ShardReader):
                 tally.sequences = max(tally.trained // self.schedule.context, 1)
         return tally
 
-    def first(self, count: int) -> list[Encoded]:
+    def first(self, count: int, shard: int = 0) -> list[Encoded]:
         """Return the first examples as they are trained, or the beginnings of the first documents."""
-        layout = self._layout(Part(0, 0), 0)
-        chunks = self._read(0, Reader(self._config, self.row_report))
+        layout = self._layout(Part(shard, 0), 0)
+        chunks = self._read(shard, self._reader(shard))
         found = (
             (layout.fit(tokens) if is_example else tokens[: layout.context + 1], is_example)
             for tokens, is_example in self.encoder.encode(c for c in chunks if c.example or c.ids or c.is_first)
@@ -176,7 +205,7 @@ class ShardTokenizer(ShardReader):
         )
 
     def _blocks(self, part: Part, slots: int, tally: Tally) -> Iterator[bytes]:
-        reader = Reader(self._config, self.row_report)
+        reader = self._reader(part.shard)
         parts, unpacked = self._index.shards[part.shard].parts, self._cache.unpacked(part.shard)
         if parts == 1:
             chunks = self._read(part.shard, reader)
@@ -218,16 +247,19 @@ class ShardSamples:
         prepare: Called with a part before it is read, if nothing else fills the cache.
     """
 
-    def __init__(self, schedule: Schedule, cache: ShardCache, prepare: Callable[[Part], object] | None = None) -> None:
+    def __init__(
+        self, schedule: Schedule | Mixture, cache: ShardCache, prepare: Callable[[Part], object] | None = None
+    ) -> None:
         self.schedule, self._cache, self._prepare = schedule, cache, prepare
 
     def batch(self, units: NDArray[np.int64]) -> Batch:
-        schedule, has_examples = self.schedule, False
+        has_examples = False
         pieces: list[list[Packed]] = [[] for _ in units]
-        rows: dict[int, list[tuple[int, int, int]]] = {}
-        for row, epoch, position, slot in schedule.locate(units):
-            rows.setdefault(position, []).append((row, epoch, slot))
-        for position, found in rows.items():
+        rows: dict[tuple[Schedule, int], list[tuple[int, int, int]]] = {}
+        for schedule, numbers, own in self.schedule.split(units):
+            for row, epoch, position, slot in schedule.locate(own):
+                rows.setdefault((schedule, position), []).append((numbers[row], epoch, slot))
+        for (schedule, position), found in rows.items():
             part, slots, context = schedule.part(position), int(schedule.slots[position]), schedule.context
             sequences = Sequences.of(partial(self._read, part), length := self._length(part))
             targets = schedule.held_out(part, length).start - 1
@@ -245,10 +277,18 @@ class ShardSamples:
                 elif targets >= 1:
                     start, stop = _slot_range(turn, slots, epoch, targets, context)
                     pieces[row] = [self._read(part, range(start, stop + 1))]
-        return batch_of(pieces, schedule.context + 1, has_examples=has_examples)
+        return batch_of(pieces, self.schedule.context + 1, has_examples=has_examples)
 
     def validation(self) -> list[Batch]:
-        context, schedule = self.schedule.context, self.schedule
+        sets = self.validation_sets()
+        return sets.get("") or [batch for batches in sets.values() for batch in batches]
+
+    def validation_sets(self) -> dict[str, list[Batch]]:
+        """Return the held-out sequences of each weighted source by its name, and under "" those of the whole run."""
+        return dict(zip(self.schedule.names, map(self._held_out, self.schedule.sources), strict=True))
+
+    def _held_out(self, schedule: Schedule) -> list[Batch]:
+        context = schedule.context
         streams = [np.empty(0, np.uint32)]
         rows: list[list[Packed]] = []
         for part in schedule.validation:

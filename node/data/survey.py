@@ -16,11 +16,12 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import OnProgress, Piece, hash_range, split_paths
 
 from .formats.documents import Chunk, Reader, format_of
+from .formats.overlap import Overlap
 from .formats.report import Report
 from .formats.rows import MAX_ROW, is_json_lines
 from .formats.streams import Source, compression_of, detect_encoding, head_of
 from .index import Index, IndexedFile, Member, Shard, group, shard_size
-from .selection import Candidate, Selection, check_all_used, local_candidates, select
+from .selection import Adjust, Candidate, Selection, check_all_used, local_candidates, select
 from .sequences import Tally
 from .tokens.packing import Encoder, check_ids
 from .tokens.tokenizer import ByteTokenizer, Tokenizer
@@ -55,6 +56,14 @@ class Survey:
     """The numbers of the shards that hold examples, or on the Hub are likely to."""
     tally: Tally | None = None
     """The examples and their sequences, if the data was searched for them with a tokenizer and a context."""
+    overlap: Overlap | None = None
+    """The rows that were read, if there may be validation files."""
+    parts: list[Survey] = field(default_factory=list)
+    """The survey of each of several sources. ``first_shard`` and ``origin`` place such a part in the whole."""
+    first_shard: int = 0
+    origin: str | None = None
+    revisions: dict[str, str] = field(default_factory=dict)
+    """The commit of each Hub data set among several sources."""
 
     def count(self, split: str) -> int | None:
         """Return the number of documents in a split."""
@@ -63,12 +72,12 @@ class Survey:
         return sum(self.documents[file.name] for file in self.selection.files if file.split == split)
 
 
-def select_local(config: DataConfig) -> Selection:
+def select_local(config: DataConfig, adjust: Adjust = list) -> Selection:
     """Choose the files to use among those at ``config.path`` and ``config.val_path``."""
     if not (paths := split_paths(config.path)):
         raise DataError(f'[data] source = "{config.source}" needs path = "…", a folder or a file')
     val_paths = split_paths(config.val_path)
-    candidates = local_candidates(paths, val_paths)
+    candidates = adjust(local_candidates(paths, val_paths))
     selection = select(candidates, config.text_field, ", ".join(paths), config)
     check_all_used(selection, candidates, [*paths, *val_paths])
     return selection
@@ -82,7 +91,13 @@ def source_of(member: Member, path: Path, *, is_extracted: bool = False) -> Sour
 
 
 def survey_local(
-    config: DataConfig, tokenizer: Tokenizer | None, on_progress: OnProgress = lambda done, total: None
+    config: DataConfig,
+    tokenizer: Tokenizer | None,
+    on_progress: OnProgress = lambda done, total: None,
+    adjust: Adjust = list,
+    overlap: Overlap | None = None,
+    *,
+    is_validation: bool = False,
 ) -> Survey:
     """Read and hash the files that ``config`` names.
 
@@ -90,11 +105,14 @@ def survey_local(
         config: The paths and the text column.
         tokenizer: The run's tokenizer. With None, tokens are not counted, and the index is only for display.
         on_progress: Called from time to time.
+        adjust: Chooses among the files that are found.
+        overlap: Receives the rows of this and other sources.
+        is_validation: Whether ``overlap`` gets all rows as validation rows.
 
     Raises:
         DataError: There is no usable data, or it does not fit the tokenizer.
     """
-    selection = select_local(config)
+    selection = select_local(config, adjust)
     paths = [Path(str(file.path)) for file in selection.files]
     total = sum(file.size for file in selection.files)
     size, done = shard_size(total), 0
@@ -106,23 +124,27 @@ def survey_local(
             on_progress((done := done + length) // 2, total)
         files.append(IndexedFile(file.name, pieces, file.column))
     documents = dict.fromkeys((file.name for file in files), 0)
-    survey = Survey(selection, Index(1, files, []), documents)
+    train_files = sum(file.split == "train" for file in selection.files)
+    overlap = overlap or (Overlap() if train_files < len(files) else None)
+    survey = Survey(selection, Index(1, files, []), documents, overlap=overlap)
 
     def read(members: list[Member]) -> Iterator[Chunk]:
         nonlocal done
         for member in members:
             reader, name = Reader(config, survey.report), member.file.name
+            is_held, is_text = is_validation or member.number >= train_files, format_of(name) == "text"
             for chunk in reader.read(source_of(member, paths[member.number]), member.file.column or ""):
                 survey.first = survey.first or chunk.preview()[:PREVIEW]
+                if overlap is not None:
+                    overlap.add(chunk, is_validation=is_held, is_text_file=is_text)
                 yield chunk
             documents[name] += reader.documents
             if reader.broken:
                 survey.broken[name] = survey.broken.get(name, 0) + reader.broken
             on_progress((done := done + member.piece.size) // 2, total)
 
-    train_files = sum(file.split == "train" for file in selection.files)
     encoder = None if tokenizer is None else Encoder(tokenizer, config)
-    for members, is_validation in group(files, train_files, size):
+    for members, is_held in group(files, train_files, size):
         counter = _TokenCounter(tokenizer, encoder, math.ceil(total / EXACT_BYTES))
         tokens = counter.count(read(members))
         if counter.has_examples:
@@ -131,10 +153,10 @@ def survey_local(
             name = members[0].file.name
             survey.broken[name] = survey.broken.get(name, 0) + counter.rejected
         parts = counter.size // size if counter.size > 3 * size else 1
-        survey.index.shards.append(Shard(len(members), tokens, parts, is_validation))
-    for split, is_validation in (("train", False), ("validation", True)):
+        survey.index.shards.append(Shard(len(members), tokens, parts, is_held))
+    for split, is_held in (("train", False), ("validation", True)):
         names = [file.name for file in selection.files if file.split == split]
-        if names and sum(shard.tokens for shard in survey.index.shards if shard.is_validation == is_validation) < 2:
+        if names and sum(shard.tokens for shard in survey.index.shards if shard.is_validation == is_held) < 2:
             reasons = "; ".join(survey.report.lines()) or "its rows are empty, broken, or rejected by the chat template"
             raise DataError(f"the {split} data ({printable(', '.join(names[:3]))}) has no usable document: {reasons}")
     return survey

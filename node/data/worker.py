@@ -101,8 +101,8 @@ def _open(setup: Setup, warnings: list[str]) -> ShardReader:
     cache.set_index(index.encode(), recipe_of(config, folder, setup.context))
     if paths is not None:
         cache.write_paths(paths)
-    if config.source == "hub" and not any(cache.shards.iterdir()):
-        hub.check_access(config, index.files[0].name)
+    if not any(cache.shards.iterdir()):
+        hub.check_sources(config, index)
     shards = ShardTokenizer(config, index, paths, cache, tokenizer, setup.context)
 
     def check_first(source: Source) -> None:
@@ -111,7 +111,9 @@ def _open(setup: Setup, warnings: list[str]) -> ShardReader:
             shards.on_source = lambda source: None
 
     warnings += old_faults(config, tokenizer, index, list(map(Source, (f.name for f in index.files), paths or ())))
-    if paths is None and not warnings:  # The rest shows only in the files, which are not here yet.
+    if (
+        paths is None and not warnings and not config.reader
+    ):  # The rest shows only in the files, which are not here yet.
         shards.on_source = check_first
     return shards
 

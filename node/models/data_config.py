@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
+from fractions import Fraction
 from typing import Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
@@ -20,6 +22,23 @@ COLUMN_ROLES = (
 """What a column can be used as."""
 MAX_TEMPLATE = 1 << 15
 """Characters in the longest chat template that a manifest can hold."""
+MAX_SOURCES = 64
+_POSITION = r"[0-9a-f]{12}:[0-9]{1,18}( [0-9]{1,18}\+[1-9][0-9]{0,17})*"
+_COMMIT = r"[^@|]+@[0-9a-f]{40}"
+
+
+def parse_weights(text: str) -> list[int]:
+    """Return whole numbers in the ratios of numbers such as ``0.7,0.3``. Raises :class:`ValueError`."""
+    words = [word.strip() for word in text.split(",")]
+    if wrong := [
+        word for word in words if not re.fullmatch(r"([0-9]{1,15}\.?|[0-9]{0,15}\.[0-9]{1,20})(e-?[0-9])?", word)
+    ]:
+        raise ValueError(f"expected a weight of at least 0, such as 55 or 0.2, found {wrong[0][:40]!r}")
+    weights = list(map(Fraction, words))
+    if not any(weights) or len(weights) > MAX_SOURCES:
+        raise ValueError(f"expected at most {MAX_SOURCES} weights, of which one is above 0")
+    scale = math.lcm(*(weight.denominator for weight in weights))
+    return [int(weight * scale) for weight in weights]
 
 
 def parse_columns(text: str) -> dict[str, str]:
@@ -80,26 +99,47 @@ class DataConfig(Table):
     overlong: Literal["truncate", "drop"] | None = None
     """What happens to an example that is longer than the context: ``truncate`` (the default) or ``drop``."""
 
+    reader: int | None = Field(default=None, ge=2, le=2)
+    """With 2, splits follow the data set's card, and more writers, formats and chat templates are read correctly."""
+    weights: str | None = None
+    """The share of the tokens for each source in ``path``, as in 55,20,25. By default the paths are one data set."""
+    revisions: str | None = Field(default=None, pattern=rf"^{_COMMIT}(\|{_COMMIT})*$")
+    """The commit of each Hub data set among several sources. Signing fills it in."""
+    positions: str | None = Field(default=None, pattern=rf"^{_POSITION}(\|{_POSITION})*$")
+    """The sequences of each source that earlier phases have not used. ``atoll run`` writes it."""
+
     @field_validator("columns")
     @classmethod
     def _readable(cls, columns: str | None) -> str | None:
         if columns is not None:
-            parse_columns(columns)
+            parse_columns(columns.strip("|").partition("|")[0])
         return columns
+
+    @field_validator("weights")
+    @classmethod
+    def _numbers(cls, weights: str | None) -> str | None:
+        if weights is not None:
+            parse_weights(weights)
+        return weights
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
         if self.source == "stdlib" and self.path is not None:
             raise ValueError('path is only for source = "text", "files" or "hub"; remove it, or change the source')
-        for name in ("val_path", "val_tokens", "text_field", "columns", "epoch_units"):
+        for name in ("val_path", "val_tokens", "text_field", "columns", "epoch_units", "reader"):
             if getattr(self, name) is not None and not self.is_sharded:
                 raise ValueError(f'{name} does not apply to source = "{self.source}"; write source = "files"')
         for name in ("revision", "tokens_per_byte"):
-            if getattr(self, name) is not None and self.source != "hub":
+            if getattr(self, name) is not None and self.source != "hub" and (name == "revision" or not self.reader):
                 raise ValueError(f'{name} is only for source = "hub"; remove it')
-        for name in ("columns", "loss_on", "chat_template", "packing", "overlong"):
+        for name in ("columns", "loss_on", "chat_template", "packing", "overlong", "reader"):
             if getattr(self, name) is not None and not self.examples:
                 raise ValueError(f"{name} needs examples = true and protocol = 4; set them, or remove it")
+        for name in ("weights", "revisions", "positions"):
+            if getattr(self, name) is not None and (not self.reader or self.source == "private"):
+                raise ValueError(f"{name} needs files or Hub data, reader = 2 and protocol = 5; set them, or remove it")
+        for own in filter(None, self.columns.split("|")) if self.columns and self.weights else ():
+            parse_columns(own)
         if self.columns is not None and self.text_field is not None:
             raise ValueError("columns and text_field both choose the columns; give only one of them")
         return self
@@ -108,6 +148,13 @@ class DataConfig(Table):
     def is_sharded(self) -> bool:
         """Whether the data is read shard by shard instead of being held in memory."""
         return self.source in SHARDED
+
+    def of_source(self, number: int) -> DataConfig:
+        """Return the settings with which a source is read. With weights, | separates the ``columns`` of each."""
+        if not self.weights or "|" not in (self.columns or ""):
+            return self
+        own = str(self.columns).split("|")[number : number + 1]
+        return self.model_copy(update={"columns": "".join(own).strip() or None})
 
     @classmethod
     def from_table(cls, table: Mapping[str, Any]) -> DataConfig:

@@ -11,7 +11,7 @@ from blake3 import blake3
 
 from atoll.protocol.base.errors import DataError
 
-from .file_list import OnProgress, locate, locate_text, parse_index, parse_text_list, split_paths
+from .file_list import OnProgress, local_paths, locate, locate_text, parse_index, parse_text_list
 
 LOCAL_SOURCES = ("text", "files")
 """The values of ``data.source`` whose files a peer can share."""
@@ -63,7 +63,7 @@ def locate_pieces(
         digests = parse_text_list(listing)
         found = locate_text(digests, paths or [Path(str(data.get("path", "")))])
         return [SharedRange(digests[name], path) for name, path in found.items()]
-    named = [Path(path) for key in ("path", "val_path") for path in split_paths(str(data.get(key, "")))]
+    named = local_paths(data.get("path"), data.get("val_path"))
     files = parse_index(listing)
     return [
         SharedRange(piece.digest, path, offset, piece.size)

@@ -27,6 +27,8 @@ MAX_LIST = 1 << 27
 """Bytes in the largest file list."""
 SEPARATOR = "|"
 """Separates several paths in one field of the ``[data]`` table."""
+SCHEME = "hf://"
+"""Starts a path on the Hugging Face Hub."""
 RENAMED_CANDIDATES = 4
 """How many files of the right size but with another name are compared with a listed file."""
 
@@ -59,14 +61,19 @@ class ListedFile(msgspec.Struct, frozen=True, omit_defaults=True):
             offset += piece.size
 
 
+class _File(ListedFile, frozen=True):
+    origin: str | None = None
+
+
 class _Index(msgspec.Struct):
-    files: list[ListedFile]
+    files: list[_File]
 
 
 def parse_index(content: bytes) -> list[ListedFile]:
-    """Return the files in the index of a run with ``source = "files"``."""
+    """Return the local files in the index of a run with ``source = "files"``."""
     try:
-        return msgspec.json.decode(content, type=_Index).files
+        files = msgspec.json.decode(content, type=_Index).files
+        return [ListedFile(file.name, file.pieces) for file in files if file.origin is None]
     except msgspec.MsgspecError as error:
         raise DataError(f"the run's data index is malformed ({error}); ask the organiser to sign again") from None
 
@@ -86,6 +93,11 @@ def parse_text_list(content: bytes) -> dict[str, str]:
 def split_paths(text: str | None) -> list[str]:
     """Return the paths in a field of the ``[data]`` table."""
     return [path.strip() for path in (text or "").split(SEPARATOR) if path.strip()]
+
+
+def local_paths(*fields: object) -> list[Path]:
+    """Return the paths in fields of the ``[data]`` table that are not on the Hub."""
+    return [Path(path) for text in fields for path in split_paths(str(text or "")) if not path.startswith(SCHEME)]
 
 
 def portable_name(name: str) -> str:

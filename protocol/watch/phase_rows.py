@@ -15,10 +15,27 @@ from .updates import AnnouncementRow, PhaseRow
 MAX_SUMMARY = 300
 LONGEST_VALUE = 60
 _VERBS = {"set": "changed", "extend": "extended", "pause": "paused", "resume": "resumed", "stop": "stopped"}
-_HIDDEN = ("owner", "signature", "state.theta0", "stages.theta0", "state.layers", "state.columns", "state.embeddings")
+_HIDDEN = (
+    "owner",
+    "signature",
+    "state.theta0",
+    "stages.theta0",
+    "state.layers",
+    "state.columns",
+    "state.embeddings",
+    "data.positions",
+)
 """The fields that are no settings."""
-_DERIVED = ("round.weight_cap", "round.first_lease", "round.max_lease", "data.count", "data.python", "codec.version")
-_OF_NEW_DATA = ("data.path", "data.source", "data.revision")
+_DERIVED = (
+    "round.weight_cap",
+    "round.first_lease",
+    "round.max_lease",
+    "data.count",
+    "data.python",
+    "codec.version",
+    "data.epoch_units",
+)
+_OF_NEW_DATA = ("data.path", "data.source", "data.revision", "data.revisions")
 _PRIVATE = ("data.path", "data.val_path", "access.peers", "bootstrap")
 """The values that a summary leaves out, because a public page shows it."""
 

@@ -142,12 +142,13 @@ def describe_data(manifest: Manifest, *, is_data_shared: bool) -> str:
     data, source = manifest.data, manifest.data.get("source", "stdlib")
     if has_own_loop(manifest):
         return "Whatever the training script loads"
+    names = [path.removeprefix("hf://") for path in str(data.get("path")).split("|") if path.startswith("hf://")]
     if source == "hub":
-        names = [path.removeprefix("hf://") for path in str(data.get("path")).split("|") if path.startswith("hf://")]
         return printable(f"{', '.join(names) or 'A data set'} on the Hugging Face Hub", 300)
     if source in ("text", "files"):
         how = "which nodes download from the run" if is_data_shared else "of which you need a copy"
-        return f"The organiser's files, {how}"
+        more = f", and {', '.join(names)} on the Hugging Face Hub" if names and source == "files" else ""
+        return printable(f"The organiser's files, {how}{more}", 300)
     return "Your own files, which stay on your machine" if source == "private" else "Python's standard library"
 
 

@@ -18,7 +18,9 @@ ROLES = {
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
 MADE_ID = re.compile(r"c\d{8}")
 """The form of the ids that atoll gives to calls that have none."""
-_CHAT_ROLES = ("system", "developer", "user", "assistant", "tool")
+CHAT_ROLES = ("system", "developer", "user", "assistant", "tool")
+IS_EMPTY = "\0is_empty"
+"""The key with which :mod:`.shapes` marks a question or an answer that is missing."""
 _CONTENT_KEYS = {"content", "value", "tool_calls", "function_call", "refusal"}
 _TEXT_PARTS = ("text", "input_text", "output_text", "refusal")
 _REASONING_PARTS = ("reasoning", "thinking")
@@ -47,7 +49,7 @@ def is_turns(value: Any) -> bool:
         if not isinstance(turns, list) or not turns or not isinstance(turn := turns[0], dict):
             return False
         role = str(turn.get("role", turn.get("from"))).lower()
-        return ROLES.get(role, role) in _CHAT_ROLES and bool(turn.keys() & _CONTENT_KEYS)
+        return ROLES.get(role, role) in CHAT_ROLES and bool(turn.keys() & _CONTENT_KEYS)
     first = value[0] if isinstance(value, list) and value else value
     return isinstance(first, dict) and ("role" in first or ("from" in first and "value" in first))
 
@@ -90,6 +92,8 @@ def _turn(given: Any, report: Report) -> Turn:
     role = keys.pop("role" if "role" in keys else "from", None)
     if not isinstance(role, str):
         raise LeftOut("a turn has no role")
+    if IS_EMPTY in given:
+        raise LeftOut(f"a turn of the {role} is empty")
     if not given.keys() & _CONTENT_KEYS:
         raise Unsupported(f"a turn has neither content nor value (its keys: {', '.join(given)})")
     for key in ("train_detail", "training_detail", "audio", "images"):
@@ -98,7 +102,7 @@ def _turn(given: Any, report: Report) -> Turn:
     content = keys.pop(next((key for key in ("content", "value", "refusal") if key in keys), ""), "")
     name = role.strip().lower()
     turn: Turn = {"role": ROLES.get(name, name)}
-    if turn["role"] not in _CHAT_ROLES:
+    if turn["role"] not in CHAT_ROLES:
         report.note(f"turns with the unknown role {name[:40]!r} are passed to the chat template, and are not answers")
     if turn["role"] == "tool" and not isinstance(content, str) and not _is_parts(content):
         content = json.dumps(content, ensure_ascii=False, default=str)

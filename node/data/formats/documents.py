@@ -10,7 +10,7 @@ import contextlib
 import itertools
 import json
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
@@ -28,6 +28,7 @@ from .conversations import is_empty, is_turns
 from .examples import Example, example_of
 from .report import LeftOut, Report, Unsupported
 from .rows import BROKEN, Rows, arrow_rows, column_key, csv_rows, json_rows
+from .shapes import is_one_turn_each, normalised, rows_of, without_nan
 from .streams import UNDECODABLE, Source, damaged, open_bytes, open_text, plain_name
 from .token_files import read_tokens, width_of
 
@@ -128,11 +129,18 @@ def find_columns(source: Source, config: DataConfig) -> str:
         return find_column(source, config.text_field)
     if kind == "tokens":
         return width_of(source)
-    sample = _sample(source, _rows(source, _wanted(config), all_columns=True, exact=True))
+    sample = _sample(source, _table_rows(source, config))
+    if sample and not (sample := list(_normalised(sample, config, report := Report()))):
+        raise NoTextColumn(f"{name} cannot be used: {next(iter(report.dropped))}")
     rows = [cells_of(row) for row in sample if isinstance(row, dict)]
     if not rows and (not sample or any(isinstance(row, str) or is_turns(row) for row in sample)):
         return "messages=messages" if any(isinstance(row, list) for row in sample) else ""
     values = {key: [row.get(key) for row in rows] for key in dict.fromkeys(key for row in rows for key in row)}
+    if config.reader and not (config.text_field or config.columns) and is_one_turn_each(values):
+        raise NoTextColumn(
+            f"{name} has one turn of a conversation in each row; group the turns of each conversation into a list in "
+            "a column named messages, or train on them as plain text with --text-field"
+        )
     column = choose_columns(name, values, config)
     if is_examples(column):
         reasons = [_why_unsupported(row, parse_columns(column)) for row in rows]
@@ -240,6 +248,24 @@ def _rows(source: Source, keys: Sequence[str] | None, *, all_columns: bool = Fal
     return arrow_rows(source, None if all_columns else keys, exact=exact)
 
 
+def _table_rows(source: Source, config: DataConfig) -> Rows:
+    """Yield the rows of a table with all their columns, in a run with ``examples``."""
+    with contextlib.closing(_rows(source, _wanted(config), all_columns=True, exact=True)) as rows:
+        if config.reader and format_of(source.name) == "json" and source.is_first and source.is_last:
+            first = list(itertools.islice(rows, 2))
+            yield from rows_of(first[0]) if len(first) == 1 else first
+        yield from rows
+
+
+def _normalised(rows: Iterable[Any], config: DataConfig, report: Report) -> Iterator[Any]:
+    named = parse_columns(config.columns) if config.columns else {}
+    for row in rows:
+        try:
+            yield normalised(row, named, report) if config.reader else row
+        except LeftOut as reason:
+            report.drop(str(reason))
+
+
 class Reader:
     """Reads files and counts what it has read.
 
@@ -296,7 +322,7 @@ class Reader:
             yield Chunk(previous, is_last=source.is_last)
 
     def _examples(self, source: Source, roles: dict[str, str], config: DataConfig) -> Iterator[Chunk]:
-        for row in _rows(source, _wanted(config), all_columns=True, exact=True):
+        for row in _normalised(_table_rows(source, config), config, self.report):
             if isinstance(row, dict) or (isinstance(row, list) and is_turns(row)):
                 try:
                     cells = cells_of(row) if isinstance(row, dict) else {"messages": row}
@@ -315,12 +341,12 @@ class Reader:
                 for key in [key for key in row if key not in seen] if isinstance(row, dict) else ():
                     if not is_empty(row[key]):
                         if column_key(key) not in keys:
-                            self.report.ignore(column_key(key))
+                            self.report.ignore(column_key(key), is_counted=False)
                         if len(seen) < 1000:
                             seen.add(key)
                 yield row
 
-        with contextlib.closing(_rows(source, _wanted(config), all_columns=True, exact=True)) as rows:
+        with contextlib.closing(_table_rows(source, config)) as rows:
             if format_of(source.name) in ("json", "csv"):
                 yield from listed(rows)
                 return
@@ -335,6 +361,8 @@ class Reader:
             if isinstance(row, dict):
                 cells = row if column in row else {column_key(key): cell for key, cell in row.items()}
                 found = [cells.get(key, BROKEN) for key in ([column] if column in cells else keys[1:])]
+                if config is not None and config.reader:
+                    found = [without_nan(cell) if isinstance(cell, float) else cell for cell in found]
                 is_text = len(found) > 1 and all(isinstance(cell, str | None) for cell in found)
                 if len(found) > 1 and all(isinstance(cell, list) for cell in found):
                     found = [[turn for cell in found for turn in cell]]

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 
 from atoll.protocol.base.printable import printable
 
 MAX_ENTRIES = 50
 """The most entries in each part of a report. Their text comes from the data, so it is not bounded otherwise."""
+_DECISIVE = re.compile(
+    r"(?!chat_template_kwargs).*(?<![a-z])(loss|masks?|masked|train|trainable|weight|ignore|skip|learn|reasoning"
+    r"|thinking|thoughts?|cot|rationale|beside tool calls)(?![a-z])"
+)
+"""Matches the unused keys that would change which text is trained."""
 
 
 class LeftOut(Exception):
@@ -26,6 +33,8 @@ class Report(msgspec.Struct, omit_defaults=True):
     unused: list[str] = []
     """The columns, and keys of messages, that have values and do not reach the model."""
     notes: list[str] = []
+    counted: dict[str, int] = {}
+    """How often each thing was found that changes the trained text."""
 
     def drop(self, reason: str, rows: int = 1) -> None:
         """Count rows that are left out."""
@@ -34,9 +43,16 @@ class Report(msgspec.Struct, omit_defaults=True):
             reason = "other reasons"
         self.dropped[reason] = self.dropped.get(reason, 0) + rows
 
-    def ignore(self, name: str) -> None:
-        """List a column or key as unused."""
-        _append(self.unused, printable(name, 80))
+    def ignore(self, name: str, *, is_counted: bool = True) -> None:
+        """List a column or key as unused, and count it if it bears on which text is trained."""
+        _append(self.unused, name := printable(name, 80))
+        if is_counted and _DECISIVE.match(name):
+            self.count(f"{name} is ignored, which changes the trained text")
+
+    def count(self, text: str, times: int = 1) -> None:
+        """Count something that changes the trained text."""
+        if (text := printable(text, 300)) in self.counted or len(self.counted) < MAX_ENTRIES:
+            self.counted[text] = self.counted.get(text, 0) + times
 
     def note(self, text: str) -> None:
         """Add a remark, unless it is there."""
@@ -47,15 +63,19 @@ class Report(msgspec.Struct, omit_defaults=True):
         for reason, rows in other.dropped.items():
             self.drop(reason, rows)
         for name in other.unused:
-            self.ignore(name)
+            self.ignore(name, is_counted=False)
+        for text, times in other.counted.items():
+            self.count(text, times)
         for text in other.notes:
             self.note(text)
 
     def lines(self) -> list[str]:
         """Return the report as lines for a person."""
-        unused = [f"not used: {', '.join(self.unused)}"] if self.unused else []
+        names = [name for name in self.unused if not any(text.startswith(f"{name} is ") for text in self.counted)]
+        unused = [f"not used: {', '.join(names)}"] if names else []
+        counted = [f"{times:,} time{'s' * (times != 1)}: {text}" for text, times in self.counted.items()]
         dropped = [f"{rows:,} row{'s' * (rows != 1)} left out: {reason}" for reason, rows in self.dropped.items()]
-        return [*self.notes, *unused, *dropped]
+        return [*self.notes, *unused, *counted, *dropped]
 
 
 def _append(entries: list[str], entry: str) -> None:

@@ -7,6 +7,7 @@ including it ends. Its text is never searched for. This module runs untrusted te
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import json
 import re
@@ -27,6 +28,8 @@ TODAY = datetime.datetime(2025, 1, 1)
 _BORDER = "_atoll_generation"
 _MARK = "qZ7atoll"
 """Text that no filter changes, and that shows where a template writes a value."""
+_END, _HIDDEN_END = "</think>", "</th\ue000nk>"
+"""The end of reasoning, and text of the same length that a template does not cut at."""
 
 _Render = Callable[[list[Turn], dict[str, Any]], Rendered]
 
@@ -60,11 +63,16 @@ def _to_json(
 class Renderer:
     """A compiled chat template, with the filters and functions that transformers provides.
 
+    Args:
+        source: The template.
+        is_corrected: Whether to make up for templates that were written for inference only: those that need a list of
+            tools, always append the header of another answer, or cut the reasoning out of every answer.
+
     Raises:
         TemplateError: The template has a syntax error.
     """
 
-    def __init__(self, source: str) -> None:
+    def __init__(self, source: str, is_corrected: bool = False) -> None:
         environment = ImmutableSandboxedEnvironment(
             trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, loopcontrols]
         )
@@ -74,6 +82,8 @@ class Renderer:
         self._template = environment.from_string(source)
         self._words = frozenset(re.findall(r"\w+", source))
         self._form: Callable[[Turn], Turn] = dict
+        self._is_corrected, self._knows_reasoning = is_corrected, _END in source
+        self._trailer, self._probed, self._cuts = "", "", False
         self._has_blocks = bool(re.search(r"\{%[-+]?\s*generation\b", source))
 
     def prompt(self, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
@@ -86,7 +96,7 @@ class Renderer:
         Raises:
             Rejected: The template fails, or leaves out a turn or a tool call.
         """
-        return self._in_any_form(self._layout, messages, variables)
+        return self._in_any_form(self._corrected if self._is_corrected else self._layout, messages, variables)
 
     def _in_any_form(self, render: _Render, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
         """Try the forms of a turn that templates expect, and raise the error of the usual one if all fail."""
@@ -102,6 +112,37 @@ class Renderer:
     def _prompt(self, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
         self._unused(messages, variables, self._render(messages, variables), _MARK)  # It rejects lost turns.
         return Rendered(self._before_answer(messages, variables))
+
+    def _corrected(self, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
+        if (key := repr((self._form, variables | {"tools": "tools" in variables}))) != self._probed:
+            self._trailer, self._probed, self._cuts = "", key, False
+            with contextlib.suppress(Rejected):
+                self._cuts, self._trailer = self._cuts_reasoning(variables), self._find_trailer(variables)
+        if not self._cuts:
+            return self._layout(messages, variables)
+        result = self._layout([_with_hidden_reasoning(turn) for turn in messages], variables)
+        result.text = result.text.replace(_HIDDEN_END, _END)
+        return result
+
+    def _cuts_reasoning(self, variables: dict[str, Any]) -> bool:
+        """Return whether the template writes even the last answer without its reasoning, and without any trace."""
+        answer = {"role": "assistant", "content": f"<think>\n{_MARK}\n{_END}\n\nYes"}
+        text = self._render([{"role": "user", "content": "Ready?"}, answer], variables).partition("Ready?")[2]
+        return self._knows_reasoning and "Yes" in text and _MARK not in text and _END not in text
+
+    def _find_trailer(self, variables: dict[str, Any]) -> str:
+        """Return the header of a new answer if the template appends it to every conversation, or else nothing."""
+        turns = [{"role": role, "content": f"{_MARK}{at}"} for at, role in enumerate(("user", "assistant", "user"))]
+        opening, _, rest = self._render(turns[:2], variables).partition(f"{_MARK}0")
+        header, _, tail = rest.partition(f"{_MARK}1")
+        continued = self._render(turns, variables).partition(f"{_MARK}1")[2].partition(f"{_MARK}2")[0]
+        # An ending and a continuation differ from the name of the next role on. Its turn may open just before that.
+        cut = max(map(tail[: shared_length(tail, continued)].rfind, ">]\n")) + 1
+        name = re.search(r"\w+", tail[cut:])
+        if not cut or not name or name[0] not in set(re.findall(r"\w+", header)) - set(re.findall(r"\w+", continued)):
+            return ""
+        opener = re.search(r"<[^<>]+>", opening.replace(str(variables.get("bos_token") or ""), ""))
+        return tail[at if opener and (at := tail.rfind(opener[0], 0, cut)) > 0 else cut :]
 
     def _layout(self, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
         text = self._render(messages, variables)
@@ -135,21 +176,25 @@ class Renderer:
         return adapted
 
     def _render(self, messages: list[Turn], variables: dict[str, Any], is_prompt: bool = False) -> str:
+        given = messages
         messages = [
             dict.fromkeys(REASONING_KEYS, turn["reasoning_content"]) | turn if "reasoning_content" in turn else turn
             for turn in map(self._form, messages)
         ]
         fixed = {"messages": messages, "add_generation_prompt": is_prompt}
         try:
-            return self._template.render({"tools": None, "documents": None} | variables | fixed)
+            text = self._template.render({"tools": None, "documents": None} | variables | fixed)
+            return text if is_prompt else text.removesuffix(self._trailer)
         except MemoryError:
             raise
         except Exception as error:  # A template can raise anything, by adding a number to a string, for example.
+            if self._is_corrected and isinstance(error, TypeError) and variables.get("tools") is None:
+                return self._render(given, variables | {"tools": []}, is_prompt)
             raise Rejected(f"the chat template fails: {str(error)[:200]}") from None
 
     def _before_answer(self, messages: list[Turn], variables: dict[str, Any]) -> str:
         text = self._render(messages, variables, is_prompt=True)
-        if "add_generation_prompt" in self._words:
+        if "add_generation_prompt" in self._words or self._trailer:
             return text
         # Without a generation prompt, the header of an answer is what the template writes before any answer.
         first, second = (self._render([*messages, {"role": "assistant", "content": c}], variables) for c in "ab")
@@ -237,6 +282,17 @@ def _with_text_arguments(turn: Turn) -> Turn:
 def _with_parts(turn: Turn) -> Turn:
     """Return a turn with its content as a list of parts, which the templates of some multimodal models expect."""
     return turn | {"content": [{"type": "text", "text": turn["content"]}]}
+
+
+def _with_hidden_reasoning(turn: Turn) -> Turn:
+    """Return an answer whose reasoning is in a think block of its content that a template will not cut out."""
+    if turn["role"] != "assistant":
+        return turn
+    turn = dict(turn)
+    if reasoning := turn.pop("reasoning_content", None):
+        turn["content"] = f"{reasoning}\n{_END}\n\n{turn['content']}"
+    is_unopened = _END in turn["content"] and "<think>" not in turn["content"]
+    return turn | {"content": "<think>\n" * is_unopened + turn["content"].replace(_END, _HIDDEN_END)}
 
 
 def _with_marked_call(turn: Turn, mark: str) -> Turn:

@@ -38,7 +38,7 @@ def main() -> None:
 
 def _answer(request: Request, longest: int) -> Rendered:
     try:
-        renderer = _renderer(request.template)
+        renderer = _renderer(request.template, request.is_corrected)
     except Exception as error:  # Jinja evaluates constants while it compiles, so this is not only a syntax error.
         return Rendered(error=f"it is not valid: {str(error)[:200] or type(error).__name__}", is_fatal=True)
     try:

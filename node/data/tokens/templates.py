@@ -46,6 +46,7 @@ class Request(msgspec.Struct):
     variables: dict[str, Any]
     is_prompt: bool
     seconds: float
+    is_corrected: bool = False
 
 
 class Rendered(msgspec.Struct, omit_defaults=True):
@@ -131,7 +132,8 @@ def template_of(tokenizer: Tokenizer, data: DataConfig | None = None, *, has_too
 def stop_tokens(tokenizer: Tokenizer, data: DataConfig | None = None) -> list[int]:
     """Return the tokens that end an answer in a run's chat template, and then the end-of-text token."""
     has_template = isinstance(tokenizer, PretrainedTokenizer) and template_of(tokenizer, data) is not None
-    return list(dict.fromkeys([*(Chat(tokenizer, data).stop_tokens if has_template else ()), tokenizer.end_of_text]))
+    found = Chat(tokenizer, data, is_corrected=True).stop_tokens if has_template else []
+    return list(dict.fromkeys([*found, tokenizer.end_of_text]))
 
 
 def chat_prompt(tokenizer: Tokenizer, messages: list[Turn], data: DataConfig | None = None) -> list[int]:
@@ -141,7 +143,7 @@ def chat_prompt(tokenizer: Tokenizer, messages: list[Turn], data: DataConfig | N
         DataError: The run has no chat template, or the template rejects the conversation.
     """
     try:
-        return tokenizer.encode(Chat(tokenizer, data).render(messages, {}, is_prompt=True).text)
+        return tokenizer.encode(Chat(tokenizer, data, is_corrected=True).render(messages, {}, is_prompt=True).text)
     except LeftOut as reason:
         raise DataError(printable(str(reason))) from None
 
@@ -171,16 +173,19 @@ class _Tokens:
 class Chat:
     """Applies a run's chat template, in a process of its own that ends with this object.
 
+    ``is_corrected`` turns on the corrections of :class:`.rendering.Renderer`, as ``data.reader = 2`` does.
+
     Raises:
         DataError: The run has no chat template, or its tokenizer cannot be used with one.
     """
 
-    def __init__(self, tokenizer: Tokenizer, data: DataConfig | None) -> None:
+    def __init__(self, tokenizer: Tokenizer, data: DataConfig | None, *, is_corrected: bool = False) -> None:
         if not isinstance(tokenizer, PretrainedTokenizer):
             raise DataError("conversations need a tokenizer with a chat template; choose --model or --tokenizer")
         if template_of(tokenizer, data) is None:
             raise DataError(f"conversations need a chat template, but {NO_TEMPLATE}")
         self._tokenizer, self._data = tokenizer, data
+        self._is_corrected = is_corrected or bool(data and data.reader)
         self._added = tokenizer.backend.added_tokens_decoder
         self._special = {token for token, added in self._added.items() if added.special} | {tokenizer.end_of_text}
         self._variables = dict(tokenizer.backend.special_tokens_map)
@@ -199,7 +204,7 @@ class Chat:
         if len(messages) > MAX_TURNS:
             raise LeftOut(f"the conversation has more than {MAX_TURNS} turns")
         template = str(template_of(self._tokenizer, self._data, has_tools="tools" in variables))
-        request = Request(template, messages, self._variables | variables, is_prompt, MAX_SECONDS)
+        request = Request(template, messages, self._variables | variables, is_prompt, MAX_SECONDS, self._is_corrected)
         try:
             self._child.channel.sendall(line(request))
             reply = msgspec.json.decode(self._replies.readline(), type=Rendered)

@@ -13,6 +13,7 @@ from typing import Any
 from atoll.node.data import pin
 from atoll.node.data.hub import survey_hub
 from atoll.node.data.pinning import pin_sharded, with_epoch_units
+from atoll.node.data.sources import has_sources
 from atoll.node.data.tokens.templates import pin_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.models.catalog import spec_of
@@ -65,7 +66,9 @@ DERIVED = (
 """The fields that are computed from other fields, apart from the data's hash and the preset's sizes."""
 ROUNDS = (("round", "weight_cap"), ("round", "first_lease"), ("round", "max_lease"))
 """The derived fields that depend on the length of a round. An author may override them."""
-PINNED = (("data", "files"), ("data", "python"), ("data", "count"), ("data", "revision"), ("data", "epoch_units"))
+PINNED = tuple(
+    ("data", key) for key in ("files", "python", "count", "revision", "epoch_units", "revisions", "positions")
+)
 """The fields that are computed from the training data."""
 CHOSEN = (
     ("round", "grace"),
@@ -154,7 +157,7 @@ def complete(raw: Mapping[str, Any], *, digest: bool = True) -> dict[str, Any]:
         full["data"] = {**full["data"], "chat_template": data.chat_template}
     if data.files is None and data.source in ("stdlib", "text", "private"):
         data = pin(data)
-    elif data.files is None and data.source == "hub":
+    elif data.files is None and data.source == "hub" and not has_sources(data):
         survey_hub(data, None)
     stages = full.get("stages", {}).get("count", 1)
     full["model"] = cut_model(full.get("model", {}), stages, full) if stages > 1 else pin_model(full.get("model", {}))
@@ -163,10 +166,10 @@ def complete(raw: Mapping[str, Any], *, digest: bool = True) -> dict[str, Any]:
         data = with_packing(data, model)
     if data.files is None:  # The index of sharded data counts tokens, so it needs the model's tokenizer.
         data = pin_sharded(data, load_tokenizer(spec_of(model).tokenizer_folder()), model.context)
-    tables = Tables(model, with_epoch_units(data, model), tables.inner)
-    if tables.data.epoch_units:  # It must match the index, whatever the draft says.
-        full["data"] = {**full["data"], "epoch_units": tables.data.epoch_units}
+    tables = Tables(model, data, tables.inner)
     complete_rules(raw, full, tables)
+    if units := with_epoch_units(data, model, budget_units(full)).epoch_units:
+        full["data"]["epoch_units"] = units  # It must match the index, whatever the draft says.
     if full["protocol"] in (PROTOCOL, FILES_PROTOCOL):
         full["protocol"] = max(full["protocol"], protocol_needed(tables), lowest_version(full))
     if isinstance(full["state"], dict):
@@ -222,6 +225,17 @@ def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables)
     if isinstance(full["round"], dict):
         _complete_round(full["round"], tables)
         _complete_stale(full["round"])
+
+
+def budget_units(tables: Mapping[str, Any]) -> int:
+    """Return the fewest sequences that a run trains, or 0 if its tables do not tell. They need not be valid."""
+    try:
+        rules, rounds = tables["round"], int(tables["budget"]["rounds"])
+        if rules.get("by", "steps") == "steps":
+            return rounds * int(rules["inner_steps"]) * int(tables["inner"]["batch"]) * int(rules["quorum"])
+        return rounds * int(rules["every"]) // tables["model"]["context"] if rules["by"] == "tokens" else 0
+    except (KeyError, TypeError, ValueError, AttributeError, OverflowError):
+        return 0
 
 
 def protocol_needed(tables: Tables) -> int:

@@ -17,7 +17,7 @@ from atoll.protocol.rules.manifest import (
     AUTO,
     Manifest,
 )
-from atoll.protocol.sync.file_list import locate, locate_text, parse_index, parse_text_list, split_paths
+from atoll.protocol.sync.file_list import local_paths, locate, locate_text, parse_index, parse_text_list
 
 from .manifest_defaults import DERIVED, PINNED, ROUNDS, Tables, initial_digest, packing_problem, protocol_needed
 from .model_pins import check_model
@@ -161,7 +161,7 @@ def data_here(config: DataConfig, context: int, folder: Path | None = None) -> s
         folder: The manifest's folder of pinned files, which may hold the list of data files.
     """
     listed = read_pinned(config, *([folder / str(config.files)] if folder is not None else []))
-    roots = [Path(path) for path in split_paths(config.path) + split_paths(config.val_path)]
+    roots = local_paths(config.path, config.val_path)
     try:
         if config.source == "files" and listed is None:
             return "the list of data files is missing from the manifest's .files folder; copy that folder here"

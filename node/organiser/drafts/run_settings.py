@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.data.pinning import absolute, as_list, data_table
+from atoll.node.data.sources import split_weights
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
 from atoll.protocol.codecs.sparse import NEW_DENSITY
@@ -33,12 +34,13 @@ from .unused_settings import warn
 
 NAMED_DATA = ("stdlib", "private")
 EXAMPLES_PROTOCOL = lowest_version({"data": {"examples": True}})
+READER_PROTOCOL = lowest_version({"data": {"reader": 2}})
 STEERING_PROTOCOL = lowest_version({"access": {"steerable": True}})
 WITH_ROBUST = tuple(key for key, new in marked(Manifest, NewRuns) if new.needs_robust)
 """The features of new runs that only robust merging uses."""
 _PATHS = ("data.path", "data.val_path")
 _EXAMPLE_KEYS = (*EXAMPLE_FLAGS.values(), "data.examples", "data.packing", "data.overlong")
-_RESOLVED = {*MODEL_FLAGS.values(), *DATA_FLAGS.values(), "data.examples", "protocol"}
+_RESOLVED = {*MODEL_FLAGS.values(), *DATA_FLAGS.values(), "data.examples", "data.reader", "protocol"}
 """The keys that are interpreted instead of copied: a path becomes absolute, and the protocol is a limit."""
 
 
@@ -71,13 +73,18 @@ class RunSettings:
                 values[key] = as_list(value)
             elif key != "model.preset" and choices_of(key):
                 values[key] = read_value(key, str(value), {}, FLAG_OF[key])
+        if "data.path" in values:
+            values["data.path"], weights = split_weights(values["data.path"])
+            values |= {"data.weights": weights} if weights else {}
         assigned = read_settings(words or (), values)
         if EVERY in values:
             values[EVERY] = read_value(EVERY, str(values[EVERY]), values | assigned, FLAG_OF[EVERY])
         for key, value in assigned.items():
             value = split_paths(value) if key in _PATHS else Path(value) if key == "model.init_from" else value
             if values.setdefault(key, value) != value:
-                raise UsageError(f"{FLAG_OF[key]} and --set give {key} different values; leave out one of them")
+                raise UsageError(
+                    f"{FLAG_OF.get(key, '--data')} and --set give {key} different values; leave out one of them"
+                )
         if "model.cuts" in values:
             values.setdefault("stages.count", values["model.cuts"].count(",") + 2)
         if not 1 <= values.get("protocol", 1) <= NEWEST_PROTOCOL:
@@ -194,9 +201,13 @@ class RunSettings:
         further = self.data_fields()
         is_sharded = further.get("source") == "files" or bool(further.keys() & {"val_tokens", "packing"})
         val_data, text_field = absolute(self.values.get("data.val_path")), self.values.get("data.text_field")
+        if "weights" in further and {*self.data, *self.values.get("data.path", ())} & {*NAMED_DATA}:
+            raise UsageError("weights are for folders, files and Hub data sets; stdlib and private cannot be mixed")
         table = data_table(self.data, val_data, text_field, is_bytes=is_bytes and not is_sharded, further=further)
         if is_bytes and table["source"] in ("stdlib", "text") and not self.values.keys() & _EXAMPLE_KEYS:
             further.pop("examples", None)  # It changes nothing, and would keep older nodes out.
+        if table["source"] in ("stdlib", "text") and "data.reader" not in self.assigned:
+            further.pop("reader", None)
         if further.get("source", table["source"]) != table["source"]:
             raise UsageError(
                 f"data.source = {further['source']} does not suit {', '.join(self.data)}, whose source is "
@@ -213,4 +224,7 @@ class RunSettings:
             cause = self._spelled(keys[0])
             raise UsageError(f"{cause} needs protocol {EXAMPLES_PROTOCOL}; leave out that or --protocol {limit}")
         is_whole = fields.pop("examples", limit >= EXAMPLES_PROTOCOL)
-        return fields | ({"examples": True} if is_whole else {})
+        has_reader = fields.pop("reader", is_whole and limit >= READER_PROTOCOL)
+        if "weights" in fields and not has_reader:
+            raise UsageError(f"weights need protocol {READER_PROTOCOL}, data.examples and data.reader; leave them out")
+        return fields | ({"examples": True} if is_whole else {}) | ({"reader": 2} if has_reader else {})

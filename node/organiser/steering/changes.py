@@ -6,6 +6,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from atoll.node.data.pinning import absolute
+from atoll.node.data.sources import pin_name
 from atoll.node.models.data_config import SHARDED
 from atoll.node.models.module_config import is_module
 from atoll.protocol.base.errors import DataError, ManifestError, UsageError
@@ -19,14 +21,14 @@ from atoll.protocol.wire.address import RunAddress, trim_address
 from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete, complete_rules, prepare, without
 from ..drafts.manifest_draft import reads_bytes
 from ..drafts.manifest_verify import data_here, setting_problems
-from ..drafts.run_settings import RunSettings
+from ..drafts.run_settings import EXAMPLES_PROTOCOL, RunSettings
 from ..drafts.settings import as_tables, read_settings
 from ..drafts.stage_drafts import stage_problems
 
 _BELONGS = marked(Manifest, BelongsTo)
 BELONGING = {one.choice: tuple(key for key, other in _BELONGS if other == one) for _, one in _BELONGS}
 """For each choice, the fields that return to their defaults when it changes."""
-_OF_THE_FILES = ("source", "path", "val_path", "text_field", "columns", "tokens_per_byte")
+_OF_THE_FILES = ("source", "path", "val_path", "text_field", "columns", "tokens_per_byte", "weights")
 """The fields of ``[data]`` that describe particular files."""
 _DATA_KEYS = {"data.path": "--data", "data.val_path": "--val-data", "data.text_field": "--text-field"}
 
@@ -75,6 +77,8 @@ class Change:
             values[key] = values[key] if key == "data.text_field" else split_paths(values[key])
             if flags.get(key, values[key]) != values[key]:
                 raise UsageError(f"{_DATA_KEYS[key]} and {key}= have different values; leave out one of them")
+        if "data.weights" in values.keys() & flags.keys():
+            raise UsageError("--data and data.weights= both give weights; leave out one of them")
         return values | dict(flags)
 
     def with_words(self, *words: str) -> Change:
@@ -102,7 +106,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     raw = _with(raw, _following(before, raw, values.keys()))
     has_new_data = any(key.startswith("data.") for key in changed)
     if has_new_data:
-        raw["data"] = _data_table(raw, values)
+        raw["data"] = _reweighted(current.data, values) or _data_table(raw, values)
     # Only these need the model's files, which the organiser's machine may lack.
     has_shapes = raw["codec"]["name"] == "lowrank" or raw["round"]["average"] == "radial"
     is_reshaped = has_shapes and bool(changed & {"codec.name", "round.average"})
@@ -158,6 +162,17 @@ def _with_defaults(raw: Mapping[str, Any]) -> dict[str, Any]:
     return full | {name: raw[name] for name in ("model", "data", "inner")}
 
 
+def _reweighted(table: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the ``[data]`` table if only the weights of its sources change. The data need not be on this machine."""
+    paths, weights = split_paths(table.get("path")), values.get("data.weights", table.get("weights"))
+    has_others = any(key.startswith("data.") and key not in ("data.path", "data.weights") for key in values)
+    if has_others or table.get("weights", weights) == weights or absolute(values.get("data.path", paths)) != paths:
+        return None
+    if len(weights.split(",")) != len(paths):
+        raise UsageError(f"data.weights needs a number for each of the run's {len(paths)} sources: {', '.join(paths)}")
+    return {**table, "weights": weights}
+
+
 def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the ``[data]`` table without its pins. Validation data that was named stays, so that losses compare."""
     if is_module(raw["model"]):
@@ -165,6 +180,7 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, 
     table = raw["data"]
     is_moved = "data.path" in values
     pins = {key for _, key in PINNED if f"data.{key}" not in values and (is_moved or key != "revision")}
+    pins -= {"revisions", "epoch_units"} if "weights" in table else set()  # A source that stays keeps its commit.
     if table.get("packing") == "best-fit" and "data.packing" not in values:
         pins.add("packing")
     kept = {key: value for key, value in table.items() if key not in pins}
@@ -177,6 +193,20 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, 
     if values.get("data.path") in (["stdlib"], ["private"]):
         del fields["data.val_path"]
     if table["source"] in SHARDED:
-        fields.setdefault("data.examples", False)
+        fields = {"data.examples": False, "data.reader": None} | fields
+    paths = absolute(values.get("data.path"))
+    if "weights" in table and paths == split_paths(table["path"]):
+        fields["data.weights"] = table["weights"]
+    elif "weights" in table and len(paths) == 1 and paths[0] in split_paths(table["path"]):
+        fields["data.weights"] = "1"  # The one source that is left continues where it was.
     fields |= {key: value for key, value in values.items() if key.startswith("data.")}
-    return RunSettings(fields).data_table(is_bytes=reads_bytes(raw["model"]))
+    if "data.weights" not in fields:
+        fields = {
+            key: value
+            for key, value in fields.items()
+            if key not in ("data.revisions", "data.epoch_units") or key in values
+        }
+    elif (revision := table.get("revision")) and table["path"] in paths:
+        fields["data.revisions"] = f"{pin_name(table['path'])}@{revision}"
+    limit = {"protocol": max(raw["protocol"], EXAMPLES_PROTOCOL)}
+    return RunSettings(fields | limit).data_table(is_bytes=reads_bytes(raw["model"]))

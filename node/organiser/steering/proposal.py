@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from msgspec.structs import replace
 
-from atoll.node.models.config import InnerConfig
+from atoll.node.data.mixture import WINDOWS, Position, positions_after, source_key, write_positions
+from atoll.node.data.pinning import with_epoch_units
+from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
 from atoll.node.models.module_config import is_module
 from atoll.node.training.schedule import continue_schedule, rate
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.allotments import epoch_units
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
+from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.phase_rows import Changes, describe_change, differences, settings_of
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.transition import Base, Kind, Transition
+
+from ..drafts.manifest_defaults import budget_units
 
 _RESTART = "add inner.schedule_done=0.5 to enter the schedule again at its middle, or raise inner.final_lr"
 
@@ -62,7 +67,28 @@ class Proposal:
 
     @property
     def _moves_data(self) -> bool:
-        return self.settings is not None and not _has_same_data(self.settings, self.phase.manifest)
+        if self.settings is not None and "weights" in self.settings.data:
+            return self.settings.data != self.phase.manifest.data
+        return self.settings is not None and not _has_same_data(self.settings.data, self.phase.manifest.data)
+
+    def _mixed(self) -> Manifest | None:
+        """Return the next settings, in which each source of a changed mixture continues where it is at the base."""
+        settings, old = self.settings, self.phase.manifest.data
+        if settings is None or "weights" not in settings.data or not self._moves_data:
+            return settings
+        is_ordered = old.get("source") in ("files", "hub")
+        known = positions_after(DataConfig.from_table(old), self.bases[0].cursor) if is_ordered else {}
+        paths = split_paths(str(settings.data["path"]))
+        new = {source_key(path): Position(self._position_in_data({"path": path})) for path in paths}
+        fields: dict[str, Any] = {"positions": write_positions(new | known)}
+        if (units := epoch_units(settings)) and "data.epoch_units" not in self.given:
+            left = (
+                budget_units(settings.model_dump()) * (settings.outer_steps - self.outer_step) // settings.outer_steps
+            )
+            data = DataConfig.from_table({**settings.data, **fields, "epoch_units": None})
+            found = with_epoch_units(data, read_model_table(settings.model), left).epoch_units
+            fields["epoch_units"] = max(found or min(units, left // WINDOWS or units), settings.round.max_lease)
+        return settings.replace(data=fields)
 
     @property
     def _source(self) -> Manifest:
@@ -73,14 +99,14 @@ class Proposal:
 
     def scheduled(self) -> Manifest | None:
         """Return the next settings with a learning-rate schedule that continues from the base."""
-        if self.settings is None:
+        if self.settings is None or (mixed := self._mixed()) is None:
             return None
         fields = continue_schedule(self._source, self.settings, self.outer_step)
         if "inner.schedule_done" in self.given:
             fields = {"schedule_start": min(self.outer_step / self.settings.regular_steps, 1.0)}
         inner = self.settings.inner
         changed = {key: value for key, value in fields.items() if value != inner.get(key, 0)}
-        return self.settings.replace(inner={key: changed[key] for key in changed if f"inner.{key}" not in self.given})
+        return mixed.replace(inner={key: changed[key] for key in changed if f"inner.{key}" not in self.given})
 
     def transition(self, now: float) -> Transition:
         """Return the unsigned transition. Raises :class:`ManifestError` if peers would refuse it."""
@@ -91,16 +117,17 @@ class Proposal:
             self.kind, bases, now=now, settings=self.scheduled(), bootstrap=self.bootstrap, reason=self.reason
         )
 
-    def _position_in_data(self) -> int:
+    def _position_in_data(self, data: Mapping[str, Any] | None = None) -> int:
         """Return 0 for data that is new to the run, and otherwise about where the run has left it.
 
         The allotments of earlier data are not kept, so data that had some continues with a new epoch.
         """
         assert self.settings is not None
         position, context = 0, int(self.settings.model.get("context", 1))
-        for later in self.phase.line[1:]:
+        data = data or self.settings.data
+        for later in self.phase.line[1:] if "weights" not in data else ():
             earlier = (later.previous or later).manifest
-            if _has_same_data(earlier, self.settings):
+            if _has_same_data(earlier.data, data) and "weights" not in earlier.data:
                 start, end = earlier.chains[0].start, later.bases[0]
                 used = max(leased_at(end.cursor), leased_at(start.cursor) + (end.tokens - start.tokens) // context)
                 position = max(position, used + -used % (epoch_units(earlier) or 1))
@@ -139,7 +166,7 @@ class Proposal:
     def changes(self) -> Changes:
         """Return the settings that change, apart from the bookkeeping of the schedule."""
         before = settings_of(self.phase.manifest) | {"bootstrap": list(self.phase.bootstrap)}
-        after = settings_of(self.settings or self.phase.manifest)
+        after = settings_of(self._mixed() or self.phase.manifest)
         return differences(before, after | {"bootstrap": list(self.bootstrap or self.phase.bootstrap)})
 
     def describe(self) -> list[str]:
@@ -221,9 +248,9 @@ class Upload:
         return fields | {"status": self.phase.state, "changes": {}, "warnings": self.warnings}
 
 
-def _has_same_data(one: Manifest, other: Manifest) -> bool:
-    """Return whether two manifests name the same data, even if they read it differently and so pin another hash."""
-    return any(key in one.data and one.data[key] == other.data.get(key) for key in ("files", "path"))
+def _has_same_data(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    """Return whether two tables name the same data, even if they read it differently and so pin another hash."""
+    return any(key in one and one[key] == other.get(key) for key in ("files", "path"))
 
 
 def _rate(manifest: Manifest, outer_step: int) -> float:

@@ -110,9 +110,11 @@ class FileCheck:
             return Finding("data", "ok", f"{len(survey.index.files):,} of your files can be trained on")
         listed = await self._list(data)
         if data.source == "hub":
-            index = Index.decode(listed) if listed else (await aside(partial(hub.survey_hub, data, None))).index
-            await aside(partial(hub.check_access, data, index.files[0].name))
+            index = Index.decode(listed) if listed else (await aside(partial(survey_of, data, None))).index
+            await aside(partial(hub.check_sources, data, index))
             return Finding("data", "ok", "it can be fetched from the Hugging Face Hub")
+        if data.revisions and listed is not None:
+            await aside(partial(hub.check_sources, data, Index.decode(listed)))
         if data.path is not None:
             return await aside(partial(_check_copy, data, listed))
         if listed is None:

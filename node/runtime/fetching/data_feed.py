@@ -107,8 +107,10 @@ class DataFeed:
         self._members = self._index.members()
         self._sizes = [sum(member.piece.size for member in members) for members in self._members]
         self._schedule = schedule_of(session.data, self._index, session.model)
-        self._is_remote = session.data.source == "hub" or session.data.path is None
-        self._is_from_peers = self._is_remote and session.data.source == "files"
+        self._is_on_hub = [session.data.source == "hub" or bool(shard[0].file.origin) for shard in self._members]
+        self._is_from_peers = session.data.path is None and session.data.source == "files"
+        """Whether the shards that are not on the Hub come from peers."""
+        self._is_remote = [is_on_hub or self._is_from_peers for is_on_hub in self._is_on_hub]
         self._spans: Spans = []
         """The leased units that the trainer has not used."""
         self._wanted: dict[Part, bool] = {}
@@ -135,7 +137,7 @@ class DataFeed:
     async def check(self) -> None:
         """Fail at once if the manifest miscounts the data, or at first if the disk is too small or nobody shares it."""
         data, units = self._session.data, self._schedule.units
-        if data.epoch_units and data.epoch_units != units and data.source != "private":
+        if data.epoch_units and data.epoch_units != units and data.source != "private" and not data.weights:
             raise DataError(
                 f"an epoch of the data has {units:,} sequences, but data.epoch_units is {data.epoch_units:,}, so nodes "
                 'would repeat samples; ask the organiser to write files = "auto" in [data], and to sign again'
@@ -145,8 +147,9 @@ class DataFeed:
         largest = max(map(self._space_for, range(len(self._members))))
         check_space(self._cache.folder, largest + RESERVE, "the training data", "--state")
         # A node that joins while the bootstrap peer is down may find only some pieces, and then waits for its own.
-        if self._is_from_peers and not await self._shared.has_any([shard[0].piece.digest for shard in self._members]):
-            member = min((member for shard in self._members for member in shard), key=lambda m: m.piece.size)
+        shared = [shard for shard, is_on_hub in zip(self._members, self._is_on_hub, strict=True) if not is_on_hub]
+        if self._is_from_peers and not await self._shared.has_any([shard[0].piece.digest for shard in shared]):
+            member = min((member for shard in shared for member in shard), key=lambda m: m.piece.size)
             await self._shared.require(member.file.name, member.piece.digest, member.piece.size)
 
     def assign(self, spans: Spans) -> Spans:
@@ -259,8 +262,8 @@ class DataFeed:
 
     def _plan(self, cursor: int | Cursor | None) -> list[Part]:
         """Return the parts whose shards should be fetched by now, as far as the cache has room for them."""
-        speed = self._training.per_second
-        seconds = LOOKAHEAD + MARGIN * (
+        speed, sources = self._training.per_second, len(self._schedule.sources)
+        seconds = LOOKAHEAD + MARGIN * sources * (
             max(self._sizes) / self._fetching.per_second + MIXED / self._tokenising.per_second
         )
         # The reserve grows with what the node has used, so that a short visit downloads little in vain.
@@ -278,7 +281,7 @@ class DataFeed:
             if part.shard not in spaces:
                 spaces[part.shard] = self._space_for(part.shard)
                 room -= spaces[part.shard]
-                if room < 0 and len(spaces) > 2:
+                if room < 0 and len(spaces) > 2 * sources:
                     return parts[:at]
         return parts
 
@@ -289,7 +292,7 @@ class DataFeed:
             return True
         if self._index.shards[part.shard].parts > 1:
             return cache.unpacked(part.shard).exists()
-        return not self._is_remote or all(path.exists() for path in self._downloads(part))
+        return not self._is_remote[part.shard] or all(path.exists() for path in self._downloads(part))
 
     def _downloads(self, part: Part) -> list[Path]:
         return [self._cache.download(member.piece.digest) for member in self._members[part.shard]]
@@ -308,7 +311,8 @@ class DataFeed:
                 size = 4 * shard.tokens // shard.parts if is_fetched else self._space_for(part.shard)
                 await aside(partial(cache.make_room, size, keep))
                 began = time.monotonic()
-                for file, _, _, piece in self._members[part.shard] if self._is_from_peers and not is_fetched else ():
+                is_shared = self._is_from_peers and not self._is_on_hub[part.shard]
+                for file, _, _, piece in self._members[part.shard] if is_shared and not is_fetched else ():
                     await self._shared.get(file.name, piece.digest, piece.size, is_background=is_background)
                 is_done = is_background and self._is_fetched(part)
                 reply = Reply() if is_done else await self._ask(worker, part, is_background)
@@ -323,7 +327,7 @@ class DataFeed:
             self._warn(f"skipped {reply.broken} broken rows in the shard that starts in {name}")
         if not is_background and not self._has_warned_of_estimate and (misfit := self._misfit(part, reply.sequences)):
             self._has_warned_of_estimate = True
-            remedy = "tokens_per_byte in [data]" if self._session.data.source == "hub" else 'files = "auto" in [data]'
+            remedy = "tokens_per_byte in [data]" if self._is_on_hub[part.shard] else 'files = "auto" in [data]'
             self._warn(f"{name} {misfit}; the organiser can correct this with {remedy} (docs/data.md)")
 
     async def _ask(self, worker: DataWorker, part: Part, is_background: bool) -> Reply:
@@ -360,7 +364,7 @@ class DataFeed:
     def _space_for(self, number: int) -> int:
         """Return about how many bytes a shard takes while it is downloaded, unpacked and tokenised."""
         shard, size = self._index.shards[number], self._sizes[number]
-        return size * self._is_remote + 3 * size * (shard.parts > 1) + 4 * shard.tokens // shard.parts
+        return size * self._is_remote[number] + 3 * size * (shard.parts > 1) + 4 * shard.tokens // shard.parts
 
     def _warn(self, message: str) -> None:
         self._session.event("warning", message=message)

@@ -1,0 +1,40 @@
+"""Reads the lists and objects that pandas and datasets write into a CSV cell, in Python's or numpy's spelling."""
+
+from __future__ import annotations
+
+import ast
+import re
+from typing import Any
+
+_TOKEN = re.compile(
+    r"""'(?:[^'\\\n]|\\[\\'"nrtxuU])*+'|"(?:[^"\\\n]|\\[\\'"nrtxuU])*+"|dtype=[^()]*+|<NA>|[\w.+-]++\(?|[^\s,:]"""
+)
+_WORDS = {"None": None, "<NA>": None, "True": True, "False": False, "np.True_": True, "np.False_": False}
+
+
+def read_literal(text: str) -> Any:
+    """Return the value that ``text`` spells. Nothing is executed, and a call such as ``array(x)`` stands for x.
+
+    numpy leaves out the commas of an array, so :func:`ast.literal_eval` would fail, or join adjacent strings.
+
+    Raises:
+        ValueError: The text is no such value, or numpy has abbreviated it with "...".
+    """
+    stack: list[tuple[str, list[Any]]] = [("", [])]
+    try:
+        for token in _TOKEN.findall(text):
+            if token[-1] in "[{(" and not token.startswith("dtype="):
+                stack.append((token, []))
+            elif token in ("]", "}", ")"):
+                opener, items = stack.pop()
+                value = dict(zip(items[::2], items[1::2], strict=True)) if token == "}" else items
+                stack[-1][1].append(items[0] if len(opener) > 1 else value)
+            elif token[0] in "'\"":
+                stack[-1][1].append(ast.literal_eval(token))
+            elif not token.startswith("dtype="):
+                number = int if token.lstrip("+-").isdigit() else float
+                stack[-1][1].append(_WORDS[token] if token in _WORDS else number(token))
+        ((_, (whole,)),) = stack
+    except (IndexError, TypeError, SyntaxError) as error:
+        raise ValueError(str(error)) from None
+    return whole

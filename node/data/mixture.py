@@ -1,0 +1,171 @@
+"""Maps the sample units of a run to those of its weighted sources. docs/spec/leases.md specifies the mapping."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from atoll.node.models.data_config import DataConfig, parse_weights
+from atoll.protocol.base.errors import DataError
+from atoll.protocol.sync.file_list import SEPARATOR, split_paths
+from atoll.protocol.wire.cursor import Cursor
+
+from .index import Index
+from .schedule import Part, Schedule
+
+MAX_GAPS = 4096
+"""The most unused ranges that a manifest records for all sources. Smaller ones wait for their source's next epoch."""
+WINDOWS = 4
+"""A run whose smallest source is used up many times still divides its units among the nodes only so often."""
+
+Span = tuple[int, int]
+
+
+def counts(weights: Sequence[int], units: int) -> list[int]:
+    """Return how many of the first ``units`` sample units belong to each source.
+
+    The units are divided between the two halves of the list, and so on. Each division errs by less than one unit.
+    """
+    if len(weights) == 1:
+        return [units]
+    half = len(weights) // 2
+    left = units * sum(weights[:half]) // max(sum(weights), 1)
+    return counts(weights[:half], left) + counts(weights[half:], units - left)
+
+
+def _units_for(weights: Sequence[int], source: int, count: int) -> int:
+    """Return the fewest sample units of which ``count``, at least one, belong to a source."""
+    if len(weights) == 1:
+        return count
+    half = len(weights) // 2
+    if source < half:
+        return -(-_units_for(weights[:half], source, count) * sum(weights) // sum(weights[:half]))
+    return (_units_for(weights[half:], source - half, count) - 1) * sum(weights) // sum(weights[half:]) + 1
+
+
+class Position(NamedTuple):
+    """The units of a source that earlier phases have not leased: those in ``gaps``, and all from ``end`` on."""
+
+    end: int = 0
+    gaps: tuple[Span, ...] = ()
+
+    def spans(self, rank: int, count: int) -> list[Span]:
+        """Return ``count`` of these units, from the ``rank``-th on."""
+        found = []
+        for first, size in self.gaps:
+            if (taken := min(size - rank, count)) > 0:
+                found.append((first + rank, taken))
+                count -= taken
+            rank = max(rank - size, 0)
+        return found + [(self.end + rank, count)] * (count > 0)
+
+
+def read_positions(text: str | None) -> dict[str, Position]:
+    """Return the entries of ``data.positions`` by their keys. Those of the current sources come first, in order."""
+    found = {}
+    for entry in split_paths(text):
+        key, _, numbers = entry.partition(":")
+        end, *gaps = map(int, numbers.replace("+", " ").split())
+        found[key] = Position(end, tuple(zip(gaps[::2], gaps[1::2], strict=True)))
+    return found
+
+
+def source_key(path: str) -> str:
+    """Return the name of a source in ``data.positions``."""
+    return hashlib.sha256(path.rstrip("/").encode()).hexdigest()[:12]
+
+
+def positions_after(data: DataConfig, cursor: int | Cursor) -> dict[str, Position]:
+    """Return where each source stands at a phase's ``cursor``. Data without weights is a single source."""
+    found, weights = read_positions(data.positions), parse_weights(data.weights or "1")
+    cursor = cursor if isinstance(cursor, Cursor) else Cursor(cursor, ())
+    unleased = sorted(one for allotment in cursor.allotments for one in allotment.ranges)
+    bounds = [(counts(weights, first), counts(weights, first + count)) for first, count in unleased]
+    paths = split_paths(data.path) if data.weights else [str(data.path)]
+    for at, (key, used) in enumerate(zip(map(source_key, paths), counts(weights, cursor.end), strict=True)):
+        old = found.get(key, Position())
+        in_gaps = sum(size for _, size in old.gaps)
+        ranks = [*((low[at], high[at] - low[at]) for low, high in bounds), (used, max(in_gaps - used, 0))]
+        gaps = tuple(span for rank, count in ranks for span in old.spans(rank, count))
+        found[key] = Position(old.end + max(used - in_gaps, 0), gaps)
+    return found
+
+
+def write_positions(positions: dict[str, Position]) -> str:
+    """Return the value of ``data.positions``."""
+    sizes = sorted((size for position in positions.values() for _, size in position.gaps), reverse=True)
+    too_small = sizes[MAX_GAPS] if len(sizes) > MAX_GAPS else 0
+    return SEPARATOR.join(
+        f"{key}:{end}" + "".join(f" {first}+{size}" for first, size in gaps if size > too_small)
+        for key, (end, gaps) in positions.items()
+    )
+
+
+class Mixture:
+    """The order in which a run visits several sources. It answers the same questions as a :class:`Schedule`.
+
+    Attributes:
+        sources: The schedule of each source, followed by that of ``--val-data`` if there is any.
+        units: The sample units within which every source with a weight has an epoch.
+    """
+
+    def __init__(self, config: DataConfig, index: Index, context: int, seed: int, val_tokens: int) -> None:
+        self.context, self.names, self.weights = context, index.sources, parse_weights(str(config.weights))
+        self.sources = [Schedule(index, context, seed, val_tokens, number) for number in range(len(index.sources))]
+        if [bool(source.units) for source in self.sources] != [
+            *[True] * len(self.weights),
+            *[False] * ("" in self.names),
+        ]:
+            raise DataError(
+                'data.weights does not suit the pinned data; write files = "auto" in [data], and sign again'
+            )
+        self._owner = [shard.source for shard in index.shards]
+        self._positions = [*read_positions(config.positions).values(), *[Position()] * len(self.weights)]
+        self._active = [number for number, weight in enumerate(self.weights) if weight]
+        self.validation = [part for source in self.sources for part in source.validation]
+        self.units = max(_units_for(self.weights, at, self.sources[at].units) for at in self._active)
+
+    def slots_of(self, part: Part) -> int:
+        return self.sources[self._owner[part.shard]].slots_of(part)
+
+    def held_out(self, part: Part, tokens: int) -> range:
+        return self.sources[self._owner[part.shard]].held_out(part, tokens)
+
+    def window(self, budget: int) -> int:
+        """Return the ``data.epoch_units`` for a run of ``budget`` units, or of unknown length with 0.
+
+        Nodes train anywhere within these units, so they should end where the first source has finished its epoch.
+        """
+        ends = []
+        for at in self._active:
+            (end, gaps), units = self._positions[at], self.sources[at].units
+            stop = ((gaps[0][0] if gaps else end) // units + 1) * units
+            left = sum(max(min(size, stop - first), 0) for first, size in (*gaps, (end, units)))
+            ends.append(_units_for(self.weights, at, left + 1) - 1)
+        return max(min(ends), min(budget // WINDOWS, self.units))
+
+    def split(self, units: NDArray[np.int64]) -> Iterator[tuple[Schedule, list[int], NDArray[np.int64]]]:
+        """Yield the schedule of each source, its rows in ``units``, and its own units for those rows."""
+        found: dict[int, list[tuple[int, int]]] = {}
+        for row, unit in enumerate(units.tolist()):
+            before, after = counts(self.weights, unit), counts(self.weights, unit + 1)
+            at = next(at for at in self._active if before[at] != after[at])
+            found.setdefault(at, []).append((row, self._positions[at].spans(before[at], 1)[0][0]))
+        for at, pairs in found.items():
+            yield self.sources[at], [row for row, _ in pairs], np.array([unit for _, unit in pairs], np.int64)
+
+    def needs(self, spans: Iterable[Span]) -> Iterator[tuple[int, list[Part]]]:
+        """Like :meth:`Schedule.needs`. Each run has the next parts of every source, so that a cache keeps them all."""
+        for start, count in spans:
+            stop = start + count
+            while start < stop:
+                end, parts, ranks = stop, [], counts(self.weights, start)
+                for at in self._active:
+                    taken, own = next(self.sources[at].needs(self._positions[at].spans(ranks[at], count)[:1]))
+                    end, parts = min(end, _units_for(self.weights, at, ranks[at] + taken + 1) - 1), [*parts, *own]
+                yield end - start, parts
+                start = end

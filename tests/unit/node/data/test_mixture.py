@@ -1,0 +1,198 @@
+"""Weighted sources: their shares, their epochs, their downloads, and a change of the weights in a live run."""
+
+import json
+import random
+from collections import Counter
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from atoll.__main__ import run
+from atoll.node.data.index import Index, Shard
+from atoll.node.data.loader import open_samples
+from atoll.node.data.mixture import Mixture, counts
+from atoll.node.data.pinning import read_pinned
+from atoll.node.data.shards import schedule_of
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import DataConfig, read_model_table
+from atoll.node.organiser.steering.changes import Change, revise
+from atoll.node.organiser.steering.proposal import Proposal
+from atoll.protocol.base.errors import AtollError
+from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.rules.allotments import allot
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.data_pieces import locate_pieces
+from atoll.protocol.wire.identity import load_identity
+from atoll.protocol.wire.messages import Head
+from atoll.protocol.wire.transition import Base, seal
+from tests.support.mock_hub import COMMIT, NAME
+
+from .data_hub import hub  # noqa: F401
+from .inputs import jsonl, put
+
+
+@pytest.fixture(autouse=True)
+def sources(tmp_path, monkeypatch):
+    """Three sources whose text is only the letter of their name, and one of instructions."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr("atoll.node.data.index.SHARD_BYTES", 9000)
+    for name, files in (("x", 40), ("y", 20), ("z", 30)):
+        put(tmp_path / name, {f"{n}.jsonl": jsonl([{"text": name * (9000 + n)}]) for n in range(files)})
+    put(tmp_path, {"chats.jsonl": jsonl([{"instruction": f"Q{n}", "output": "A"} for n in range(400)])})
+
+
+def signed(*words):
+    assert run(["manifest", "new", "--force", "-H", "2", "--batch", "2", *words]) == 0
+    assert run(["manifest", "sign", "run.toml", "--key", "key"]) == 0
+    return Manifest.load("run.toml")
+
+
+def mixed(*sources):
+    return [word for source in sources for word in ("--data", source)]
+
+
+def tables(manifest):
+    return DataConfig.from_table(manifest.data), read_model_table(manifest.model)
+
+
+def samples_of(manifest):
+    data, model = tables(manifest)
+    return open_samples(data, spec_of(model))
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_every_thousand_sequences_have_the_shares(seed):
+    chance = random.Random(seed)
+    weights = [chance.choice([0, 1, 1, chance.randrange(1000)]) for _ in range(chance.choice([4, 30, 63]))] + [55]
+    for start in (chance.randrange(10**12) for _ in range(100)):
+        found = np.subtract(counts(weights, start + 1000), counts(weights, start))
+        assert np.abs(found - 1000 * np.array(weights) / sum(weights)).max() < 10
+        assert sorted(np.subtract(counts(weights, start + 1), counts(weights, start))) == [0] * (len(weights) - 1) + [1]
+
+
+def test_the_parts_that_are_prepared_are_those_that_are_read():
+    shards = [Shard(1, 900 + 37 * n, source=n // 12) for n in range(36)]
+    data = DataConfig(source="files", examples=True, reader=2, weights="7,0,2", positions=f"{'a' * 12}:90 5+9 40+3")
+    mixture, start = Mixture(data, Index(1, [], shards, sources=list("abc")), 64, 1, 8), 3
+    for count, parts in mixture.needs([(start, 900)]):
+        assert 0 < count and len(parts) == 8  # noqa: PT018
+        for source, _, units in mixture.split(np.arange(start, start := start + count)):
+            assert {source.part(position) for _, _, position, _ in source.locate(units)} <= set(parts)
+    assert start == 903
+
+
+def test_text_and_examples_are_mixed_by_their_weights(capsys):
+    manifest = signed(*mixed("x:0.5", "y:0.3", "chats.jsonl:0.2"), "--epochs", "1")
+    assert (manifest.protocol, manifest.data["weights"]) == (5, "0.5,0.3,0.2")
+    assert "chats.jsonl: 20%, 1" in capsys.readouterr().out
+    samples = samples_of(manifest)
+    batch = samples.batch(np.arange(100))
+    assert Counter(chr(max(row[:2])) for row in batch.tokens) == {"x": 50, "y": 30, "Q": 20}
+    assert all(mask.all() == (row[0] != ord("Q")) for row, mask in zip(batch.tokens, batch.mask, strict=True))
+    held = {name: chr(batches[0].tokens[0, 0]) for name, batches in samples.validation_sets().items()}
+    assert held == {"x": "x", "y": "y", "chats.jsonl": "Q"}
+
+
+def test_show_and_plan_state_shares_and_epochs(capsys):
+    assert run(["data", "show", "x:1", "y:3", "--json"]) == 0
+    x, y = json.loads(capsys.readouterr().out)["sources"]
+    assert (x["name"], x["share"], y["share"]) == ("x", 0.25, 0.75)
+    assert (x["epochs"], y["epochs"]) == pytest.approx((1 / 6, 1), rel=0.02)
+
+
+def test_a_path_that_exists_keeps_its_meaning(tmp_path):
+    (tmp_path / "y").rename(tmp_path / "x:3")
+    assert "weights" not in signed(*mixed("x:3")).data
+    assert signed(*mixed("x:3:1", "x:2")).data["path"] == f"{tmp_path}/x:3|{tmp_path}/x"
+
+
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [
+        (mixed("x:1", "y"), "y has no weight"),
+        (mixed("x:1", "y:-1"), "weight of at least 0"),
+        (mixed("x:1", "y:much"), "weight of at least 0"),
+        (mixed("x:0,5", "y:0,5"), "weight of at least 0"),
+        (mixed("x:0", "y:0"), "one is above 0"),
+        (mixed("x:1", "x/3.jsonl:1"), "is in both"),
+        (mixed("x:1", "stdlib:1"), "cannot be mixed"),
+        ([*mixed("x:1", "y:1"), "--protocol", "4"], "protocol 5"),
+        ([*mixed("x", "y"), "--set", "data.weights=1,2,3"], "3 weights for 2 sources"),
+    ],
+)
+def test_wrong_weights_are_refused(capsys, words, cause):
+    assert run(["manifest", "new", *words])
+    assert cause in capsys.readouterr().err
+
+
+def test_hub_and_local_sources_have_their_own_pins(hub):  # noqa: F811
+    manifest = signed(*mixed("x:1", f"hf://{NAME}/data:1"), "--val-data", "x/0.jsonl")
+    listing = read_pinned(tables(manifest)[0])
+    assert f"hf://{NAME}@{COMMIT}/data/train-0.parquet" in {file.origin for file in Index.decode(listing).files}
+    assert len(locate_pieces(manifest.data, listing, [])) == 40
+    assert not hub.downloads
+    samples = samples_of(manifest)
+    assert sum(b"xxx" in bytes(row.tolist()) for row in samples.batch(np.arange(20)).tokens) == 10
+    assert list(samples.validation_sets()) == ["x", f"{NAME}/data", ""]
+    assert sum(batch.tokens[:, 1:].size for batch in samples.validation()) == 9000
+
+
+def test_validation_data_may_come_from_another_place(hub):  # noqa: F811
+    samples = samples_of(signed("--data", "x", "--val-data", f"hf://{NAME}/data/train-1.parquet"))
+    assert bytes(samples.validation()[0].tokens[0].tolist()).startswith(b"1 The na")
+    assert set(samples.batch(np.arange(200)).tokens.flat) <= {0, ord("x")}
+
+
+def train(phase, cursor, rounds, used):
+    """Lease to eight nodes of different speeds, count the samples in ``used``, and return the cursor."""
+    data, model = tables(phase.manifest)
+    schedule = schedule_of(data, Index.decode(read_pinned(data)), model)
+    names = [path[-1] for path in data.path.split("|")]
+    members = [SimpleNamespace(peer=f"node-{n}", want=3 + n) for n in range(8)]
+    for _ in range(rounds):
+        leases, cursors = allot(SimpleNamespace(members=members), cursor, phase.manifest)
+        units = np.concatenate([np.arange(one.span.start, one.span.start + one.span.count) for one in leases])
+        for source, _, own in schedule.split(units):
+            name = names[schedule.sources.index(source)]
+            used.update((name, position, slot) for _, _, position, slot in source.locate(own))
+        cursor = cursors.after
+    return cursor
+
+
+def changed(log, cursor, *words, **flags):
+    phase = log.newest
+    values = Change.read(words, **flags).values(phase.manifest)
+    step = phase.outer_step + 1
+    base = Base(phase.chain_ids[0], Head(bytes([step]) * 32, step, step, step, step), b"d" * 32, step, 0)
+    settings = revise(phase.manifest, values)
+    proposal = Proposal(phase, "set", "running", [replace(base, cursor=cursor)], step, settings, values.keys())
+    proposal.check(1.0)
+    log.add(seal(proposal.transition(float(step)), load_identity("key")))
+    return log.newest.bases[0].cursor
+
+
+def test_every_source_continues_across_changes(tmp_path):
+    log, used = PhaseLog(signed("--data", "x", "--rounds", "40")), Counter()
+    cursor = train(log.newest, 0, 20, used)
+    cursor = changed(log, cursor, data=["x:1", "y:1"])
+    cursor = train(log.newest, cursor, 30, used)
+    (tmp_path / "x").rename(tmp_path / "away")  # New weights need no data.
+    before, cursor = Counter(name for name, _, _ in used), changed(log, cursor, "data.weights=1,3")
+    cursor = train(log.newest, cursor, 20, used)
+    added = Counter(name for name, _, _ in used) - before
+    assert added["y"] / added.total() == pytest.approx(0.75, abs=0.01)
+    (tmp_path / "away").rename(tmp_path / "x")
+    cursor = changed(log, cursor, data=["z:1", "x:1"])
+    cursor = train(log.newest, cursor, 10, used)
+    cursor = changed(log, cursor, data=["y:1", "z:1"])
+    data, model = tables(log.newest.manifest)
+    units = schedule_of(data, Index.decode(read_pinned(data)), model).sources[0].units
+    left = units - sum(name == "y" for name, _, _ in used)
+    train(log.newest, cursor, int(0.9 * 2 * left / 52), used)
+    assert set(used.values()) == {1}
+    assert sum(name == "y" for name, _, _ in used) > 0.95 * units
+    with pytest.raises(AtollError, match="2 sources"):
+        changed(log, 0, "data.weights=1,2,3")
