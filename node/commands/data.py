@@ -75,10 +75,7 @@ data_app = typer.Typer(help="Inspect training data.", no_args_is_help=True)
 
 @data_app.command()
 def show(
-    paths: Annotated[
-        list[str],
-        typer.Argument(metavar="PATH", help="Folders, files or hf://OWNER/NAME, each with :WEIGHT to mix them."),
-    ],
+    paths: Annotated[list[str], typer.Argument(metavar="PATH", help="Folders, files or hf://NAME[:WEIGHT].")],
     val_data: ValDataOption = None,
     text_field: TextFieldOption = None,
     json: JsonOption = False,
@@ -105,21 +102,13 @@ def show(
 
       atoll data show chats.jsonl --model HuggingFaceTB/SmolLM2-135M-Instruct
 
-      atoll data show web/:70 code/:30
-
       atoll data show reviews.csv --text-field review --json
     """
     arguments = dict(locals()) | {"data": paths}
     from atoll.node.data.pinning import sharded_table, survey_of
     from atoll.node.data.tokens.tokenizer import load_tokenizer
     from atoll.node.models.data_config import DataConfig
-    from atoll.node.organiser.drafts.data_checks import (
-        epoch_tokens,
-        share_lines,
-        shares_of,
-        survey_for,
-        survey_warnings,
-    )
+    from atoll.node.organiser.drafts import data_checks as checks
     from atoll.node.organiser.drafts.run_settings import RunSettings
 
     from .data_view import print_view, view
@@ -127,22 +116,21 @@ def show(
     given = RunSettings.read(arguments, settings)
     if other := [key for key in given.assigned if not key.startswith("data.")]:
         raise UsageError(f"{other[0]} does not change how data is read; --set takes only fields of [data] here")
-    table, seen = sharded_table(given.values["data.path"], val_data, given.values.get("data.text_field")), {}
-    table |= given.data_fields()
+    paths = given.values["data.path"]
+    table, seen = sharded_table(paths, val_data, given.values.get("data.text_field")) | given.data_fields(), {}
     with reporting():
         if model or tokenizer:
-            survey, config, folder, context = survey_for(table, model, tokenizer, context)
+            survey, config, folder, context = checks.survey_for(table, model, tokenizer, context)
             assert survey is not None
             seen = view(survey, config, load_tokenizer(folder), context, examples)
         elif context or chat_template or loss_on:
             raise UsageError("--context, --chat-template and --loss-on concern tokens; give --model or --tokenizer too")
         else:
             survey, folder, context = survey_of(config := DataConfig.from_table(table), None), None, 1
-    inputs = config, folder, context, survey.index
-    shares, epoch = shares_of(*inputs), epoch_tokens(*inputs) or 0
-    sources = {"sources": [one.to_json(epoch) for one in shares]}
+    epoch = checks.epoch_tokens(config, folder, context, survey.index) or 0
     if json:
-        print_json(_as_json(survey) | seen | sources | {"warnings": survey_warnings(survey)})
+        more = {"warnings": checks.survey_warnings(survey), "sources": checks.source_uses(epoch, epoch)}
+        print_json(_as_json(survey) | seen | more)
         return 0
     files, skipped = survey.selection.files, survey.selection.skipped
     for file in files[:LISTED]:
@@ -155,11 +143,10 @@ def show(
     if more := max(len(files) - LISTED, 0) + max(len(skipped) - LISTED, 0):
         typer.echo(f"… and {several(more, 'more file')}, which --json lists")
     typer.echo("\n".join(totals(survey)))
-    if shares:
-        typer.echo("sources, with their share and their epochs until the first is used up:")
-        typer.echo("\n".join(share_lines(shares, epoch, "tokens" if seen else "characters")))
+    if config.weights:
+        typer.echo("\n".join(["shares, and epochs until a source is used up:", *checks.source_lines(epoch, epoch)]))
     if seen:
-        print_view(seen | sources)
+        print_view(seen)
     elif survey.first is not None:
         typer.echo(f"first document:\n{harmless(survey.first[:1000])}{'…' * (len(survey.first) > 1000)}")
     return 0

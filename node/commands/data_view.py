@@ -21,7 +21,7 @@ OPEN, CLOSE = "⟦", "⟧"
 
 
 def view(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, count: int) -> dict[str, Any]:
-    """Return the JSON fields that describe one epoch of the data and its first ``count`` examples."""
+    """Return the JSON fields that describe one epoch of the data and the first ``count`` examples of each source."""
     index, tally = survey.index, survey.tally or Tally()
     schedule = schedule_for(config, index, context, is_bytes=isinstance(tokenizer, ByteTokenizer))
     units = sum(source.units for source in schedule.sources)
@@ -37,12 +37,9 @@ def view(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int,
         "truncated_examples": tally.truncated,
         "dropped_examples": tally.dropped + tally.rejected,
     }
-    starts = {name: part.first_shard for name, part in zip(index.sources, survey.parts, strict=False) if name}
-    first = {
-        name: first_documents(survey, config, tokenizer, context, max(count, 1), shard)
-        for name, shard in (starts or {"": 0}).items()
-    }
-    has_examples = tally.has_examples or any(is_example for found in first.values() for _, is_example in found)
+    starts = [part.first_shard for name, part in zip(index.sources, survey.parts, strict=False) if name] or [0]
+    first = [first_documents(survey, config, tokenizer, context, max(count, 1), shard) for shard in starts]
+    has_examples = tally.has_examples or any(is_example for own in first for _, is_example in own)
     return {
         "context": context,
         "packing": config.packing if has_examples else None,
@@ -50,9 +47,7 @@ def view(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int,
         "sequences": units,
         "tokens": tokens,
         **(dict.fromkeys(counts) if has_examples and survey.tally is None else counts),
-        "examples": [
-            _example(ids, tokenizer) | {"source": name or None} for name in first for ids, _ in first[name][:count]
-        ],
+        "examples": [_example(ids, tokenizer) for own in first for ids, _ in own[:count]],
     }
 
 
@@ -73,17 +68,14 @@ def print_view(found: dict[str, Any]) -> None:
     """Print the result of :func:`view`."""
     for number, example in enumerate(found["examples"], 1):
         counts = f"{len(example['ids']):,} tokens, {sum(example['trained']):,} of them {OPEN}trained{CLOSE}"
-        of = f", from {harmless(example['source'])}" if example["source"] else ""
-        typer.echo(f"\nexample {number}{of}: {counts}")
+        typer.echo(f"\nexample {number}: {counts}")
         for span in example["spans"]:
             text = harmless(span["text"])
             typer.echo(typer.style(OPEN + text + CLOSE, fg="green") if span["trained"] else text, nl=False)
         typer.echo()
     about = "about " * found["is_estimated"]
     how = {"best-fit": ", packed by best fit", "single": ", one example each"}.get(found["packing"], "")
-    typer.echo(
-        f"\none epoch{' of every source' * bool(found['sources'])}: {about}{found['sequences']:,} sequences at a context of {found['context']:,}{how}"
-    )
+    typer.echo(f"\none epoch: {about}{found['sequences']:,} sequences at a context of {found['context']:,}{how}")
     if found["trained_tokens"] is None:
         typer.echo("the examples of this Hub data set are not counted; name one of its files to see their numbers")
         return

@@ -15,6 +15,7 @@ import typer
 
 from atoll.node.data.apart import check_apart
 from atoll.node.data.pinning import absolute
+from atoll.node.data.sources import split_weights
 from atoll.node.hosting import HTTP_PORT, PORT, needs, service
 from atoll.node.hosting.folder import HostFolder, Settings
 from atoll.node.hosting.reachability import check_public, free_ports, public_address
@@ -38,7 +39,7 @@ from atoll.protocol.libp2p.streams.rate_options import read_caps, read_relay_rat
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
-from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.sync.file_list import SCHEME, split_paths
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.watch.options import WatchOptions, parse_endpoint
 from atoll.protocol.watch.recruiting import LIMITS, Recruiting, install_command
@@ -65,7 +66,8 @@ class Host:
         }
         """The options that the user has given, as JSON values with absolute paths."""
         if "data" in given:
-            given["data"] = [absolute([path])[0] if os.path.lexists(path) else path for path in given["data"]]
+            words = zip(given["data"], split_weights(given["data"])[0], strict=True)
+            given["data"] = [absolute([p])[0] + word[len(p) :] if os.path.lexists(p) else word for word, p in words]
         if "invitation" in given:
             given["invitation"] = given["invitation"] and read_address(given["invitation"])
         self._planned = {name: value for name, value in given.items() if name in inherited.plan or name == "name"}
@@ -77,7 +79,7 @@ class Host:
     def run(self) -> int:
         """Carry out the command, and return its exit code."""
         folder = self._folder
-        for path in self._given.get("data", ()):
+        for path in _local_data(self._given):
             check_apart(path, folder.path, "--state", folder=True)
         with StateFolder(folder.path):
             self._ctx.obj["state"] = folder.path
@@ -303,7 +305,7 @@ class Host:
         values |= {"manifest": folder.manifest, "state": folder.path, "archive": True, "relay": True}
         source = manifest.data.get("source")
         values["share_data"] = source in LOCAL_SOURCES or (manifest.access.steerable and source != "private")
-        paths = options.get("data", []) if source in LOCAL_SOURCES else []
+        paths = _local_data(options) if source in LOCAL_SOURCES else []
         observing = {name: value for name, value in options.items() if name in self._inherited.observe}
         observing |= {} if _can_validate(manifest) else {"every": 0}
         # The options that came from variables are among the words, and the others are not meant for these peers.
@@ -339,7 +341,7 @@ class Host:
             written = service.write_unit(folder, manifest.run_id.hex())
         else:
             named = [path for key in ("path", "val_path") for path in split_paths(str(manifest.data.get(key, "")))]
-            data = options.get("data", named) if manifest.data.get("source") in LOCAL_SOURCES else []
+            data = (_local_data(options) or named) if manifest.data.get("source") in LOCAL_SOURCES else []
             mounts = {Path(path): False for path in (*data, options.get("delegation")) if path and os.path.exists(path)}
             mounts |= {Path(options[n]).parent: True for n in ("address_file", "tensorboard") if n in options}
             written = service.write_compose(folder, manifest.run_id.hex(), mounts)
@@ -360,11 +362,15 @@ class Host:
         return 0
 
 
+def _local_data(options: dict[str, Any]) -> list[str]:
+    return [path for path in split_weights(options.get("data", ()))[0] if not path.startswith(SCHEME)]
+
+
 def _needs_copy(settings: Settings) -> bool:
     """Return whether ``--data`` names this server's copy, because the run is from elsewhere or its data has moved."""
     if settings.planned is None:
         return True
-    return any(os.path.isabs(path) and not os.path.exists(path) for path in settings.planned.get("data", ()))
+    return any(os.path.isabs(path) and not os.path.exists(path) for path in _local_data(settings.planned))
 
 
 def _can_validate(manifest: Manifest) -> bool:

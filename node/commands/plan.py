@@ -112,6 +112,7 @@ def plan(
       atoll plan --model HuggingFaceTB/SmolLM2-135M --nodes 4 --gpu t4 --up 20Mbit --set round.quorum=3
     """
     arguments = dict(locals())
+    from atoll.node.organiser.drafts.data_checks import source_uses
     from atoll.node.planning import report
     from atoll.node.planning.planner import PlanOptions, make_plan, write_plan
 
@@ -123,5 +124,6 @@ def plan(
         print_draft(draft, output, partial(typer.echo, err=as_json))
     if as_json:
         epochs = planned.epoch and planned.found.job.tokens / planned.epoch
-        print(json.dumps(report.to_json(planned.found) | {"manifest": draft and str(output), "epochs": epochs}))
+        more = {"epochs": epochs, "sources": source_uses(planned.found.job.tokens, planned.epoch)}
+        print(json.dumps(report.to_json(planned.found) | {"manifest": draft and str(output)} | more))
     return 0 if planned.found.fits else ResourceError.exit_code

@@ -1,4 +1,4 @@
-"""Names what a manifest without ``examples`` or ``reader`` trains wrongly. Such a run keeps its tokens, and only warns."""
+"""Names what a manifest without ``examples`` or ``reader`` trains wrongly. Such a run keeps its tokens."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from .selection import Candidate, assign_splits, local_candidates
 from .tokens.packing import Encoder
 from .tokens.tokenizer import Tokenizer
 
+_FLAT = ("text", "tokens")
 MAX_FILES = 4
 """The most files that are looked into."""
 COMPARED_ROWS, RENDERED_ROWS = 1000, 20
@@ -30,10 +31,7 @@ CUT = (
     "its end-of-turn token"
 )
 JOINED = "prompts and answers are joined with a newline as plain text, and the prompts are trained too"
-MISREAD = (
-    "rows of {} are misread or left out, as happens to conversations in Python's spelling, NaN, empty answers, "
-    "answers marked with loss or masked, and the formats of other services"
-)
+MISREAD = "rows of {} are misread, as happens to NaN, empty or masked answers, Python's spelling and other formats"
 TEMPLATE = "the chat template drops reasoning or rows with tools, or the header that it appends is trained"
 NO_BOS = "documents lack the BOS token that the tokenizer puts before a text"
 
@@ -51,7 +49,7 @@ def find_faults(
     """
     sources = list(itertools.islice((source for source in sources if source.is_first), MAX_FILES))
     if config.examples:
-        found = (_first_reader(config, tokenizer, source) for source in sources if not config.reader)
+        found = (_first_reader(config, tokenizer, source) for source in sources if format_of(source.name) not in _FLAT)
         return [fault for fault in found if fault][:1]
     keys = list(dict.fromkeys(column for column in (*columns, config.text_field) if column))
     faults: list[str] = []
@@ -70,16 +68,11 @@ def find_faults(
 
 def held_out_faults(config: DataConfig, index: Index) -> list[str]:
     """Return a sentence if the run trains on files that a new run would hold out."""
-    trained = {
-        m.file.name
-        for s, members in zip(index.shards, index.members(), strict=True)
-        for m in members
-        if not s.is_validation
-    }
+    held_out = list(itertools.compress(index.members(), (shard.is_validation for shard in index.shards)))
+    trained = {file.name for file in index.files} - {member.file.name for shard in held_out for member in shard}
     files = [Candidate(file.name, file.size) for file in index.files]
-    with contextlib.suppress(DataError):
-        if config.source != "hub" and config.path is not None:  # Only the files themselves have a card beside them.
-            files = local_candidates(split_paths(config.path), split_paths(config.val_path))
+    with contextlib.suppress(DataError):  # Only the files themselves have a card beside them.
+        files = local_candidates(split_paths(config.path), split_paths(config.val_path)) or files
     with contextlib.suppress(DataError):
         skipped = assign_splits(files)
         if names := [f.name for f in files if f.name in trained and (f.split != "train" or f.name in skipped)]:
@@ -89,13 +82,9 @@ def held_out_faults(config: DataConfig, index: Index) -> list[str]:
 
 def _first_reader(config: DataConfig, tokenizer: Tokenizer | None, source: Source) -> str | None:
     """Return how the first rows of a file differ from what a run with ``reader = 2`` makes of them."""
-    if format_of(source.name) in ("text", "tokens"):
-        return None
     both = (config, config.model_copy(update={"reader": 2}))
     try:
-        old, new = (
-            list(itertools.islice(Reader(c).read(source, find_columns(source, c)), COMPARED_ROWS)) for c in both
-        )
+        old, new = ([*itertools.islice(Reader(c).read(source, find_columns(source, c)), COMPARED_ROWS)] for c in both)
         if old != new:
             return MISREAD.format(printable(source.name))
         if tokenizer is None or not (chats := [c for c in old if c.example and c.example.messages][:RENDERED_ROWS]):

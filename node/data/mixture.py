@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -26,10 +26,7 @@ Span = tuple[int, int]
 
 
 def counts(weights: Sequence[int], units: int) -> list[int]:
-    """Return how many of the first ``units`` sample units belong to each source.
-
-    The units are divided between the two halves of the list, and so on. Each division errs by less than one unit.
-    """
+    """Return how many of the first ``units`` sample units belong to each source. Each halving errs by under one."""
     if len(weights) == 1:
         return [units]
     half = len(weights) // 2
@@ -64,7 +61,7 @@ class Position(NamedTuple):
         return found + [(self.end + rank, count)] * (count > 0)
 
 
-def read_positions(text: str | None) -> dict[str, Position]:
+def _read_positions(text: str | None) -> dict[str, Position]:
     """Return the entries of ``data.positions`` by their keys. Those of the current sources come first, in order."""
     found = {}
     for entry in split_paths(text):
@@ -74,57 +71,49 @@ def read_positions(text: str | None) -> dict[str, Position]:
     return found
 
 
-def source_key(path: str) -> str:
-    """Return the name of a source in ``data.positions``."""
-    return hashlib.sha256(path.rstrip("/").encode()).hexdigest()[:12]
+def positions_after(data: DataConfig, cursor: int | Cursor, starts: Mapping[str, int]) -> str:
+    """Return the ``data.positions`` that follow a phase's ``cursor``. Data without weights is a single source.
 
-
-def positions_after(data: DataConfig, cursor: int | Cursor) -> dict[str, Position]:
-    """Return where each source stands at a phase's ``cursor``. Data without weights is a single source."""
-    found, weights = read_positions(data.positions), parse_weights(data.weights or "1")
+    ``starts`` has the path of each next source, and its first unit in case that ``data`` does not know it.
+    """
+    found, weights = _read_positions(data.positions), parse_weights(data.weights or "1")
     cursor = cursor if isinstance(cursor, Cursor) else Cursor(cursor, ())
     unleased = sorted(one for allotment in cursor.allotments for one in allotment.ranges)
     bounds = [(counts(weights, first), counts(weights, first + count)) for first, count in unleased]
     paths = split_paths(data.path) if data.weights else [str(data.path)]
-    for at, (key, used) in enumerate(zip(map(source_key, paths), counts(weights, cursor.end), strict=True)):
+    for at, (key, used) in enumerate(zip(map(_key, paths), counts(weights, cursor.end), strict=True)):
         old = found.get(key, Position())
         in_gaps = sum(size for _, size in old.gaps)
         ranks = [*((low[at], high[at] - low[at]) for low, high in bounds), (used, max(in_gaps - used, 0))]
         gaps = tuple(span for rank, count in ranks for span in old.spans(rank, count))
         found[key] = Position(old.end + max(used - in_gaps, 0), gaps)
-    return found
-
-
-def write_positions(positions: dict[str, Position]) -> str:
-    """Return the value of ``data.positions``."""
-    sizes = sorted((size for position in positions.values() for _, size in position.gaps), reverse=True)
+    found = {_key(path): Position(start) for path, start in starts.items()} | found
+    sizes = sorted((size for position in found.values() for _, size in position.gaps), reverse=True)
     too_small = sizes[MAX_GAPS] if len(sizes) > MAX_GAPS else 0
-    return SEPARATOR.join(
-        f"{key}:{end}" + "".join(f" {first}+{size}" for first, size in gaps if size > too_small)
-        for key, (end, gaps) in positions.items()
-    )
+    kept = {key: [f" {first}+{size}" for first, size in found[key].gaps if size > too_small] for key in found}
+    return SEPARATOR.join(f"{key}:{found[key].end}{''.join(gaps)}" for key, gaps in kept.items())
+
+
+def _key(path: str) -> str:
+    return hashlib.sha256(path.rstrip("/").encode()).hexdigest()[:12]
+
+
+class Epoch(int):
+    """The tokens of a mixture until its first source is used up. ``sources`` has each one's name, share and tokens."""
+
+    sources: list[tuple[str, float, int]]
 
 
 class Mixture:
-    """The order in which a run visits several sources. It answers the same questions as a :class:`Schedule`.
-
-    Attributes:
-        sources: The schedule of each source, followed by that of ``--val-data`` if there is any.
-        units: The sample units within which every source with a weight has an epoch.
-    """
+    """Like a :class:`Schedule`, for several ``sources``. Within its ``units``, each with a weight has an epoch."""
 
     def __init__(self, config: DataConfig, index: Index, context: int, seed: int, val_tokens: int) -> None:
-        self.context, self.names, self.weights = context, index.sources, parse_weights(str(config.weights))
+        self.context, self.names, self.weights = context, index.sources, parse_weights(config.weights or "1")
         self.sources = [Schedule(index, context, seed, val_tokens, number) for number in range(len(index.sources))]
-        if [bool(source.units) for source in self.sources] != [
-            *[True] * len(self.weights),
-            *[False] * ("" in self.names),
-        ]:
-            raise DataError(
-                'data.weights does not suit the pinned data; write files = "auto" in [data], and sign again'
-            )
+        if sum(source.units > 0 for source in self.sources) != len(self.weights):
+            raise DataError('data.weights does not suit the data; write files = "auto" in [data], and sign again')
         self._owner = [shard.source for shard in index.shards]
-        self._positions = [*read_positions(config.positions).values(), *[Position()] * len(self.weights)]
+        self._positions = [*_read_positions(config.positions).values(), *[Position()] * len(self.weights)]
         self._active = [number for number, weight in enumerate(self.weights) if weight]
         self.validation = [part for source in self.sources for part in source.validation]
         self.units = max(_units_for(self.weights, at, self.sources[at].units) for at in self._active)
@@ -134,6 +123,13 @@ class Mixture:
 
     def held_out(self, part: Part, tokens: int) -> range:
         return self.sources[self._owner[part.shard]].held_out(part, tokens)
+
+    def epoch(self) -> Epoch:
+        found = zip(self.names, self.weights, self.sources, strict=False)
+        sources = [(name, weight / sum(self.weights), one.units * self.context) for name, weight, one in found]
+        epoch = Epoch(round(min(tokens / share for _, share, tokens in sources if share)))
+        epoch.sources = sources
+        return epoch
 
     def window(self, budget: int) -> int:
         """Return the ``data.epoch_units`` for a run of ``budget`` units, or of unknown length with 0.

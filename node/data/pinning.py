@@ -172,7 +172,6 @@ def pin_sharded(config: DataConfig, tokenizer: Tokenizer, context: int | None = 
     digest = survey.index.digest()
     write_atomically(cache_home() / "files" / digest, [survey.index.encode()])
     pins = {"files": digest, "count": len(survey.index.files), "revision": survey.revision}
-    pins["revisions"] = SEPARATOR.join(f"{name}@{commit}" for name, commit in survey.revisions.items()) or None
     if survey.tally is not None and not survey.tally.has_examples:
         pins["packing"] = None  # The trainer need not prepare for several examples in a sequence.
     return config.model_copy(update=pins)

@@ -26,6 +26,7 @@ SPLITS: dict[str, Split] = {
 }  # fmt: skip
 _MORE_SPLITS: dict[str, Split] = SPLITS | {"evaluation": "validation", "holdout": "test", "heldout": "test"}
 """The words of ``data.reader = 2``, which also finds them in names such as testset and TestData."""
+_BY_PRIORITY: tuple[Split, ...] = ("test", "validation", "train")
 MAX_FILES = 200_000
 
 _JUNK = re.compile(r"(^|/)(thumbs\.db|ehthumbs\.db|desktop\.ini|icon\r|~\$[^/]*|(__macosx|__pycache__)/.*)$|~$", re.I)
@@ -52,7 +53,6 @@ class Candidate:
         split: What the file is used for. It is None until that is decided.
         column: The key of the text column, or None if the file has not been looked into.
         root: The path that the user has named, under which the file was found.
-        listed: The splits for which the card of the data set lists the file, or None if no card lists any files.
     """
 
     name: str
@@ -63,17 +63,11 @@ class Candidate:
     split: Split | None = None
     column: str | None = None
     root: str = ""
-    listed: list[str] | None = None
 
     @property
     def within(self) -> str:
         """The file's path in the folder or the Hub data set in which it was found."""
         return self.name if self.path is None else self.path.relative_to(self.root).as_posix()
-
-    @property
-    def identity(self) -> str:
-        """What two sources with the same file have in common."""
-        return self.digest or os.path.realpath(str(self.path))
 
 
 @dataclass
@@ -85,7 +79,6 @@ class Selection:
 
 
 Adjust = Callable[[list[Candidate]], list[Candidate]]
-"""Returns the files of a source from which to select, given all that were found."""
 
 
 def is_clutter(name: str, *, descriptions: bool = True) -> str | None:
@@ -115,16 +108,6 @@ def local_candidates(paths: Sequence[str | Path], val_paths: Sequence[str | Path
                 names.add(name)
                 found[real] = Candidate(name, path.stat().st_size, path, is_named=is_file, split=split, root=str(root))
     return sorted(found.values(), key=lambda file: file.name)
-
-
-def _apply_cards(candidates: Sequence[Candidate], card: object) -> None:
-    """Record what the ``card`` of a Hub data set lists, or the cards of local folders."""
-    for root in {file.root for file in candidates}:
-        files = [file for file in candidates if file.root == root and not file.is_named]
-        names = [file.within for file in files]
-        splits = card_splits(read_card(Path(root, "README.md")) if files and files[0].path else card, names)
-        for file, name in zip(files, names, strict=True) if splits else ():
-            file.listed = splits.get(name, [])
 
 
 def select(
@@ -162,8 +145,9 @@ def select(
         stale = leftovers({file.name: file.path for file in candidates})
         skip(lambda file: None if file.is_named or file.name not in stale else _by_name(file) or stale[file.name])
     skip(_unusable)
-    unsplit = assign_splits(result.files, card) if config.reader else _assign_splits(result.files)
+    unsplit = assign_splits(result.files, card) if config.reader else {}
     skip(lambda file: unsplit.get(file.name))
+    _assign_splits(result.files)
     skip(lambda file: "test split" if file.split == "test" else None)
     is_tokenised = any(format_of(file.name) == "tokens" and _split_words(file.name) for file in result.files)
     if is_tokenised:
@@ -230,7 +214,7 @@ def _find_column(file: Candidate, config: DataConfig, *, may_skip: bool) -> str 
     return None
 
 
-def _split_words(name: str, *, is_wide: bool = False) -> list[tuple[Split, bool]]:
+def _split_words(name: str, is_wide: bool = False) -> list[tuple[Split, bool]]:
     """Return the splits that a path mentions, innermost first, and whether each is the only word of its component."""
     splits = _MORE_SPLITS if is_wide else SPLITS
     if is_wide:
@@ -264,36 +248,29 @@ def check_all_used(selection: Selection, candidates: Sequence[Candidate], paths:
 def assign_splits(files: Sequence[Candidate], card: object = None) -> dict[str, str]:
     """Set each file's split as ``load_dataset`` finds it, and return why the files that are in no split are skipped."""
     skipped: dict[str, str] = {}
-    _apply_cards(files, card)
-    found = {f.name: {_first_split(split) for split in f.listed if split} for f in files if f.listed and not f.split}
-    roots = {file.root for file in files if "train" in found.get(file.name, ())}
-    for file in (file for file in files if file.listed is not None and file.split is None):
-        splits = found.get(file.name, set())
-        order: tuple[Split, ...] = ("test", "validation", "train")
-        file.split = next((split for split in order if split in splits), None)
-        if not file.listed or (splits == {None} and file.root in roots):
-            skipped[file.name] = "the card does not list it for training or validation"
+    for root in {file.root for file in files}:
+        own = {file.within: file for file in files if file.root == root and not file.is_named and not file.split}
+        is_local = any(file.path for file in own.values())
+        listed = card_splits(read_card(Path(root, "README.md")) if is_local else card, list(own))
+        words = {name: {one for text in listed[name] for one, _ in _split_words(text, True)[:1]} for name in listed}
+        has_train = any("train" in found for found in words.values())
+        for name, file in own.items() if listed else ():
+            file.split = next((one for one in _BY_PRIORITY if one in words.get(name, ())), None)
+            if name not in listed or (has_train and not file.split and any(listed[name])):
+                skipped[file.name] = "the card does not list it for training or validation"
     rest = [file for file in files if file.split is None and file.name not in skipped]
     _assign_splits(rest, is_wide=True)
-
-    def kind(file: Candidate) -> tuple[str, str]:
-        """Tables are alternatives within a whole data set, and plain text only within a folder."""
-        is_text = format_of(file.name) == "text"
-        return file.root, f"{Path(file.name).parent}/{Path(plain_name(file.name)).suffix}" if is_text else ""
-
+    # A table that is named for training excludes the other tables of its data set, and a text those of its folder.
     rest = [file for file in rest if file.split == "train" and not file.is_named and not _is_script(file)]
-    words = {file.name: _split_words(file.name, is_wide=True) for file in rest}
-    named = {kind(f): f.name for f in rest if any(is_alone or not kind(f)[1] for _, is_alone in words[f.name])}
-    unnamed = (file for file in rest if not words[file.name] and kind(file) in named and not file.listed)
-    return skipped | {file.name: f"in no split, while {named[kind(file)]} is for training" for file in unnamed}
+    kinds = {f.name: (f.root, Path(f.name).parent if format_of(f.name) == "text" else None) for f in rest}
+    alone = {name: [is_alone or not kinds[name][1] for _, is_alone in _split_words(name, True)] for name in kinds}
+    named = {kinds[name]: name for name in kinds if any(alone[name])}
+    others = (name for name in kinds if not alone[name] and kinds[name] in named)
+    return skipped | {name: f"in no split, while {named[kinds[name]]} is for training" for name in others}
 
 
-def _first_split(name: str) -> Split | None:
-    return next((split for split, _ in _split_words(name.replace(".", "_"), is_wide=True)), None)
-
-
-def _assign_splits(files: Sequence[Candidate], *, is_wide: bool = False) -> dict[str, str]:
-    """Set each file's split by its name. None is skipped.
+def _assign_splits(files: Sequence[Candidate], *, is_wide: bool = False) -> None:
+    """Set each file's split by its name.
 
     A longer name such as corpus_val.txt counts only beside files that are named for training, or beside corpus.txt.
     With ``is_wide``, it always counts for a table that was found in a folder.
@@ -311,4 +288,3 @@ def _assign_splits(files: Sequence[Candidate], *, is_wide: bool = False) -> dict
     if all(file.is_named and file.split != "train" for file, _ in undecided):
         for file, _ in undecided:
             file.split = "train"
-    return {}

@@ -20,7 +20,7 @@ from atoll.protocol.base.errors import DataError
 
 from . import hub
 from .cache import ShardCache, disk_errors, write_atomically
-from .formats.documents import Chunk, Reader, find_columns, format_of
+from .formats.documents import Chunk, Reader, find_columns
 from .formats.overlap import Overlap
 from .formats.report import Report
 from .formats.streams import Source
@@ -45,14 +45,10 @@ def schedule_of(config: DataConfig, index: Index, model: AnyModelConfig) -> Sche
     return schedule_for(config, index, model.context, model.seed, is_bytes=model.tokenizer_hash is None)
 
 
-def schedule_for(
-    config: DataConfig, index: Index, context: int, seed: int = 0, *, is_bytes: bool
-) -> Schedule | Mixture:
+def schedule_for(data: DataConfig, index: Index, context: int, seed: int = 0, *, is_bytes: bool) -> Schedule | Mixture:
     """Return the schedule for a context. Its slots and validation parts do not depend on the seed."""
-    val_tokens = val_tokens_of(config, is_bytes=is_bytes)
-    if config.weights or index.sources:
-        return Mixture(config, index, context, seed, val_tokens)
-    return Schedule(index, context, seed, val_tokens)
+    arguments = index, context, seed, val_tokens_of(data, is_bytes=is_bytes)
+    return Mixture(data, *arguments) if data.weights or index.sources else Schedule(*arguments)
 
 
 def val_tokens_of(config: DataConfig, *, is_bytes: bool) -> int:
@@ -109,17 +105,12 @@ class ShardReader:
         return source
 
     def _read(self, shard: int, reader: Reader) -> Iterator[Chunk]:
-        config, is_held = (
-            self._config.of_source(self._index.shards[shard].source),
-            self._index.shards[shard].is_validation,
-        )
+        config = self._config.of_source((own := self._index.shards[shard]).source)
         for member in self._members[shard]:
             self.on_source(source := self._source(member))
-            column, is_text = member.file.column, format_of(source.name) == "text"
-            for chunk in reader.read(source, find_columns(source, config) if column is None else column):
-                if self.overlap is not None:
-                    self.overlap.add(chunk, is_validation=is_held, is_text_file=is_text)
-                yield chunk
+            column = member.file.column
+            chunks = reader.read(source, find_columns(source, config) if column is None else column)
+            yield from self.overlap.watch(chunks, source.name, own.is_validation) if self.overlap else chunks
 
 
 class ShardTokenizer(ShardReader):

@@ -62,8 +62,6 @@ class Survey:
     """The survey of each of several sources. ``first_shard`` and ``origin`` place such a part in the whole."""
     first_shard: int = 0
     origin: str | None = None
-    revisions: dict[str, str] = field(default_factory=dict)
-    """The commit of each Hub data set among several sources."""
 
     def count(self, split: str) -> int | None:
         """Return the number of documents in a split."""
@@ -96,7 +94,6 @@ def survey_local(
     on_progress: OnProgress = lambda done, total: None,
     adjust: Adjust = list,
     overlap: Overlap | None = None,
-    *,
     is_validation: bool = False,
 ) -> Survey:
     """Read and hash the files that ``config`` names.
@@ -106,8 +103,7 @@ def survey_local(
         tokenizer: The run's tokenizer. With None, tokens are not counted, and the index is only for display.
         on_progress: Called from time to time.
         adjust: Chooses among the files that are found.
-        overlap: Receives the rows of this and other sources.
-        is_validation: Whether ``overlap`` gets all rows as validation rows.
+        overlap: Receives the rows of this and other sources. With ``is_validation``, all are validation rows.
 
     Raises:
         DataError: There is no usable data, or it does not fit the tokenizer.
@@ -132,11 +128,10 @@ def survey_local(
         nonlocal done
         for member in members:
             reader, name = Reader(config, survey.report), member.file.name
-            is_held, is_text = is_validation or member.number >= train_files, format_of(name) == "text"
-            for chunk in reader.read(source_of(member, paths[member.number]), member.file.column or ""):
+            chunks = reader.read(source_of(member, paths[member.number]), member.file.column or "")
+            is_held = is_validation or member.number >= train_files
+            for chunk in overlap.watch(chunks, name, is_held) if overlap else chunks:
                 survey.first = survey.first or chunk.preview()[:PREVIEW]
-                if overlap is not None:
-                    overlap.add(chunk, is_validation=is_held, is_text_file=is_text)
                 yield chunk
             documents[name] += reader.documents
             if reader.broken:

@@ -24,15 +24,13 @@ MAX_TEMPLATE = 1 << 15
 """Characters in the longest chat template that a manifest can hold."""
 MAX_SOURCES = 64
 _POSITION = r"[0-9a-f]{12}:[0-9]{1,18}( [0-9]{1,18}\+[1-9][0-9]{0,17})*"
-_COMMIT = r"[^@|]+@[0-9a-f]{40}"
+_WEIGHT = r"([0-9]{1,15}\.?|[0-9]{0,15}\.[0-9]{1,20})(e-?[0-9])?"
 
 
 def parse_weights(text: str) -> list[int]:
     """Return whole numbers in the ratios of numbers such as ``0.7,0.3``. Raises :class:`ValueError`."""
     words = [word.strip() for word in text.split(",")]
-    if wrong := [
-        word for word in words if not re.fullmatch(r"([0-9]{1,15}\.?|[0-9]{0,15}\.[0-9]{1,20})(e-?[0-9])?", word)
-    ]:
+    if wrong := [word for word in words if not re.fullmatch(_WEIGHT, word)]:
         raise ValueError(f"expected a weight of at least 0, such as 55 or 0.2, found {wrong[0][:40]!r}")
     weights = list(map(Fraction, words))
     if not any(weights) or len(weights) > MAX_SOURCES:
@@ -103,8 +101,6 @@ class DataConfig(Table):
     """With 2, splits follow the data set's card, and more writers, formats and chat templates are read correctly."""
     weights: str | None = None
     """The share of the tokens for each source in ``path``, as in 55,20,25. By default the paths are one data set."""
-    revisions: str | None = Field(default=None, pattern=rf"^{_COMMIT}(\|{_COMMIT})*$")
-    """The commit of each Hub data set among several sources. Signing fills it in."""
     positions: str | None = Field(default=None, pattern=rf"^{_POSITION}(\|{_POSITION})*$")
     """The sequences of each source that earlier phases have not used. ``atoll run`` writes it."""
 
@@ -114,13 +110,6 @@ class DataConfig(Table):
         if columns is not None:
             parse_columns(columns.strip("|").partition("|")[0])
         return columns
-
-    @field_validator("weights")
-    @classmethod
-    def _numbers(cls, weights: str | None) -> str | None:
-        if weights is not None:
-            parse_weights(weights)
-        return weights
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
@@ -135,11 +124,11 @@ class DataConfig(Table):
         for name in ("columns", "loss_on", "chat_template", "packing", "overlong", "reader"):
             if getattr(self, name) is not None and not self.examples:
                 raise ValueError(f"{name} needs examples = true and protocol = 4; set them, or remove it")
-        for name in ("weights", "revisions", "positions"):
+        for name in ("weights", "positions"):
             if getattr(self, name) is not None and (not self.reader or self.source == "private"):
                 raise ValueError(f"{name} needs files or Hub data, reader = 2 and protocol = 5; set them, or remove it")
-        for own in filter(None, self.columns.split("|")) if self.columns and self.weights else ():
-            parse_columns(own)
+        for number in range(0 if self.weights is None else len(parse_weights(self.weights)) + 1):
+            parse_columns(self.of_source(number).columns or "text=")
         if self.columns is not None and self.text_field is not None:
             raise ValueError("columns and text_field both choose the columns; give only one of them")
         return self

@@ -7,14 +7,7 @@ from dataclasses import fields, replace
 from typing import Any
 
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
-from atoll.node.organiser.drafts.data_checks import (
-    Share,
-    broken_rows,
-    epoch_tokens,
-    shares_of,
-    survey_for,
-    survey_warnings,
-)
+from atoll.node.organiser.drafts.data_checks import broken_rows, epoch_tokens, survey_for, survey_warnings
 from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.settings import read_value
@@ -75,16 +68,15 @@ def shape(
     return ModelShape.from_preset(given.model.preset, **sizes) if given.model.preset and sizes else found
 
 
-def with_data(given: RunSettings, model: ModelShape) -> tuple[ModelShape, int | None, list[str], list[Share]]:
-    """Return the shape for the given data, the tokens of an epoch, warnings about what is lost, and its sources."""
+def with_data(given: RunSettings, model: ModelShape) -> tuple[ModelShape, int | None, list[str]]:
+    """Return the shape for the given data, the tokens of an epoch, and warnings about what is lost of the data."""
     choice = given.model
     table = given.data_table(is_bytes=not (choice.model or choice.tokenizer))
     survey, data, folder, context = survey_for(table, choice.model, choice.tokenizer, model.context)
     lost = [] if survey is None else [*broken_rows(survey), *survey_warnings(survey)]
     has_examples = survey is None or survey.tally is None or survey.tally.has_examples
     model = replace(model, is_packed=has_examples and data.packing == "best-fit")
-    inputs = data, folder, context, survey.index if survey else None
-    return model, epoch_tokens(*inputs), lost, shares_of(*inputs)
+    return model, epoch_tokens(data, folder, context, survey.index if survey else None), lost
 
 
 def guards(given: RunSettings) -> dict[str, Any]:

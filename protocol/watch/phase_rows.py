@@ -15,27 +15,10 @@ from .updates import AnnouncementRow, PhaseRow
 MAX_SUMMARY = 300
 LONGEST_VALUE = 60
 _VERBS = {"set": "changed", "extend": "extended", "pause": "paused", "resume": "resumed", "stop": "stopped"}
-_HIDDEN = (
-    "owner",
-    "signature",
-    "state.theta0",
-    "stages.theta0",
-    "state.layers",
-    "state.columns",
-    "state.embeddings",
-    "data.positions",
-)
+_HIDDEN = ("owner", "signature", "state.theta0", "stages.theta0", "state.layers", "state.columns", "state.embeddings")
 """The fields that are no settings."""
-_DERIVED = (
-    "round.weight_cap",
-    "round.first_lease",
-    "round.max_lease",
-    "data.count",
-    "data.python",
-    "codec.version",
-    "data.epoch_units",
-)
-_OF_NEW_DATA = ("data.path", "data.source", "data.revision", "data.revisions")
+_DERIVED = ("round.weight_cap", "round.first_lease", "round.max_lease", "data.count", "data.python", "codec.version")
+_OF_NEW_DATA = ("data.path", "data.source", "data.revision")
 _PRIVATE = ("data.path", "data.val_path", "access.peers", "bootstrap")
 """The values that a summary leaves out, because a public page shows it."""
 
@@ -48,7 +31,7 @@ def settings_of(manifest: Manifest) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for name, value in manifest.model_dump(mode="json").items():
         found |= {f"{name}.{key}": item for key, item in value.items()} if isinstance(value, dict) else {name: value}
-    return {key: value for key, value in found.items() if key not in _HIDDEN}
+    return {key: value for key, value in found.items() if key not in (*_HIDDEN, "data.positions")}
 
 
 def differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> Changes:
@@ -87,7 +70,7 @@ def phase_row(phase: Phase) -> PhaseRow:
     assert transition is not None
     parts = [describe_action(transition.kind, phase.outer_step) + (" by the archive" if phase.delegate else "")]
     parts += filter(None, [transition.reason, "its settings need a newer atoll" if phase.error else ""])
-    skipped = _DERIVED + _OF_NEW_DATA * ("data.files" in changes)
+    skipped = _DERIVED + _OF_NEW_DATA * ("data.files" in changes) + ("data.epoch_units",)
     for key, pair in changes.items():
         if key == "data.files":
             parts.append("new data")

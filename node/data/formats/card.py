@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import fnmatch
 import posixpath
 from collections.abc import Iterator, Sequence
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
@@ -39,8 +39,9 @@ def card_splits(card: Any, names: Sequence[str]) -> dict[str, list[str]]:
         for chosen in (default, configs):
             found: dict[str, list[str]] = {}
             for split, pattern in (entry for config in chosen for entry in _patterns(config)):
-                for name in (name for name in names if _matches(name, pattern)):
-                    found.setdefault(name, []).append(split)
+                for name in fnmatch.filter(names, pattern.replace("**/", "*")):
+                    if "**" in pattern or name.count("/") == pattern.count("/"):  # Only ** crosses folders.
+                        found.setdefault(name, []).append(split)
             if found:
                 return found
     except (KeyError, TypeError, AttributeError):
@@ -56,9 +57,3 @@ def _patterns(config: Any) -> Iterator[tuple[str, str]]:
         split, paths = ("", entry) if isinstance(entry, str) else (str(entry["split"]), entry["path"])
         for path in [paths] if isinstance(paths, str) else paths:
             yield split, posixpath.normpath(posixpath.join(config.get("data_dir") or "", path))
-
-
-def _matches(name: str, pattern: str) -> bool:
-    """Match as a glob does, in which only ``**`` crosses folders."""
-    is_deep = "**" in pattern or name.count("/") == pattern.count("/")
-    return is_deep and fnmatchcase(name, pattern.replace("**/", "*"))

@@ -28,7 +28,7 @@ from .conversations import is_empty, is_turns
 from .examples import Example, example_of
 from .report import LeftOut, Report, Unsupported
 from .rows import BROKEN, Rows, arrow_rows, column_key, csv_rows, json_rows
-from .shapes import is_one_turn_each, normalised, rows_of, without_nan
+from .shapes import has_one_turn_each, normalised, rows_of
 from .streams import UNDECODABLE, Source, damaged, open_bytes, open_text, plain_name
 from .token_files import read_tokens, width_of
 
@@ -136,7 +136,7 @@ def find_columns(source: Source, config: DataConfig) -> str:
     if not rows and (not sample or any(isinstance(row, str) or is_turns(row) for row in sample)):
         return "messages=messages" if any(isinstance(row, list) for row in sample) else ""
     values = {key: [row.get(key) for row in rows] for key in dict.fromkeys(key for row in rows for key in row)}
-    if config.reader and not (config.text_field or config.columns) and is_one_turn_each(values):
+    if config.reader and not (config.text_field or config.columns) and has_one_turn_each(values):
         raise NoTextColumn(
             f"{name} has one turn of a conversation in each row; group the turns of each conversation into a list in "
             "a column named messages, or train on them as plain text with --text-field"
@@ -239,18 +239,18 @@ def _keys(column: str) -> list[str]:
     return [column_key(key) for key in column.split(",")]
 
 
-def _rows(source: Source, keys: Sequence[str] | None, *, all_columns: bool = False, exact: bool = False) -> Rows:
+def _rows(source: Source, keys: Sequence[str] | None, *, all_columns: bool = False, exact: int = 0) -> Rows:
     kind = format_of(source.name)
     if kind == "json":
         return json_rows(source, keys or TEXT_COLUMNS)
     if kind == "csv":
-        return csv_rows(source, keys or TEXT_COLUMNS, exact=exact)
-    return arrow_rows(source, None if all_columns else keys, exact=exact)
+        return csv_rows(source, keys or TEXT_COLUMNS, exact=exact > 0, trusts_suffix=exact > 1)
+    return arrow_rows(source, None if all_columns else keys, exact=exact > 0)
 
 
 def _table_rows(source: Source, config: DataConfig) -> Rows:
     """Yield the rows of a table with all their columns, in a run with ``examples``."""
-    with contextlib.closing(_rows(source, _wanted(config), all_columns=True, exact=True)) as rows:
+    with contextlib.closing(_rows(source, _wanted(config), all_columns=True, exact=1 + bool(config.reader))) as rows:
         if config.reader and format_of(source.name) == "json" and source.is_first and source.is_last:
             first = list(itertools.islice(rows, 2))
             yield from rows_of(first[0]) if len(first) == 1 else first
@@ -361,8 +361,7 @@ class Reader:
             if isinstance(row, dict):
                 cells = row if column in row else {column_key(key): cell for key, cell in row.items()}
                 found = [cells.get(key, BROKEN) for key in ([column] if column in cells else keys[1:])]
-                if config is not None and config.reader:
-                    found = [without_nan(cell) if isinstance(cell, float) else cell for cell in found]
+                found = [None if config and config.reader and cell != cell else cell for cell in found]  # NaN
                 is_text = len(found) > 1 and all(isinstance(cell, str | None) for cell in found)
                 if len(found) > 1 and all(isinstance(cell, list) for cell in found):
                     found = [[turn for cell in found for turn in cell]]

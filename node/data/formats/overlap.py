@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from array import array
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from .documents import Chunk
+from .documents import Chunk, format_of
 from .report import Report
 
 MAX_ROWS = 1 << 23
@@ -21,14 +22,15 @@ class Overlap:
     def __init__(self) -> None:
         self._train, self._validation = array("q"), array("q")
 
-    def add(self, chunk: Chunk, *, is_validation: bool, is_text_file: bool) -> None:
-        """Record a row, or the lines of a text file."""
-        if len(hashes := self._validation if is_validation else self._train) >= MAX_ROWS:
-            return
-        if is_text_file:
-            hashes.extend(hash(line) for line in chunk.text.split("\n") if len(line) >= SHORTEST_LINE)
-        elif chunk.is_first and not chunk.ids:
-            hashes.append(hash(chunk.text or msgspec.json.encode(chunk)))
+    def watch(self, chunks: Iterable[Chunk], name: str, is_validation: bool) -> Iterator[Chunk]:
+        """Yield the chunks of the file ``name``, and record their rows."""
+        hashes, is_text = self._validation if is_validation else self._train, format_of(name) == "text"
+        for chunk in chunks:
+            if len(hashes) < MAX_ROWS and is_text:
+                hashes.extend(hash(line) for line in chunk.text.split("\n") if len(line) >= SHORTEST_LINE)
+            elif len(hashes) < MAX_ROWS and chunk.is_first and not chunk.ids:
+                hashes.append(hash(chunk.text or msgspec.json.encode(chunk)))
+            yield chunk
 
     def report(self, report: Report) -> None:
         """Add a remark if there is an overlap."""

@@ -128,7 +128,7 @@ def _json_values(text: IO[str], source: Source) -> Iterator[Any]:
         yield value
 
 
-def csv_rows(source: Source, wanted: Collection[str], *, exact: bool = False) -> Rows:
+def csv_rows(source: Source, wanted: Collection[str], *, exact: bool = False, trusts_suffix: bool = False) -> Rows:
     """Yield the rows of a CSV or TSV file as dictionaries. The delimiter and the header row are detected.
 
     Args:
@@ -136,6 +136,7 @@ def csv_rows(source: Source, wanted: Collection[str], *, exact: bool = False) ->
         wanted: The column names that may hold the text. They identify the header below a title.
         exact: Recognise a file without a header. Its columns are named 1, 2 and so on, or "text" if it has only one.
             Keep the space at the start of a cell, unless the file puts one after its delimiters.
+        trusts_suffix: Whether a file whose header names one column has the usual delimiter of its suffix.
 
     Raises:
         DataError: With ``exact``, a broken row spans several lines, so that it may have swallowed other rows.
@@ -149,6 +150,8 @@ def csv_rows(source: Source, wanted: Collection[str], *, exact: bool = False) ->
         delimiter, skip, header = _find_columns(head, delimiters, wanted)
     else:
         delimiter, skip = _find_header(head, delimiters, wanted)
+    if trusts_suffix and head and not header and delimiter not in head[skip]:
+        delimiter = delimiters[0]
     repeated: list[str] = []
     # Many TSV files do not quote. There, a field that starts with a quotation mark must not swallow the next rows.
     quoting: Any = csv.QUOTE_NONE if delimiter == "\t" and not _is_quoted(head[:-1]) else csv.QUOTE_MINIMAL

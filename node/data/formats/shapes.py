@@ -15,6 +15,7 @@ from .report import LeftOut, Report
 from .rows import column_key
 
 _ROLES = ROLES | {"chatbot": "assistant", "ai": "assistant", "prompter": "user", "tool_response": "tool"}
+_ROLES |= dict.fromkeys(("tool_call", "function_call"), "function_call")
 _TEXT_KEYS = ("content", "value", "parts", "text", "message")
 _PAIRS = (("human", "assistant"), ("human", "bot"), ("user", "assistant"), ("query", "response"), ("input", "output"))
 _MARKS = {"loss": 1, "loss_mask": 1, "loss_scale": 1, "step_loss_mask": 1, "trainable": 1, "masked": 0}
@@ -32,48 +33,37 @@ _ROLE_OF = {name: role for role, names in NAMES.items() for name in names}
 
 def rows_of(table: Any) -> list[Any]:
     """Return the rows of a JSON file with a single value, which may be a table by columns, as ``to_json`` writes it."""
-    if not isinstance(table, dict) or not table:
-        return [table]
-    parts = list(table.values())
-    if table.keys() - {"index"} == {"columns", "data"} and all(isinstance(part, list) for part in parts):
-        return [dict(zip(map(str, table["columns"]), r, strict=False)) for r in table["data"] if isinstance(r, list)]
-    if all(isinstance(part, dict) for part in parts):
-        if all(map(str.isdigit, table)):
-            return parts
-        if all(part and part.keys() == parts[0].keys() and not is_turns(part) for part in parts):
-            return [{key: column[at] for key, column in table.items()} for at in parts[0]]
-    is_even = all(isinstance(part, list) and len(part) == len(parts[0]) for part in parts)
-    if is_even and any(isinstance(cell, str | list) for key in table.keys() - {"history"} for cell in table[key]):
-        return [dict(zip(table, row, strict=True)) for row in zip(*parts, strict=True)]
+    match table:
+        case {"columns": list(names), "data": list(rows)}:
+            return [dict(zip(map(str, names), row, strict=False)) if isinstance(row, list) else row for row in rows]
+        case dict() if table and all(isinstance(part, dict) for part in table.values()):
+            if all(map(str.isdigit, table)):
+                return list(table.values())
+            if all(map(str.isdigit, numbers := next(iter(table.values())))):
+                return [{key: column.get(at) for key, column in table.items()} for at in numbers]
     return [table]
 
 
-def without_nan(value: Any) -> Any:
+def _without_nan(value: Any) -> Any:
     """Return ``value`` with None for each NaN, which is how pandas marks an empty cell."""
     if isinstance(value, dict):
-        return {key: without_nan(item) for key, item in value.items()}
+        return {key: _without_nan(item) for key, item in value.items()}
     if isinstance(value, list) and value and not isinstance(value[0], int):
-        return list(map(without_nan, value))
+        return list(map(_without_nan, value))
     return None if isinstance(value, float) and value != value else value
 
 
 def normalised(row: Any, named: Mapping[str, str], report: Report) -> Any:
     """Return a row with None in its empty cells, and with its turns, tools and system prompt in OpenAI's form.
 
-    Args:
-        row: A row as it was parsed.
-        named: The columns that the user has chosen, by role.
-        report: Receives the values that a writer has probably changed.
-
-    Raises:
-        LeftOut: A cell holds a conversation that cannot be parsed.
+    ``named`` has the columns that the user has chosen, by role. Raises :class:`LeftOut`.
     """
     try:
         if not isinstance(row, dict):
-            return _turns(without_nan(row), "messages")
+            return _turns(_without_nan(row), "messages")
         roles = _ROLE_OF | {key: role for role, key in named.items()} | _RENAMED
         cells = cells_of({key: _parsed(cell, column_key(key), roles) for key, cell in row.items()})
-        cells = {key: _cell(without_nan(cell), key, roles.get(key, key), report) for key, cell in cells.items()}
+        cells = {key: _cell(_without_nan(cell), key, roles.get(key, key), report) for key, cell in cells.items()}
     except RecursionError:
         raise LeftOut("it is nested too deeply") from None
     for key in cells.keys() & _RENAMED:
@@ -82,10 +72,9 @@ def normalised(row: Any, named: Mapping[str, str], report: Report) -> Any:
     return cells
 
 
-def is_one_turn_each(values: Mapping[str, list[Any]]) -> bool:
+def has_one_turn_each(values: Mapping[str, list[Any]]) -> bool:
     """Return whether a table, given some values of each column, has a row for each turn of its conversations."""
-    columns = (values.get(key, ()) for key in ("role", "from", "speaker", "sender", "author"))
-    return any({"user", "assistant"} <= set(map(_role, column)) for column in columns)
+    return any({"user", "assistant"} <= set(map(_role, values.get(key, ()))) for key in ("role", "from", "speaker"))
 
 
 def _role(name: Any) -> str:
@@ -161,14 +150,7 @@ def _turns(cell: Any, role: str) -> Any:
         items = opening + [{"role": ("user", "assistant")[n], "content": i.get(pair[n])} for i in items for n in (0, 1)]
     if not any("role" in item for item in items) and not ("from" in items[0] and "value" in items[0]):
         return cell
-    turns: list[Turn] = []
-    for turn in (turn for item in items for turn in _turn(item)):
-        if turn.get("role") != "tool_call":
-            turns.append(turn)
-        elif turns and turns[-1].get("role") == "assistant" and isinstance(turns[-1].get("function_call", []), list):
-            turns[-1].setdefault("function_call", []).append(turn.get("content"))
-        else:
-            turns.append(turn | {"role": "assistant", "content": "", "function_call": [turn.get("content")]})
+    turns = [turn for item in items for turn in _turn(item)]
     for turn in turns if role != "rejected" else ():
         is_blank = all(is_empty(turn.get(key)) for key in ("content", "tool_calls", "function_call", "refusal"))
         is_answer = turn.get("role") == "assistant" and "content" in turn and turn.get("weight") != 0
@@ -183,10 +165,10 @@ def _turn(given: Turn) -> list[Turn]:
     name = turn.pop("role" if "role" in turn else "from", "user" if "parts" in turn else None)
     if not isinstance(name, str):
         return [given]
-    turn["role"] = role = name if (role := _role(name)) == "assistant" and "call" in name.lower() else role
+    turn["role"] = role = _role(name)
     for key in turn.keys() & _MARKS:
         value = {"true": 1, "false": 0}.get(str(turn[key]).lower(), turn[key])
-        if value in (0, 1) and (role == "assistant" or value != _MARKS[key]):
+        if value in (0, 1) and (role in ("assistant", "function_call") or value != _MARKS[key]):
             del turn[key]
             turn |= {"weight": 0} if value != _MARKS[key] else {}
     keys = [key for key in _TEXT_KEYS if key in turn]

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from atoll.node.data import load
 from atoll.node.data.formats.streams import Source
 from atoll.node.data.index import Index
-from atoll.node.data.mixture import Mixture
+from atoll.node.data.mixture import Epoch, Mixture
 from atoll.node.data.pinning import old_faults, read_pinned, survey_of
 from atoll.node.data.selection import local_candidates
 from atoll.node.data.shards import schedule_for
@@ -37,33 +37,8 @@ SAMPLE_BYTES, SAMPLES = 4096, 64
 """How much of a text in memory is tokenised to estimate its tokens."""
 
 
-class Share(NamedTuple):
-    """A weighted source, its share of a run's tokens, and the tokens in one epoch of it."""
-
-    name: str
-    share: float
-    tokens: int
-
-    def epochs(self, tokens: float) -> float:
-        """Return how often a run of so many tokens passes over this source."""
-        return tokens * self.share / self.tokens
-
-    def to_json(self, tokens: float) -> dict[str, Any]:
-        return self._asdict() | {"epochs": self.epochs(tokens)}
-
-
-def shares_of(data: DataConfig, tokenizer: Path | None, context: int, index: Index | None) -> list[Share]:
-    """Return the weighted sources of a run, if it has any. The arguments are those of :func:`epoch_tokens`."""
-    if index is None or not isinstance(mix := schedule_for(data, index, context, is_bytes=tokenizer is None), Mixture):
-        return []
-    sources = zip(mix.names, mix.weights, mix.sources, strict=False)
-    return [Share(name, weight / sum(mix.weights), source.units * context) for name, weight, source in sources]
-
-
 def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: Index | None) -> int | None:
     """Return the tokens of one epoch, including padding as budgets do, or None if this machine cannot tell.
-
-    The epoch of a mixture ends when its first source is used up.
 
     Args:
         data: The run's data.
@@ -71,10 +46,9 @@ def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: 
         context: The run's context.
         index: The index of sharded data.
     """
-    if shares := shares_of(data, tokenizer, context, index):
-        return round(min(one.tokens / one.share for one in shares if one.share))
     if data.is_sharded:
-        return None if index is None else schedule_for(data, index, context, is_bytes=tokenizer is None).units * context
+        schedule = index and schedule_for(data, index, context, is_bytes=tokenizer is None)
+        return schedule.epoch() if isinstance(schedule, Mixture) else schedule and schedule.units * context
     try:
         text = load(data, context).train
     except DataError:
@@ -104,12 +78,10 @@ def tokens_for(epochs: float, epoch: int | None) -> int:
 
 def epoch_of(manifest: Manifest, folder: Path | None = None) -> int | None:
     """Return :func:`epoch_tokens` for a manifest. ``folder`` holds its pinned files."""
-    return None if is_module(manifest.model) else epoch_tokens(*_inputs(manifest, folder))
-
-
-def _inputs(manifest: Manifest, folder: Path | None) -> tuple[DataConfig, Path | None, int, Index | None]:
+    if is_module(manifest.model):
+        return None
     model, data = read_model_table(manifest.model), DataConfig.from_table(manifest.data)
-    return data, spec_of(model).tokenizer_folder(), model.context, _index(data, folder)
+    return epoch_tokens(data, spec_of(model).tokenizer_folder(), model.context, _index(data, folder))
 
 
 def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None = None) -> tuple[list[str], list[str]]:
@@ -117,44 +89,42 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
     rules, epoch = manifest.round, epoch_of(manifest, folder)
     if epoch is None:
         return [], []
-    shares = shares_of(*_inputs(manifest, folder))
     if rules.by == "time":
-        line = f"epochs: one for every {epoch:,} tokens that the nodes train in the run's time"
-        return [line, *share_lines(shares, epoch)], []
+        return [
+            f"epochs: one for every {epoch:,} tokens that the nodes train in the run's time",
+            *source_lines(epoch, epoch),
+        ], []
     if rules.by == "tokens":
-        return describe_epochs(rules.every * manifest.budget.rounds, epoch, shares=shares)
+        return describe_epochs(rules.every * manifest.budget.rounds, epoch)
     peers = peers or rules.quorum
     step = int(manifest.inner["batch"]) * int(manifest.model["context"]) * peers
     condition = f" with {peers} {'lane' if manifest.stages.count > 1 else 'node'}{'s' * (peers > 1)}"
-    return describe_epochs(step * rules.inner_steps * manifest.budget.rounds, epoch, condition, shares)
+    return describe_epochs(step * rules.inner_steps * manifest.budget.rounds, epoch, condition)
 
 
-def share_lines(shares: Sequence[Share], tokens: float, unit: str = "tokens") -> list[str]:
-    """Return a line for each source of a run with a budget of ``tokens``."""
+def source_uses(tokens: float, epoch: int | None) -> list[dict[str, Any]]:
+    """Return the JSON fields of each weighted source in a run of ``tokens``. Its own ``tokens`` are one epoch of it."""
+    sources = epoch.sources if isinstance(epoch, Epoch) else []
+    return [dict(name=name, share=share, tokens=size, epochs=tokens * share / size) for name, share, size in sources]
+
+
+def source_lines(tokens: float, epoch: int | None) -> list[str]:
+    """Return :func:`source_uses` as text."""
     return [
-        printable(
-            f"  {one.name}: {100 * one.share:.3g}%, {_rounded(one.epochs(tokens))} epochs of {one.tokens:,} {unit}"
-        )
-        for one in shares
+        printable("  {name}: {share:.1%}, {epochs:,.3g} epochs".format(**one)) for one in source_uses(tokens, epoch)
     ]
 
 
-def _rounded(epochs: float) -> str:
-    return f"{epochs:,.0f}" if epochs >= 100 else f"{epochs:.2g}" if epochs < 1 else f"{epochs:.3g}"
-
-
-def describe_epochs(
-    tokens: float, epoch: int, condition: str = "", shares: Sequence[Share] = ()
-) -> tuple[list[str], list[str]]:
+def describe_epochs(tokens: float, epoch: int, condition: str = "") -> tuple[list[str], list[str]]:
     """Return the line that states how often a budget of ``tokens`` passes over the data, and a warning if too often."""
     epochs = tokens / epoch
-    count = _rounded(epochs)
-    what = printable(max(shares, key=lambda one: one.epochs(tokens)).name) if shares else "its data"
+    count = f"{epochs:,.0f}" if epochs >= 100 else f"{epochs:.2g}" if epochs < 1 else f"{epochs:.3g}"
+    what = "a source" if isinstance(epoch, Epoch) else "its data"
     warning = (
         f"the run passes over {what} {count} times{condition}, and beyond {MANY_EPOCHS} epochs a model mostly "
         f"memorises; give more data, or make a shorter run, as --epochs {MANY_EPOCHS} does"
     )
-    lines = [f"epochs: about {count}{condition}, of {epoch:,} tokens each", *share_lines(shares, tokens)]
+    lines = [f"epochs: about {count}{condition}, of {epoch:,} tokens each", *source_lines(tokens, epoch)]
     return lines, [warning] if round(epochs, 1) > MANY_EPOCHS else []
 
 

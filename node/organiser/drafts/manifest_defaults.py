@@ -66,9 +66,7 @@ DERIVED = (
 """The fields that are computed from other fields, apart from the data's hash and the preset's sizes."""
 ROUNDS = (("round", "weight_cap"), ("round", "first_lease"), ("round", "max_lease"))
 """The derived fields that depend on the length of a round. An author may override them."""
-PINNED = tuple(
-    ("data", key) for key in ("files", "python", "count", "revision", "epoch_units", "revisions", "positions")
-)
+PINNED = tuple(("data", key) for key in ("files", "python", "count", "revision", "epoch_units", "positions"))
 """The fields that are computed from the training data."""
 CHOSEN = (
     ("round", "grace"),

@@ -82,9 +82,7 @@ class RunSettings:
         for key, value in assigned.items():
             value = split_paths(value) if key in _PATHS else Path(value) if key == "model.init_from" else value
             if values.setdefault(key, value) != value:
-                raise UsageError(
-                    f"{FLAG_OF.get(key, '--data')} and --set give {key} different values; leave out one of them"
-                )
+                raise UsageError(f"{FLAG_OF.get(key, '--data')} and --set give {key} different values; leave out one")
         if "model.cuts" in values:
             values.setdefault("stages.count", values["model.cuts"].count(",") + 2)
         if not 1 <= values.get("protocol", 1) <= NEWEST_PROTOCOL:

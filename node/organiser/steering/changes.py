@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from atoll.node.data.pinning import absolute
-from atoll.node.data.sources import pin_name
 from atoll.node.models.data_config import SHARDED
 from atoll.node.models.module_config import is_module
 from atoll.protocol.base.errors import DataError, ManifestError, UsageError
@@ -106,7 +105,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     raw = _with(raw, _following(before, raw, values.keys()))
     has_new_data = any(key.startswith("data.") for key in changed)
     if has_new_data:
-        raw["data"] = _reweighted(current.data, values) or _data_table(raw, values)
+        raw["data"] = _data_table(raw, values)
     # Only these need the model's files, which the organiser's machine may lack.
     has_shapes = raw["codec"]["name"] == "lowrank" or raw["round"]["average"] == "radial"
     is_reshaped = has_shapes and bool(changed & {"codec.name", "round.average"})
@@ -162,25 +161,22 @@ def _with_defaults(raw: Mapping[str, Any]) -> dict[str, Any]:
     return full | {name: raw[name] for name in ("model", "data", "inner")}
 
 
-def _reweighted(table: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the ``[data]`` table if only the weights of its sources change. The data need not be on this machine."""
-    paths, weights = split_paths(table.get("path")), values.get("data.weights", table.get("weights"))
-    has_others = any(key.startswith("data.") and key not in ("data.path", "data.weights") for key in values)
-    if has_others or table.get("weights", weights) == weights or absolute(values.get("data.path", paths)) != paths:
-        return None
-    if len(weights.split(",")) != len(paths):
-        raise UsageError(f"data.weights needs a number for each of the run's {len(paths)} sources: {', '.join(paths)}")
-    return {**table, "weights": weights}
-
-
 def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the ``[data]`` table without its pins. Validation data that was named stays, so that losses compare."""
     if is_module(raw["model"]):
         raise UsageError("the nodes of this run bring their own training loop and data, so it has no data to change")
     table = raw["data"]
-    is_moved = "data.path" in values
+    is_moved, sources = "data.path" in values, split_paths(table.get("path"))
+    paths = absolute(values.get("data.path", sources))
+    if weights := table.get("weights"):
+        has_others = any(key.startswith("data.") and key not in ("data.path", "data.weights") for key in values)
+        if paths == sources and not has_others and (not is_moved or "data.weights" in values):
+            if len((weights := values["data.weights"]).split(",")) != len(paths):
+                raise UsageError(f"data.weights needs a number for each of {len(paths)} sources: {', '.join(paths)}")
+            return {**table, "weights": weights}  # The pins stay, so the data need not be on this machine.
+        if paths == sources or (len(paths) == 1 and paths[0] in sources):  # These continue where they were.
+            values = {"data.weights": weights if paths == sources else "1", **values}
     pins = {key for _, key in PINNED if f"data.{key}" not in values and (is_moved or key != "revision")}
-    pins -= {"revisions", "epoch_units"} if "weights" in table else set()  # A source that stays keeps its commit.
     if table.get("packing") == "best-fit" and "data.packing" not in values:
         pins.add("packing")
     kept = {key: value for key, value in table.items() if key not in pins}
@@ -193,20 +189,7 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, 
     if values.get("data.path") in (["stdlib"], ["private"]):
         del fields["data.val_path"]
     if table["source"] in SHARDED:
-        fields = {"data.examples": False, "data.reader": None} | fields
-    paths = absolute(values.get("data.path"))
-    if "weights" in table and paths == split_paths(table["path"]):
-        fields["data.weights"] = table["weights"]
-    elif "weights" in table and len(paths) == 1 and paths[0] in split_paths(table["path"]):
-        fields["data.weights"] = "1"  # The one source that is left continues where it was.
+        fields = {"data.examples": False, "data.reader": "data.weights" in values} | fields
+    fields["protocol"] = max(raw["protocol"], EXAMPLES_PROTOCOL)  # Nodes that have joined must be able to follow.
     fields |= {key: value for key, value in values.items() if key.startswith("data.")}
-    if "data.weights" not in fields:
-        fields = {
-            key: value
-            for key, value in fields.items()
-            if key not in ("data.revisions", "data.epoch_units") or key in values
-        }
-    elif (revision := table.get("revision")) and table["path"] in paths:
-        fields["data.revisions"] = f"{pin_name(table['path'])}@{revision}"
-    limit = {"protocol": max(raw["protocol"], EXAMPLES_PROTOCOL)}
-    return RunSettings(fields | limit).data_table(is_bytes=reads_bytes(raw["model"]))
+    return RunSettings(fields).data_table(is_bytes=reads_bytes(raw["model"]))

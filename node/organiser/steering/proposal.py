@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from atoll.node.data.mixture import WINDOWS, Position, positions_after, source_key, write_positions
+from atoll.node.data.mixture import WINDOWS, positions_after
 from atoll.node.data.pinning import with_epoch_units
 from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
 from atoll.node.models.module_config import is_module
@@ -76,15 +76,11 @@ class Proposal:
         settings, old = self.settings, self.phase.manifest.data
         if settings is None or "weights" not in settings.data or not self._moves_data:
             return settings
-        is_ordered = old.get("source") in ("files", "hub")
-        known = positions_after(DataConfig.from_table(old), self.bases[0].cursor) if is_ordered else {}
-        paths = split_paths(str(settings.data["path"]))
-        new = {source_key(path): Position(self._position_in_data({"path": path})) for path in paths}
-        fields: dict[str, Any] = {"positions": write_positions(new | known)}
+        starts = {path: self._position_in_data({"path": path}) for path in split_paths(str(settings.data["path"]))}
+        cursor = self.bases[0].cursor if old.get("source") in ("files", "hub") else 0
+        fields: dict[str, Any] = {"positions": positions_after(DataConfig.from_table(old), cursor, starts)}
         if (units := epoch_units(settings)) and "data.epoch_units" not in self.given:
-            left = (
-                budget_units(settings.model_dump()) * (settings.outer_steps - self.outer_step) // settings.outer_steps
-            )
+            left = int(budget_units(settings.model_dump()) * (1 - self.outer_step / settings.outer_steps))
             data = DataConfig.from_table({**settings.data, **fields, "epoch_units": None})
             found = with_epoch_units(data, read_model_table(settings.model), left).epoch_units
             fields["epoch_units"] = max(found or min(units, left // WINDOWS or units), settings.round.max_lease)

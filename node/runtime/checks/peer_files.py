@@ -113,7 +113,7 @@ class FileCheck:
             index = Index.decode(listed) if listed else (await aside(partial(survey_of, data, None))).index
             await aside(partial(hub.check_sources, data, index))
             return Finding("data", "ok", "it can be fetched from the Hugging Face Hub")
-        if data.revisions and listed is not None:
+        if data.reader and listed is not None:
             await aside(partial(hub.check_sources, data, Index.decode(listed)))
         if data.path is not None:
             return await aside(partial(_check_copy, data, listed))

@@ -19,7 +19,7 @@ from .inputs import jsonl, put
 NEW = config(reader=2)
 TIDE = {"name": "tide", "description": "d", "parameters": {"type": "object"}}
 TOOLS = [{"type": "function", "function": TIDE}]
-TEXTS = ['It\'s "six",\n\\ [ü] {\'a\': 1}', "nine", "[1, 2]"]
+TEXTS = ["It's \"six\",\n\\ [ü] {'a': 1}", "nine", "[1, 2]"]
 TABLES = {
     "chats": [{"messages": [user(f"q{n}"), bot(text)]} for n, text in enumerate([*TEXTS, None])]
     + [{"messages": [system(None), user("a"), bot("no", weight=0), user("b"), bot("c")]}, {"messages": None}],
@@ -134,11 +134,12 @@ def test_other_services_give_the_example_of_openai(tmp_path, service):
     (expected,) = chunks_of(tmp_path, [{"messages": [system("Be brief."), *turns], "tools": TOOLS}], config())
     (found,) = chunks_of(tmp_path, [SERVICES[service]], NEW)
     found.example.messages[3].pop("name", None)
-    assert found == expected
+    assert (found.example.messages, found.example.variables) == (expected.example.messages, expected.example.variables)
 
 
 @pytest.mark.parametrize(
-    "turns", [[{"human": "q", "assistant": "a"}], [{"role": "User", "content": "q"}, {"role": "Chatbot", "message": "a"}]]
+    "turns",
+    [[{"human": "q", "assistant": "a"}], [{"role": "User", "content": "q"}, {"role": "Chatbot", "message": "a"}]],
 )
 def test_pairs_and_other_roles(tmp_path, turns):
     assert chunks_of(tmp_path, [{"conversation": turns}], NEW)[0].example.messages == [user("q"), bot("a")]
@@ -149,7 +150,14 @@ def test_media_of_other_services_are_refused(tmp_path):
         chunks_of(tmp_path, [{"contents": [{"role": "user", "parts": [{"fileData": {"fileUri": "a"}}]}]}], NEW)
 
 
-CARD = "---\nconfigs:\n- config_name: default\n  data_files:\n  - split: train\n    path: a*\n  - split: test\n    path: b/*\n---\n"
+CARD = """---
+configs:
+- config_name: default
+  data_files:
+  - {split: train, path: a*}
+  - {split: test, path: b/*}
+---
+"""
 
 
 @pytest.mark.parametrize(
@@ -194,11 +202,17 @@ THOUGHT = "<turn>user\na<end><turn>assistant\n<think>«\nhm\n</think>\n\nb<end>�
 FAULTS = {
     "loss": (TURNS + PROMPT, {"messages": [TWO[0], bot("b", loss=False), *TWO[2:]]}, MASKED),
     "masked": (TURNS + PROMPT, {"messages": [user("a", masked=True), bot("b", masked=True), *TWO[2:]]}, MASKED),
-    "header": (TURNS + "<turn>assistant\n", {"messages": TWO}, PLAIN),
+    "header": (TURNS + "<turn>assistant{{ '\\n' }}", {"messages": TWO}, PLAIN),
     "header and block": (
-        TURNS + "<turn>assistant\n{% if not add_generation_prompt %}<call>{% endif %}", {"messages": TWO}, PLAIN
+        TURNS + "<turn>assistant\n{% if not add_generation_prompt %}<call>{% endif %}",
+        {"messages": TWO},
+        PLAIN,
     ),
-    "tools": ("{% for t in tools %}{{ t.type }}{% endfor %}" + TURNS + PROMPT, {"messages": TWO, "tools": TOOLS}, "function" + PLAIN),
+    "tools": (
+        "{% for t in tools %}{{ t.type }}{% endfor %}" + TURNS + PROMPT,
+        {"messages": TWO, "tools": TOOLS},
+        "function" + PLAIN,
+    ),
     "no tools": ("{% for t in tools %}{% endfor %}" + TURNS + PROMPT, {"messages": TWO}, PLAIN),
     "reasoning": (CUTS, {"messages": [TWO[0], bot("<think>\nhm\n</think>\n\nb")]}, THOUGHT),
     "reasoning field": (CUTS, {"messages": [TWO[0], bot("b", reasoning_content="hm")]}, THOUGHT),
@@ -225,13 +239,14 @@ def test_what_changes_the_trained_text_is_counted(tmp_path, tokenizer):
 
 @pytest.mark.slow
 def test_reasoning_is_trained_as_with_the_training_template_of_trl(tmp_path, tokenizer):
-    from trl.chat_template_utils import get_training_chat_template
-
-    import trl
-
     from pathlib import Path
 
-    tokenizer.backend.chat_template = (Path(trl.__file__).parent / "chat_templates/deepseek_r1_distill.jinja").read_text()
+    import trl
+    from trl.chat_template_utils import get_training_chat_template
+
+    tokenizer.backend.chat_template = (
+        Path(trl.__file__).parent / "chat_templates/deepseek_r1_distill.jinja"
+    ).read_text()
     turns = [user("a"), bot("<think>\nhm\n</think>\n\nb"), user("c"), bot("<think>\nso\n</think>\n\nd")]
     expected = tokenizer.backend.apply_chat_template(
         turns, chat_template=get_training_chat_template(tokenizer.backend), return_assistant_tokens_mask=True

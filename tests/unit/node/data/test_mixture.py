@@ -78,7 +78,7 @@ def test_the_parts_that_are_prepared_are_those_that_are_read():
     data = DataConfig(source="files", examples=True, reader=2, weights="7,0,2", positions=f"{'a' * 12}:90 5+9 40+3")
     mixture, start = Mixture(data, Index(1, [], shards, sources=list("abc")), 64, 1, 8), 3
     for count, parts in mixture.needs([(start, 900)]):
-        assert 0 < count and len(parts) == 8  # noqa: PT018
+        assert count > 0 and len(parts) == 8  # noqa: PT018
         for source, _, units in mixture.split(np.arange(start, start := start + count)):
             assert {source.part(position) for _, _, position, _ in source.locate(units)} <= set(parts)
     assert start == 903
@@ -87,7 +87,7 @@ def test_the_parts_that_are_prepared_are_those_that_are_read():
 def test_text_and_examples_are_mixed_by_their_weights(capsys):
     manifest = signed(*mixed("x:0.5", "y:0.3", "chats.jsonl:0.2"), "--epochs", "1")
     assert (manifest.protocol, manifest.data["weights"]) == (5, "0.5,0.3,0.2")
-    assert "chats.jsonl: 20%, 1" in capsys.readouterr().out
+    assert "chats.jsonl: 20.0%, 1" in capsys.readouterr().out
     samples = samples_of(manifest)
     batch = samples.batch(np.arange(100))
     assert Counter(chr(max(row[:2])) for row in batch.tokens) == {"x": 50, "y": 30, "Q": 20}
@@ -101,6 +101,25 @@ def test_show_and_plan_state_shares_and_epochs(capsys):
     x, y = json.loads(capsys.readouterr().out)["sources"]
     assert (x["name"], x["share"], y["share"]) == ("x", 0.25, 0.75)
     assert (x["epochs"], y["epochs"]) == pytest.approx((1 / 6, 1), rel=0.02)
+    assert run(["plan", "--preset", "150m", "--up", "1Gbit", "--epochs", "2", *mixed("x:1", "y:3"), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["sources"][1]["epochs"] == pytest.approx(2, rel=0.01)
+
+
+def test_each_source_may_have_its_own_columns(tmp_path):
+    put(tmp_path, {"odd.jsonl": jsonl([{"ask": f"Q{n}", "tell": "A"} for n in range(50)])})
+    samples = samples_of(signed(*mixed("x:1", "odd.jsonl:1"), "--columns", "|prompt=ask,completion=tell"))
+    assert sorted(chr(token) for token in samples.batch(np.arange(2)).tokens[:, 0]) == ["Q", "x"]
+
+
+@pytest.mark.slow
+def test_each_source_has_a_validation_loss():
+    from atoll.node.training.evaluate import Evaluator
+
+    data, model = tables(signed(*mixed("x:1", "y:9")))
+    evaluator = Evaluator(model, data)
+    loss = evaluator.loss(np.random.default_rng(0).normal(0, 0.3, spec_of(model).parameters).astype(np.float32))
+    assert list(evaluator.source_losses) == ["validation/x", "validation/y"]
+    assert min(evaluator.source_losses.values()) < loss < max(evaluator.source_losses.values())
 
 
 def test_a_path_that_exists_keeps_its_meaning(tmp_path):
@@ -175,7 +194,7 @@ def changed(log, cursor, *words, **flags):
 
 
 def test_every_source_continues_across_changes(tmp_path):
-    log, used = PhaseLog(signed("--data", "x", "--rounds", "40")), Counter()
+    log, used = PhaseLog(signed("--data", "x", "--rounds", "40"), load_identity("key")), Counter()
     cursor = train(log.newest, 0, 20, used)
     cursor = changed(log, cursor, data=["x:1", "y:1"])
     cursor = train(log.newest, cursor, 30, used)
