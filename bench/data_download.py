@@ -1,11 +1,11 @@
 """How much of a Hub data set each node downloads, and how long its trainer waits for data.
 
-    python -m bench.data_download [--nodes 8] [--seconds 80] [--adjacent]
+    python -m bench.data_download [--nodes 8] [--seconds 80] [--adjacent] [--weights 55,20,10,10,5]
 
 Each node has the real lease rule, feed, worker processes and cache, and downloads from a local imitation of the Hub at
 a limited rate. A clock stands in for its trainer and for the rounds, so that eight fast nodes fit on one machine. The
-targets are that a node downloads at most a quarter of what the run consumes, plus two files, and that it waits under
-1 % of the time after its first batch.
+targets are that a node downloads at most a quarter of what the run consumes, plus two files a source, and that it
+waits under 1 % of the time after its first batch.
 """
 
 from __future__ import annotations
@@ -37,9 +37,18 @@ def make_file(number: int, megabytes: int) -> bytes:
     return row * (megabytes * 1_000_000 // len(row))
 
 
-def sign(folder: Path, *, is_adjacent: bool) -> Manifest:
+def sign(folder: Path, weights: list[str], *, is_adjacent: bool) -> Manifest:
     """Make a run of the byte model on the imitated data set."""
-    new = ["new", "--data", f"hf://{NAME}", "--set", "data.tokens_per_byte=0.99", "--set", "round.max_lease=100000"]
+    sources = [f"--data=hf://{NAME}/{number}:{weight}" for number, weight in enumerate(weights)]
+    new = [
+        "new",
+        *(sources or ["--data", f"hf://{NAME}"]),
+        *["--epochs=1"] * bool(sources),
+        "--set",
+        "data.tokens_per_byte=0.99",
+        "--set",
+        "round.max_lease=100000",
+    ]
     for command in ([*new, *["--set", "data.epoch_units=0"] * is_adjacent], ["sign", "run.toml", "--key", "owner.key"]):
         subprocess.run([sys.executable, "-m", "atoll", "manifest", *command], cwd=folder, check=True, stdout=2)
     return Manifest.load(folder / "run.toml")
@@ -54,13 +63,19 @@ def main() -> int:
     parser.add_argument("--train", type=float, default=20, help="seconds in which a node trains on one file")
     parser.add_argument("--download", type=float, default=4, help="seconds in which it downloads one")
     parser.add_argument("--adjacent", action="store_true", help="lease as runs without data.epoch_units do")
+    parser.add_argument("--weights", default="", help="divide the files among sources with these weights")
     arguments = parser.parse_args()
+    weights = arguments.weights.split(",") if arguments.weights else []
+    folders = [str(at) for at, weight in enumerate(weights) for _ in range(int(weight))] or ["data"]
     size = arguments.megabytes * 1_000_000
-    files = {f"data/{number:04}.jsonl": make_file(number, arguments.megabytes) for number in range(arguments.files)}
+    files = {
+        f"{folders[n * len(folders) // arguments.files]}/{n:04}.jsonl": make_file(n, arguments.megabytes)
+        for n in range(arguments.files)
+    }
     with tempfile.TemporaryDirectory() as name, MockHub(files) as hub:
         folder = Path(name)
         os.environ.update(ATOLL_CACHE=str(folder / "cache"), HF_ENDPOINT=hub.endpoint, NO_PROXY="127.0.0.1")
-        manifest = sign(folder, is_adjacent=arguments.adjacent)
+        manifest = sign(folder, weights, is_adjacent=arguments.adjacent)
         hub.rate, context = size / arguments.download, int(manifest.model["context"])
         speed = size / context / arguments.train
         nodes = [FedNode(f"node-{n}", folder / f"node-{n}", manifest, speed) for n in range(arguments.nodes)]
@@ -73,7 +88,10 @@ def main() -> int:
             stems = {re.split("[.-]", path.name)[0] for path in (folder / node.name / "data/shards").iterdir()}
             downloaded.append({numbers.get(stem, stem) for stem in stems})
     consumed = sum(node.drawn for node in nodes) * context / size
-    allowed, waits = consumed / 4 + 2, [sum(wait for _, wait in node.waits) / node.seconds for node in nodes]
+    allowed, waits = (
+        consumed / 4 + 2 * max(len(weights), 1),
+        [sum(wait for _, wait in node.waits) / node.seconds for node in nodes],
+    )
     later = sum(wait for node in nodes for at, wait in node.waits if at > arguments.train)
     print(f"The run consumed {consumed:.1f} files, and the Hub sent {len(hub.downloads)}.")
     print(f"Files per node: {[len(shards) for shards in downloaded]}; the target is at most {allowed:.1f}.")

@@ -18,6 +18,7 @@ from .formats.streams import Source
 from .index import Index
 from .selection import Candidate, assign_splits, local_candidates
 from .tokens.packing import Encoder
+from .tokens.templates import template_of
 from .tokens.tokenizer import Tokenizer
 
 _FLAT = ("text", "tokens")
@@ -87,7 +88,8 @@ def _first_reader(config: DataConfig, tokenizer: Tokenizer | None, source: Sourc
         old, new = ([*itertools.islice(Reader(c).read(source, find_columns(source, c)), COMPARED_ROWS)] for c in both)
         if old != new:
             return MISREAD.format(printable(source.name))
-        if tokenizer is None or not (chats := [c for c in old if c.example and c.example.messages][:RENDERED_ROWS]):
+        chats = [chunk for chunk in old if chunk.example and chunk.example.messages][:RENDERED_ROWS]
+        if tokenizer is None or template_of(tokenizer, config) is None:
             return None
         before, after = ([tokens.tolist() for tokens, _ in Encoder(tokenizer, c).encode(chats)] for c in both)
     except DataError as error:

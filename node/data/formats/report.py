@@ -47,7 +47,7 @@ class Report(msgspec.Struct, omit_defaults=True):
         """List a column or key as unused, and count it if it bears on which text is trained."""
         _append(self.unused, name := printable(name, 80))
         if is_counted and _DECISIVE.match(name):
-            self.count(f"{name} is ignored, which changes the trained text")
+            self.count(f"{name} is not used, which changes the trained text")
 
     def count(self, text: str, times: int = 1) -> None:
         """Count something that changes the trained text."""

@@ -105,7 +105,7 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
 def source_uses(tokens: float, epoch: int | None) -> list[dict[str, Any]]:
     """Return the JSON fields of each weighted source in a run of ``tokens``. Its own ``tokens`` are one epoch of it."""
     sources = epoch.sources if isinstance(epoch, Epoch) else []
-    return [dict(name=name, share=share, tokens=size, epochs=tokens * share / size) for name, share, size in sources]
+    return [{"name": n, "share": s, "tokens": size, "epochs": tokens * s / size} for n, s, size in sources]
 
 
 def source_lines(tokens: float, epoch: int | None) -> list[str]:

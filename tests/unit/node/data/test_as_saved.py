@@ -219,8 +219,13 @@ FAULTS = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param(name, marks=pytest.mark.long if " " in name or name == "masked" else pytest.mark.slow)
+        for name in FAULTS
+    ],
+)
 def test_new_runs_train_the_right_text_and_signed_runs_warn(tmp_path, tokenizer, fault):
     tokenizer.backend.chat_template, row, expected = FAULTS[fault]
     (tokens,), report = encode(tmp_path, [row], tokenizer, reader=2)
@@ -237,7 +242,7 @@ def test_what_changes_the_trained_text_is_counted(tmp_path, tokenizer):
     assert [line[:17] for line in report.lines()] == ["not used: id", "3 times: messages", "3 times: reasonin"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_reasoning_is_trained_as_with_the_training_template_of_trl(tmp_path, tokenizer):
     from pathlib import Path
 

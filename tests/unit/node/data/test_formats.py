@@ -192,7 +192,8 @@ def test_preference_data_and_lost_reasoning_are_reported(tmp_path, tokenizer):
     assert shown(tokens, tokenizer).endswith(
         "\na<end>\n<turn>user\nr<end>\n<turn>assistant\n«<think>u</think>b<end>\n»"
     )
-    assert report.lines() == [PREFERENCE, "not used: reasoning that the chat template leaves out"]
+    lost = "1 time: reasoning that the chat template leaves out is not used, which changes the trained text"
+    assert report.lines() == [PREFERENCE, lost]
 
 
 def test_an_unknown_role_is_reported(tmp_path):

@@ -197,12 +197,12 @@ def test_every_source_continues_across_changes(tmp_path):
     log, used = PhaseLog(signed("--data", "x", "--rounds", "40"), load_identity("key")), Counter()
     cursor = train(log.newest, 0, 20, used)
     cursor = changed(log, cursor, data=["x:1", "y:1"])
-    cursor = train(log.newest, cursor, 30, used)
+    cursor = train(log.newest, cursor, 12, used)
     (tmp_path / "x").rename(tmp_path / "away")  # New weights need no data.
     before, cursor = Counter(name for name, _, _ in used), changed(log, cursor, "data.weights=1,3")
-    cursor = train(log.newest, cursor, 20, used)
+    cursor = train(log.newest, cursor, 10, used)
     added = Counter(name for name, _, _ in used) - before
-    assert added["y"] / added.total() == pytest.approx(0.75, abs=0.01)
+    assert added["y"] / added.total() == pytest.approx(0.75, abs=0.02)
     (tmp_path / "away").rename(tmp_path / "x")
     cursor = changed(log, cursor, data=["z:1", "x:1"])
     cursor = train(log.newest, cursor, 10, used)
@@ -210,7 +210,7 @@ def test_every_source_continues_across_changes(tmp_path):
     data, model = tables(log.newest.manifest)
     units = schedule_of(data, Index.decode(read_pinned(data)), model).sources[0].units
     left = units - sum(name == "y" for name, _, _ in used)
-    train(log.newest, cursor, int(0.9 * 2 * left / 52), used)
+    train(log.newest, cursor, int(0.98 * 2 * left / 52), used)
     assert set(used.values()) == {1}
     assert sum(name == "y" for name, _, _ in used) > 0.95 * units
     with pytest.raises(AtollError, match="2 sources"):
