@@ -176,7 +176,12 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         stack.enter_context(on_signals(stop.set))
         warn = partial(_warn, log)
         gossip = PhaseGossip(
-            transport, phases, FolderDisks(run.folder), bootstrap=others, events=archive_events(log.write, warn)
+            transport,
+            phases,
+            FolderDisks(run.folder),
+            bootstrap=others,
+            events=archive_events(log.write, warn),
+            takes_any_ending=options.archive is None,
         )
         await stack.enter_async_context(gossip)
         await gossip.refresh(REFRESH_WITHIN)
@@ -280,7 +285,7 @@ async def _open_transport(
         seeds=[*options.peers, *often],
         known=known,
         validator=gate,
-        caps=options.caps,
+        caps=replace(options.caps, relay=min(options.relay_rate or 0.0, options.caps.upload, options.caps.download)),
     )
     transport.add_runs(chain.run_id for chain in run.manifest.chains)
     try:

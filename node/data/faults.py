@@ -21,7 +21,6 @@ from .tokens.packing import Encoder
 from .tokens.templates import template_of
 from .tokens.tokenizer import Tokenizer
 
-_FLAT = ("text", "tokens")
 MAX_FILES = 4
 """The most files that are looked into."""
 COMPARED_ROWS, RENDERED_ROWS = 1000, 20
@@ -50,7 +49,7 @@ def find_faults(
     """
     sources = list(itertools.islice((source for source in sources if source.is_first), MAX_FILES))
     if config.examples:
-        found = (_first_reader(config, tokenizer, source) for source in sources if format_of(source.name) not in _FLAT)
+        found = (_first_reader(config, tokenizer, source) for source in sources if not config.reader)
         return [fault for fault in found if fault][:1]
     keys = list(dict.fromkeys(column for column in (*columns, config.text_field) if column))
     faults: list[str] = []
@@ -83,6 +82,8 @@ def held_out_faults(config: DataConfig, index: Index) -> list[str]:
 
 def _first_reader(config: DataConfig, tokenizer: Tokenizer | None, source: Source) -> str | None:
     """Return how the first rows of a file differ from what a run with ``reader = 2`` makes of them."""
+    if format_of(source.name) in ("text", "tokens"):
+        return None
     both = (config, config.model_copy(update={"reader": 2}))
     try:
         old, new = ([*itertools.islice(Reader(c).read(source, find_columns(source, c)), COMPARED_ROWS)] for c in both)

@@ -132,10 +132,7 @@ class Mixture:
         return epoch
 
     def window(self, budget: int) -> int:
-        """Return the ``data.epoch_units`` for a run of ``budget`` units, or of unknown length with 0.
-
-        Nodes train anywhere within these units, so they should end where the first source has finished its epoch.
-        """
+        """Return ``data.epoch_units`` for a run of ``budget`` units. They end with the first epoch of any source."""
         ends = []
         for at in self._active:
             (end, gaps), units = self._positions[at], self.sources[at].units

@@ -152,9 +152,7 @@ def survey_of(config: DataConfig, tokenizer: Tokenizer | None, context: int | No
         survey = survey_local(config, tokenizer, on_progress)
     if config.examples and tokenizer is not None and context is not None:
         count_examples(survey, config, tokenizer, context, on_progress)
-    if survey.overlap is not None:
-        survey.overlap.report(survey.report)
-        survey.overlap = None
+    survey.report.notes += survey.overlap.warnings() if survey.overlap else ()
     on_survey(survey)
     return survey
 
@@ -180,8 +178,7 @@ def pin_sharded(config: DataConfig, tokenizer: Tokenizer, context: int | None = 
 def with_epoch_units(config: DataConfig, model: AnyModelConfig, budget: int = 0) -> DataConfig:
     """Return pinned data with ``epoch_units``, if the run needs protocol 4 anyway or asks for it with a value above 0.
 
-    It is unchanged if its index is not on this machine. A mixture works with any value, so it keeps a given one, and
-    otherwise gets one that suits a run of ``budget`` sequences.
+    It is unchanged if its index is not on this machine. A mixture keeps a given value, or gets one for ``budget``.
     """
     is_wanted = config.examples if config.epoch_units is None else config.epoch_units > 0
     if not is_wanted or config.source not in ("files", "hub") or (content := read_pinned(config)) is None:

@@ -43,11 +43,10 @@ class Schedule:
     """The order in which a run visits its data.
 
     Args:
-        index: The index of the data set.
+        index: The index of the data set. Only the shards of one ``source`` are visited.
         context: The number of predicted tokens in a sequence.
         seed: The seed of the order.
         val_tokens: The most tokens in the validation set.
-        source: The source of the index whose shards are visited.
 
     Attributes:
         slots: The number of sample units that each part gives in an epoch, by its position in the index.

@@ -21,8 +21,6 @@ from .selection import Candidate, Selection
 from .survey import Survey, survey_local
 from .tokens.tokenizer import Tokenizer
 
-NAME_LENGTH = 44  # A source's name becomes part of the name of a metric.
-
 
 def split_weights(words: Sequence[str]) -> tuple[list[str], str | None]:
     """Return the paths in words such as SOURCE:WEIGHT, and their ``data.weights``. Raises :class:`UsageError`."""
@@ -63,7 +61,7 @@ def survey_sources(config: DataConfig, tokenizer: Tokenizer | None, on_progress:
         raise DataError(f"data.weights has {len(weights)} weights for {len(paths)} sources; give one for each --data")
     groups = [[path] for path in paths] if weights else _by_origin(paths)
     held, trained = _by_origin(split_paths(config.val_path)), len(groups)
-    whole = Survey(Selection(), Index(1, [], []), {}, overlap=Overlap())
+    whole = Survey(Selection(), Index(1, [], []), {}, overlap=(seen := Overlap()))
     owners: dict[str, int] = {}
     parts: dict[int, Survey] = {}
     for at, group in [*enumerate(held, trained), *enumerate(groups)]:
@@ -79,7 +77,8 @@ def survey_sources(config: DataConfig, tokenizer: Tokenizer | None, on_progress:
             part = survey_hub(own, tokenizer, adjust)
             part.origin = f"{SCHEME}{Location.parse(group[0]).repository}@{part.revision}/"
         else:
-            part = survey_local(own, tokenizer, on_progress, adjust, whole.overlap, is_validation=at >= trained)
+            rows = Overlap(seen.validation, seen.validation) if at >= trained else seen
+            part = survey_local(own, tokenizer, on_progress, adjust, rows)
         for file in part.selection.files:
             if (other := owners.setdefault(file.digest or os.path.realpath(str(file.path)), at)) != at:
                 raise DataError(f"{file.name} is in both {groups[other][0]} and {group[0]}; give each file one source")
@@ -93,10 +92,10 @@ def survey_sources(config: DataConfig, tokenizer: Tokenizer | None, on_progress:
 
 
 def _names(paths: Sequence[str]) -> list[str]:
-    """Name each source by the end of its path, so that the names differ and reveal no more of a local path."""
+    """Name each source by the end of its path, so that the names differ and fit into the name of a metric."""
     names = [re.sub(r"^hf://|@[^/]*", "", p) if p.startswith(SCHEME) else PurePosixPath(p).name for p in paths]
     longer = ["/".join(PurePosixPath(path).parts[-2:]).lstrip("/") for path in paths]
-    names = [(long if names.count(name) > 1 else name)[-NAME_LENGTH:] for name, long in zip(names, longer, strict=True)]
+    names = [(long if names.count(name) > 1 else name)[-44:] for name, long in zip(names, longer, strict=True)]
     return [f"{name}-{at + 1}" if names.count(name) > 1 or not name else name for at, name in enumerate(names)]
 
 

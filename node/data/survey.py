@@ -94,7 +94,6 @@ def survey_local(
     on_progress: OnProgress = lambda done, total: None,
     adjust: Adjust = list,
     overlap: Overlap | None = None,
-    is_validation: bool = False,
 ) -> Survey:
     """Read and hash the files that ``config`` names.
 
@@ -103,7 +102,7 @@ def survey_local(
         tokenizer: The run's tokenizer. With None, tokens are not counted, and the index is only for display.
         on_progress: Called from time to time.
         adjust: Chooses among the files that are found.
-        overlap: Receives the rows of this and other sources. With ``is_validation``, all are validation rows.
+        overlap: Receives the rows of this and other sources.
 
     Raises:
         DataError: There is no usable data, or it does not fit the tokenizer.
@@ -129,8 +128,7 @@ def survey_local(
         for member in members:
             reader, name = Reader(config, survey.report), member.file.name
             chunks = reader.read(source_of(member, paths[member.number]), member.file.column or "")
-            is_held = is_validation or member.number >= train_files
-            for chunk in overlap.watch(chunks, name, is_held) if overlap else chunks:
+            for chunk in overlap.watch(chunks, name, member.number >= train_files) if overlap else chunks:
                 survey.first = survey.first or chunk.preview()[:PREVIEW]
                 yield chunk
             documents[name] += reader.documents

@@ -54,5 +54,6 @@ class SwarmOptions:
 
     def local_data(self) -> list[tuple[str, str]]:
         """Return the options, with their values, that tell a node where the data is on this machine."""
-        given = (("--data", self.data), ("--val-data", self.val_data))
+        has_files = not all(path.startswith(SCHEME) for path in absolute(self.data))
+        given = (("--data", self.data), ("--val-data" if has_files else "--data", self.val_data))
         return [(option, path) for option, paths in given for path in absolute(paths) if not path.startswith(SCHEME)]

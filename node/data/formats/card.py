@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fnmatch
 import posixpath
 from collections.abc import Iterator, Sequence
@@ -9,8 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from atoll.protocol.base.errors import DataError
-
-MAX_CARD = 1 << 22
 
 
 def read_card(path: Path) -> Any:
@@ -21,7 +20,7 @@ def read_card(path: Path) -> Any:
 
     try:
         with path.open(encoding="utf-8-sig", errors="replace") as file:
-            text = file.read(MAX_CARD).lstrip()
+            text = file.read(1 << 22).lstrip()
         is_card = text.startswith("---") and "data_files" in text.partition("\n---")[0]
         return DatasetCard(text, ignore_metadata_errors=True).data if is_card else None
     except Exception as error:  # The YAML parser has its own types.
@@ -29,11 +28,8 @@ def read_card(path: Path) -> Any:
 
 
 def card_splits(card: Any, names: Sequence[str]) -> dict[str, list[str]]:
-    """Return the names of the splits of each file that a card lists. A file without a named split has "".
-
-    As in ``load_dataset``, the default configuration counts. If it has none of these files, all configurations do.
-    """
-    try:
+    """Return the splits of each listed file, "" for none: in the default configuration, or else in all."""
+    with contextlib.suppress(KeyError, TypeError, AttributeError):
         configs = list(card["configs"])
         default = [one for one in configs if one.get("default") or one.get("config_name") == "default"]
         for chosen in (default, configs):
@@ -44,8 +40,6 @@ def card_splits(card: Any, names: Sequence[str]) -> dict[str, list[str]]:
                         found.setdefault(name, []).append(split)
             if found:
                 return found
-    except (KeyError, TypeError, AttributeError):
-        pass
     return {}
 
 

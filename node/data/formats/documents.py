@@ -239,19 +239,21 @@ def _keys(column: str) -> list[str]:
     return [column_key(key) for key in column.split(",")]
 
 
-def _rows(source: Source, keys: Sequence[str] | None, *, all_columns: bool = False, exact: int = 0) -> Rows:
+def _rows(source: Source, keys: Sequence[str] | None, *, all_columns: bool = False, exact: bool = False) -> Rows:
     kind = format_of(source.name)
     if kind == "json":
         return json_rows(source, keys or TEXT_COLUMNS)
     if kind == "csv":
-        return csv_rows(source, keys or TEXT_COLUMNS, exact=exact > 0, trusts_suffix=exact > 1)
-    return arrow_rows(source, None if all_columns else keys, exact=exact > 0)
+        return csv_rows(source, keys or TEXT_COLUMNS, exact=exact)
+    return arrow_rows(source, None if all_columns else keys, exact=exact)
 
 
 def _table_rows(source: Source, config: DataConfig) -> Rows:
     """Yield the rows of a table with all their columns, in a run with ``examples``."""
-    with contextlib.closing(_rows(source, _wanted(config), all_columns=True, exact=1 + bool(config.reader))) as rows:
-        if config.reader and format_of(source.name) == "json" and source.is_first and source.is_last:
+    kind, keys = format_of(source.name), _wanted(config)
+    rows = csv_rows(source, keys, exact=True, trusts_suffix=bool(config.reader)) if kind == "csv" else None
+    with contextlib.closing(rows or _rows(source, keys, all_columns=True, exact=True)) as rows:
+        if config.reader and kind == "json" and source.is_first and source.is_last:
             first = list(itertools.islice(rows, 2))
             yield from rows_of(first[0]) if len(first) == 1 else first
         yield from rows

@@ -16,9 +16,7 @@ def read_literal(text: str) -> Any:
     """Return the value that ``text`` spells. Nothing is executed, and a call such as ``array(x)`` stands for x.
 
     numpy leaves out the commas of an array, so :func:`ast.literal_eval` would fail, or join adjacent strings.
-
-    Raises:
-        ValueError: The text is no such value, or numpy has abbreviated it with "...".
+    Raises :class:`ValueError` if the text is no such value, or if numpy has abbreviated it with "...".
     """
     stack: list[tuple[str, list[Any]]] = [("", [])]
     try:

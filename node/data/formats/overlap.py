@@ -4,41 +4,35 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 
 import msgspec
 
 from .documents import Chunk, format_of
-from .report import Report
 
 MAX_ROWS = 1 << 23
-"""The most rows of a split that are compared. Each takes 8 bytes."""
-SHORTEST_LINE = 60
-"""A line of a text file counts as a row if it has this many characters."""
 
 
+@dataclass
 class Overlap:
-    """Collects a hash of each row, in any order of the splits."""
+    """The hashes of the first :data:`MAX_ROWS` rows of each split. In a text file, each long line is a row."""
 
-    def __init__(self) -> None:
-        self._train, self._validation = array("q"), array("q")
+    train: array[int] = field(default_factory=lambda: array("q"))
+    validation: array[int] = field(default_factory=lambda: array("q"))
 
     def watch(self, chunks: Iterable[Chunk], name: str, is_validation: bool) -> Iterator[Chunk]:
         """Yield the chunks of the file ``name``, and record their rows."""
-        hashes, is_text = self._validation if is_validation else self._train, format_of(name) == "text"
+        hashes, is_text = self.validation if is_validation else self.train, format_of(name) == "text"
         for chunk in chunks:
             if len(hashes) < MAX_ROWS and is_text:
-                hashes.extend(hash(line) for line in chunk.text.split("\n") if len(line) >= SHORTEST_LINE)
+                hashes.extend(hash(line) for line in chunk.text.split("\n") if len(line) >= 60)
             elif len(hashes) < MAX_ROWS and chunk.is_first and not chunk.ids:
                 hashes.append(hash(chunk.text or msgspec.json.encode(chunk)))
             yield chunk
 
-    def report(self, report: Report) -> None:
-        """Add a remark if there is an overlap."""
-        shared = set(self._validation).intersection(self._train)
-        if count := sum(row in shared for row in self._validation):
-            report.note(
-                f"{count:,} of {len(self._validation):,} validation rows also occur in the training data, so the "
-                "validation loss is too low; remove them, or name only the training files with --data"
-            )
-        elif self._validation and len(self._train) >= MAX_ROWS:
-            report.note(f"only the first {MAX_ROWS:,} training rows were compared with the validation rows")
+    def warnings(self) -> Iterator[str]:
+        shared = set(self.validation).intersection(self.train)
+        if count := sum(row in shared for row in self.validation):
+            yield f"{count:,} of {len(self.validation):,} validation rows also occur in the training data; remove them"
+        elif self.validation and len(self.train) >= MAX_ROWS:
+            yield f"only the first {MAX_ROWS:,} training rows were compared with the validation rows"

@@ -45,7 +45,7 @@ class Report(msgspec.Struct, omit_defaults=True):
 
     def ignore(self, name: str, *, is_counted: bool = True) -> None:
         """List a column or key as unused, and count it if it bears on which text is trained."""
-        _append(self.unused, name := printable(name, 80))
+        _append(self.unused, name := printable(name, 80) or "the column without a name")
         if is_counted and _DECISIVE.match(name):
             self.count(f"{name} is not used, which changes the trained text")
 

@@ -63,10 +63,7 @@ def _to_json(
 class Renderer:
     """A compiled chat template, with the filters and functions that transformers provides.
 
-    Args:
-        source: The template.
-        is_corrected: Whether to make up for templates that were written for inference only: those that need a list of
-            tools, always append the header of another answer, or cut the reasoning out of every answer.
+    ``is_corrected`` makes up for templates that need tools, append the next header, or cut out all reasoning.
 
     Raises:
         TemplateError: The template has a syntax error.
@@ -176,12 +173,11 @@ class Renderer:
         return adapted
 
     def _render(self, messages: list[Turn], variables: dict[str, Any], is_prompt: bool = False) -> str:
-        given = messages
-        messages = [
+        turns = [
             dict.fromkeys(REASONING_KEYS, turn["reasoning_content"]) | turn if "reasoning_content" in turn else turn
             for turn in map(self._form, messages)
         ]
-        fixed = {"messages": messages, "add_generation_prompt": is_prompt}
+        fixed = {"messages": turns, "add_generation_prompt": is_prompt}
         try:
             text = self._template.render({"tools": None, "documents": None} | variables | fixed)
             return text if is_prompt else text.removesuffix(self._trailer)
@@ -189,7 +185,7 @@ class Renderer:
             raise
         except Exception as error:  # A template can raise anything, by adding a number to a string, for example.
             if self._is_corrected and isinstance(error, TypeError) and variables.get("tools") is None:
-                return self._render(given, variables | {"tools": []}, is_prompt)
+                return self._render(messages, variables | {"tools": []}, is_prompt)
             raise Rejected(f"the chat template fails: {str(error)[:200]}") from None
 
     def _before_answer(self, messages: list[Turn], variables: dict[str, Any]) -> str:

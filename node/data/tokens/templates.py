@@ -173,8 +173,6 @@ class _Tokens:
 class Chat:
     """Applies a run's chat template, in a process of its own that ends with this object.
 
-    ``is_corrected`` turns on the corrections of :class:`.rendering.Renderer`, as ``data.reader = 2`` does.
-
     Raises:
         DataError: The run has no chat template, or its tokenizer cannot be used with one.
     """

@@ -110,8 +110,9 @@ def source_uses(tokens: float, epoch: int | None) -> list[dict[str, Any]]:
 
 def source_lines(tokens: float, epoch: int | None) -> list[str]:
     """Return :func:`source_uses` as text."""
+    line = "{name}: {share:.1%}, {epochs:,.2f} epochs"
     return [
-        printable("  {name}: {share:.1%}, {epochs:,.3g} epochs".format(**one)) for one in source_uses(tokens, epoch)
+        "  " + printable(line.format(**one)) for one in source_uses(tokens, epoch)
     ]
 
 

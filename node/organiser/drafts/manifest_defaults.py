@@ -213,7 +213,8 @@ def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables)
         if "error_feedback" not in given:
             full["codec"]["error_feedback"] = SPARSE_FEEDBACK
         # A run that older nodes can join keeps the only density that they know.
-        if lowest_version({"codec": {"density": NEW_DENSITY}}) in (full["protocol"], lowest_version(full)):
+        stated = full["protocol"] if isinstance(full["protocol"], int) else PROTOCOL
+        if lowest_version({"codec": {"density": NEW_DENSITY}}) <= max(stated, lowest_version(full)):
             full["codec"].setdefault("density", NEW_DENSITY)
         outer = raw.get("outer", {})
         if isinstance(outer, Mapping) and "momentum" not in outer and outer.get("optimizer", "sgd") == "sgd":
@@ -280,7 +281,7 @@ def _complete_round(section: dict[str, Any], tables: Tables) -> None:
 
 
 def _complete_stale(section: dict[str, Any]) -> None:
-    """Shorten stale contributions by default (docs/learning.md), which requires a single round in flight."""
+    """Shorten stale contributions by default (docs/reference/results.md), which requires a single round in flight."""
     overlap, fragments, steps = (section.get(key) for key in ("overlap", "fragments", "inner_steps"))
     if not (isinstance(overlap, int) and isinstance(fragments, int) and isinstance(steps, int)) or steps < 1:
         return  # Validation reports these fields.
