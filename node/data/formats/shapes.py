@@ -87,7 +87,9 @@ def _parsed(cell: Any, key: str, roles: Mapping[str, str]) -> Any:
         return None if cell == "" else cell
     role = roles.get(key, key)
     is_listed = start == "[{" or role in ("chosen", "rejected") or (key == "input" and "messages" in cell)
-    is_chat = is_listed and _SPELLED_TURN.search(cell) and any(key in cell for key in _TEXT_KEYS)
+    is_chat = (
+        is_listed and (role == "messages" or _SPELLED_TURN.search(cell)) and any(key in cell for key in _TEXT_KEYS)
+    )
     if is_chat or role in (*_NESTED, "system"):
         with contextlib.suppress(ValueError):
             value = read_literal(cell) if (value := decoded(cell)) is cell else value
@@ -185,8 +187,8 @@ def _turn(given: Turn) -> list[Turn]:
 
 def _part(given: Any, turn: Turn, results: list[Turn]) -> Any:
     """Return a part of Anthropic's, Bedrock's or Gemini's content, or move it into ``turn`` or ``results``."""
-    if not isinstance(given, dict):
-        return given
+    if not isinstance(given, dict) or given.get("text") == "":
+        return None if isinstance(given, dict) else given
     part = {key: value for key, value in given.items() if value is not None}
     kind = str(part.get("type") or next((key for key in part if isinstance(part[key], dict)), "text"))
     body = part if "type" in part else part.get(kind)
@@ -202,7 +204,7 @@ def _part(given: Any, turn: Turn, results: list[Turn]) -> Any:
         content = body.get("content", body.get("response"))
         if "content" in body and isinstance(content, list):
             parts = (_part(piece, {}, []) for piece in content)
-            content = [{"type": "text"} | piece if isinstance(piece, dict) else piece for piece in parts]
+            content = [{"type": "text"} | piece if isinstance(piece, dict) else piece for piece in parts if piece]
         results.append({"role": "tool", "content": content, "tool_call_id": call_id, "name": body.get("name")})
     elif word == "reasoningcontent" and isinstance(inner := body.get("reasoningText"), dict):
         return inner | {"type": "thinking"}

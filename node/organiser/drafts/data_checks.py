@@ -111,9 +111,7 @@ def source_uses(tokens: float, epoch: int | None) -> list[dict[str, Any]]:
 def source_lines(tokens: float, epoch: int | None) -> list[str]:
     """Return :func:`source_uses` as text."""
     line = "{name}: {share:.1%}, {epochs:,.2f} epochs"
-    return [
-        "  " + printable(line.format(**one)) for one in source_uses(tokens, epoch)
-    ]
+    return ["  " + printable(line.format(**one)) for one in source_uses(tokens, epoch)]
 
 
 def describe_epochs(tokens: float, epoch: int, condition: str = "") -> tuple[list[str], list[str]]:

@@ -75,8 +75,9 @@ def test_nan_and_empty_answers_are_not_trained(tmp_path):
     assert [chunk.example.messages for chunk in chunks] == [[user("q"), bot(text)] for text in ("a", "nan", "4.0")]
     assert [line[:6] for line in report.lines()] == ["1 time", "1 time", "1 row "]
     rows = [{"messages": turns} for turns in ([user("q"), bot(None)], [user("q"), bot("")], [user(None), bot("a")])]
+    rows += [{"messages": [user("q"), bot([{"text": ""}])]}]
     assert not chunks_of(tmp_path, rows, NEW, report := Report())
-    assert sum(report.dropped.values()) == 3
+    assert sum(report.dropped.values()) == 4
 
 
 @pytest.mark.parametrize(
