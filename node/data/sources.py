@@ -38,7 +38,6 @@ def split_weights(words: Sequence[str]) -> tuple[list[str], str | None]:
 
 
 def _by_origin(paths: Sequence[str]) -> list[list[str]]:
-    """Group paths into the local ones and those of each Hub data set."""
     groups: dict[object, list[str]] = {}
     for path in paths:
         groups.setdefault(Location.parse(path)[:2] if path.startswith(SCHEME) else None, []).append(path)

@@ -124,6 +124,8 @@ class DataConfig(Table):
         for name in ("columns", "loss_on", "chat_template", "packing", "overlong", "reader"):
             if getattr(self, name) is not None and not self.examples:
                 raise ValueError(f"{name} needs examples = true and protocol = 4; set them, or remove it")
+        if self.source == "hub" and re.search(r"(^|\|)\s*(?!hf://)[^\s|]", f"{self.path or ''}|{self.val_path or ''}"):
+            raise ValueError('source = "hub" takes only hf://OWNER/NAME; with local paths, write source = "files"')
         for name in ("weights", "positions"):
             if getattr(self, name) is not None and (not self.reader or self.source == "private"):
                 raise ValueError(f"{name} needs files or Hub data, reader = 2 and protocol = 5; set them, or remove it")

@@ -28,7 +28,6 @@ MAX_LIST = 1 << 27
 SEPARATOR = "|"
 """Separates several paths in one field of the ``[data]`` table."""
 SCHEME = "hf://"
-"""Starts a path on the Hugging Face Hub."""
 RENAMED_CANDIDATES = 4
 """How many files of the right size but with another name are compared with a listed file."""
 

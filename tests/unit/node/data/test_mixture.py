@@ -147,6 +147,11 @@ def test_wrong_weights_are_refused(capsys, words, cause):
     assert cause in capsys.readouterr().err
 
 
+def test_a_hub_run_cannot_name_a_path_on_a_node():
+    with pytest.raises(AtollError, match="takes only hf://"):
+        DataConfig.from_table({"source": "hub", "path": f"hf://{NAME}| x", "examples": True, "reader": 2})
+
+
 def test_hub_and_local_sources_have_their_own_pins(hub):  # noqa: F811
     manifest = signed(*mixed("x:1", f"hf://{NAME}/data:1"), "--val-data", "x/0.jsonl")
     listing = read_pinned(tables(manifest)[0])

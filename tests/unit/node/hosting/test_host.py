@@ -244,3 +244,11 @@ def test_the_server_of_a_lora_run_with_stages_needs_no_room_for_the_model(tmp_pa
     assert spare_disk(shape, tmp_path, has_observer=False, stages=8) > 0
     assert spare_disk(shape, tmp_path, has_observer=True, stages=8) < 0
     assert spare_disk(shape, tmp_path, has_observer=False) < 0
+
+
+def test_weights_are_no_part_of_the_paths_that_a_server_shares(host, tmp_path):
+    assert host(*SMALL, "--data", f"{corpus(Path('a'))}:3", "--data", f"{corpus(Path('b'))}:1").code == 0
+    assert Manifest.load(tmp_path / "server/run.toml").data["weights"] == "3,1"
+    Path("a").rename("moved")
+    shared = parsed("bootstrap", host("--data", "moved:3", "--data", "b:1").server.bootstrap)["data"]
+    assert list(map(Path, shared)) == [tmp_path / "moved", tmp_path / "b"]
