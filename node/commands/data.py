@@ -129,8 +129,8 @@ def show(
             survey, folder, context = survey_of(config := DataConfig.from_table(table), None), None, 1
     epoch = checks.epoch_tokens(config, folder, context, survey.index) or 0
     if json:
-        more = {"warnings": checks.survey_warnings(survey), "sources": checks.source_uses(epoch, epoch)}
-        print_json(_as_json(survey) | seen | more)
+        rest = {"warnings": checks.survey_warnings(survey), "sources": checks.source_uses(epoch, epoch)}
+        print_json(_as_json(survey) | seen | rest)
         return 0
     files, skipped = survey.selection.files, survey.selection.skipped
     for file in files[:LISTED]:

@@ -156,7 +156,7 @@ class Mixture:
         for start, count in spans:
             stop = start + count
             while start < stop:
-                end, parts, ranks = stop, [], counts(self.weights, start)
+                end, parts, ranks = stop, list[Part](), counts(self.weights, start)
                 for at in self._active:
                     taken, own = next(self.sources[at].needs(self._positions[at].spans(ranks[at], count)[:1]))
                     end, parts = min(end, _units_for(self.weights, at, ranks[at] + taken + 1) - 1), [*parts, *own]

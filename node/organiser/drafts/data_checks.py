@@ -47,8 +47,8 @@ def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: 
         index: The index of sharded data.
     """
     if data.is_sharded:
-        schedule = index and schedule_for(data, index, context, is_bytes=tokenizer is None)
-        return schedule.epoch() if isinstance(schedule, Mixture) else schedule and schedule.units * context
+        schedule = schedule_for(data, index, context, is_bytes=tokenizer is None) if index else None
+        return schedule.epoch() if isinstance(schedule, Mixture) else schedule.units * context if schedule else None
     try:
         text = load(data, context).train
     except DataError:
