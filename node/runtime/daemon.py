@@ -236,6 +236,8 @@ async def _observe(
             session.event(
                 "evaluation", round=position.head.round, outer_step=scored, tokens=position.tokens, val_loss=loss
             )
+            if values := getattr(evaluator, "source_losses", None):
+                session.event("metrics", outer_step=scored, values=values)
             divergence.on_evaluation(scored, loss)
 
     async def rest(wait: Waiting) -> None:
