@@ -47,7 +47,12 @@ def export(
     json: JsonOption = False,
     dtype: Annotated[
         str | None,
-        option("--dtype", "The type of the weights: float32, bfloat16 or float16.", "TYPE", default="the base model's"),
+        option(
+            "--dtype",
+            "The type of the weights: float32, bfloat16 or float16.",
+            "TYPE",
+            default="the base's if it keeps the training",
+        ),
     ] = None,
     base: Annotated[
         str | None,

@@ -66,6 +66,10 @@ class Host:
         """The options that the user has given, as JSON values with absolute paths."""
         if "data" in given:
             given["data"] = [absolute([path])[0] if os.path.lexists(path) else path for path in given["data"]]
+        if "val_data" in given:
+            given["val_data"] = absolute(given["val_data"])
+        if os.path.isdir(given.get("tokenizer", "")):
+            given["tokenizer"] = os.path.abspath(given["tokenizer"])
         if "invitation" in given:
             given["invitation"] = given["invitation"] and read_address(given["invitation"])
         self._planned = {name: value for name, value in given.items() if name in inherited.plan or name == "name"}
@@ -78,6 +82,8 @@ class Host:
         """Carry out the command, and return its exit code."""
         folder = self._folder
         for path in self._given.get("data", ()):
+            check_apart(path, folder.path, "--state", folder=True)
+        for path in self._given.get("val_data", ()):
             check_apart(path, folder.path, "--state", folder=True)
         with StateFolder(folder.path):
             self._ctx.obj["state"] = folder.path
@@ -258,6 +264,7 @@ class Host:
     def _plan(self) -> int:
         from atoll.node.organiser.drafts.signing import sign_draft
         from atoll.node.planning import given_settings
+        from atoll.node.planning.models import planned_shape, resolved
         from atoll.node.planning.planner import PlanOptions, plan_for_host, write_plan
 
         folder, values = self._folder, dict(self._planned)
@@ -265,13 +272,15 @@ class Host:
         values |= {key: Path(values[key]) for key in ("machines", "plot") if key in values}
         values |= {"relay_rate": self._options.get("relay_rate"), "output": folder.manifest, "force": True}
         given = PlanOptions.read(values).given
-        if (given.model.preset is None) == (given.model.model is None):
-            raise UsageError("choose the model with one of --model NAME and --preset 150m")
+        if len(named := list(filter(None, (given.model.preset, given.model.model, given.model.init_from)))) != 1:
+            raise UsageError("choose the model with one of --model NAME, --preset 150m and --init-from PATH")
         if given.values.get("access.admit") == "list" and folder.peer_id() not in given.values.get("access.peers", ()):
             raise UsageError(f"access.peers must list this server, which is {folder.peer_id()}; or use --admit ticket")
-        self._check_machine(given_settings.shape(given, None), given.model.stages or 1)
+        full = resolved(given)
+        shape = planned_shape(full, parameters=None) if full.model.model else given_settings.shape(full, None)
+        self._check_machine(shape, full.model.stages or 1)
         if name is None and "name" not in given.values:
-            name = Path(given.model.model or given.model.preset or "").name[:64] or "run"
+            name = Path(named[0]).name[:64] or "run"
         if name is not None:
             values["settings"] = [*values.get("settings", ()), f"name={name}"]
         self._settings.planned = self._planned

@@ -15,7 +15,7 @@ from atoll.node.planning import MAX_TICKET_GROUP as MAX_TICKET_GROUP
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import ResourceError
 
-from .data import ChatTemplateOption, ColumnsOption, LossOnOption, reporting
+from .data import ChatTemplateOption, ColumnsOption, LossOnOption, ValDataOption, reporting
 from .manifest_output import print_draft, print_notes
 from .options.counts import parse_count
 from .options.model_options import (
@@ -24,9 +24,11 @@ from .options.model_options import (
     ContextOption,
     EpochsOption,
     FromScratchOption,
+    InitFromOption,
     LoraOption,
     ModelOption,
     PresetOption,
+    TokenizerOption,
 )
 from .options.setting_options import AdmitOption, ForceOption, SetOption, choice_enums, setting
 
@@ -97,6 +99,9 @@ def plan(
     ] = None,
     layers: Annotated[int | None, option("--layers", "With --parameters: the number of layers.", group=MODEL)] = None,
     width: Annotated[int | None, option("--width", "With --parameters: the hidden size.", group=MODEL)] = None,
+    init_from: InitFromOption = None,
+    tokenizer: TokenizerOption = None,
+    val_data: ValDataOption = None,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 

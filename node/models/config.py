@@ -40,6 +40,7 @@ __all__ = [
     "read_model_table",
     "to_toml",
 ]
+_TOKENS = r"^([0-9]{1,7}(,[0-9]{1,7}){0,255})?$"
 
 
 class _ModelFiles(Table):
@@ -188,8 +189,15 @@ class HFModelConfig(_ModelFiles):
     lora_alpha: float | None = Field(default=None, gt=0)
     """An adapter's output is scaled by ``lora_alpha / lora_rank``. The default is twice the rank."""
     lora_targets: str | None = Field(default=None, pattern=r"^(all-linear|[\w.]+(,[\w.]+)*)$")
-    """The modules that get adapters, separated by commas. The default, ``all-linear``, is every linear layer but the
-    output head."""
+    """The modules that get adapters, separated by commas. ``all-linear`` is every linear layer but the output head.
+    A new run leaves out routers and routed experts."""
+    lora_tokens: str | None = Field(default=None, pattern=_TOKENS)
+    """The ids of the tokens whose rows in the embedding and the head are trained beside the adapters. A new run lists
+    its chat template's markers if the base has not learned them. An empty text turns that off."""
+    added_rows: str | None = Field(default=None, pattern=_TOKENS)
+    """For each token that the run adds beyond the model's embedding, the id of the token whose rows it starts with."""
+    dequantize: bool | None = None
+    """For a model whose configuration says that it is quantized, whether the pinned weights are."""
     base_dtype: Literal["float32", "bfloat16", "nf4"] | None = None
     """How nodes hold the frozen weights of a LoRA run; ``nf4`` is 4-bit QLoRA. By default, each node holds them in
     the precision that it trains in."""
@@ -205,13 +213,19 @@ class HFModelConfig(_ModelFiles):
         _check_repository("name", self.name, self.revision)
         if self.layer_hashes is not None and self.layer_hashes.count(",") + 1 != len(self.spans):
             raise ValueError('layer_hashes does not list the stages that cuts makes; write "auto" for both')
+        if len(set(trained := self.token_ids("lora_tokens"))) < len(trained):
+            raise ValueError("lora_tokens lists a token twice")
         if self.lora_rank is None:
-            for key in ("lora_alpha", "lora_targets", "base_dtype"):
+            for key in ("lora_alpha", "lora_targets", "lora_tokens", "base_dtype"):
                 if getattr(self, key) is not None:
                     raise ValueError(f"{key} applies only to LoRA; set lora_rank (--lora), or leave {key} out")
         elif self.from_scratch and self.init_from is None:
             raise ValueError("LoRA adapts pretrained weights, so it cannot start from scratch; choose one of the two")
         return self
+
+    def token_ids(self, key: Literal["lora_tokens", "added_rows"]) -> list[int]:
+        """Return the ids that a field lists."""
+        return [int(token) for token in (getattr(self, key) or "").split(",") if token]
 
     @property
     def spans(self) -> list[Span]:

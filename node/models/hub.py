@@ -6,12 +6,16 @@ import contextlib
 import errno
 import io
 import os
+import random
+import re
 import shutil
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from atoll.protocol.base.errors import AtollError, ConfigError, DiskFull, NetworkError, ResourceError
 from atoll.protocol.base.state_folder import state_home
@@ -20,6 +24,10 @@ REPOSITORY = r"^[A-Za-z0-9][\w.-]{0,95}(/[A-Za-z0-9][\w.-]{0,95})?$"
 """The form of a repository name."""
 REVISION = r"^[0-9a-f]{40}$"
 """The form of a commit hash."""
+RETRY_DELAYS: tuple[float, ...] = (1, 2, 4, 8, 16, 32, 60)
+"""The seconds before each further attempt at a request, unless the Hub asks for others."""
+
+T = TypeVar("T")
 
 OnProgress = Callable[[str, int, int], None]
 """Receives the name of a file, the bytes downloaded so far and the size of the file (0 if it is unknown)."""
@@ -99,12 +107,30 @@ def hub_errors(
         ) from None
 
 
+def retried(request: Callable[[], T]) -> T:
+    """Return the result of a request to the Hub, which is repeated with backoff after an answer 429 or 5xx."""
+    from huggingface_hub import errors, logging
+
+    for delay in RETRY_DELAYS:
+        try:
+            return request()
+        except (errors.HfHubHTTPError, errors.LocalEntryNotFoundError) as error:
+            response = getattr(error, "response", None) or getattr(error.__cause__, "response", None)
+            if response is None or (response.status_code < 500 and response.status_code != 429):
+                raise
+            asked = response.headers.get("Retry-After", "")
+            wait = min(int(asked), 300) if re.fullmatch("[0-9]{1,9}", asked) else delay * random.uniform(1, 1.5)
+            logging.get_logger().warning(f"The Hub answered HTTP {response.status_code}. Retrying in {wait:.0f} s.")
+            time.sleep(wait)
+    return request()
+
+
 def list_files(repository: str, revision: str | None = None, kind: str = "model") -> Snapshot:
     """Return the commit and the files of a model repository at ``revision``, by default its main branch."""
     from huggingface_hub import HfApi
 
     with hub_errors(repository, kind):
-        info = HfApi().model_info(repository, revision=revision, files_metadata=True, timeout=30)
+        info = retried(lambda: HfApi().model_info(repository, revision=revision, files_metadata=True, timeout=30))
     return Snapshot(info.sha or "", {file.rfilename: file.size or 0 for file in info.siblings or ()})
 
 
@@ -130,7 +156,7 @@ def download_files(
 
         for name in sizes:
             bar = _progress_bar(name, report) if on_progress is not None else None
-            paths[name] = Path(hf_hub_download(repository, name, revision=revision, tqdm_class=bar))
+            paths[name] = Path(retried(partial(hf_hub_download, repository, name, revision=revision, tqdm_class=bar)))
             finished += paths[name].stat().st_size * (name in absent)
     return paths
 
@@ -159,10 +185,13 @@ def read_range(repository: str, revision: str, name: str, wanted: range, write: 
         def truncate(self, size: int | None = None) -> int:  # The server has answered a retry with the whole file.
             raise refusal
 
+    def read_rest() -> None:
+        rest = {"Range": f"bytes={wanted.stop - sink.left}-{wanted[-1]}", "Accept-Encoding": "identity"}
+        http_get(url, sink, headers=build_hf_headers() | rest, expected_size=sink.left, tqdm_class=bar)
+
     with hub_errors(repository):
-        url, sink = hf_hub_url(repository, name, revision=revision), Sink()
-        headers = build_hf_headers() | {"Range": f"bytes={wanted[0]}-{wanted[-1]}", "Accept-Encoding": "identity"}
-        http_get(url, sink, headers=headers, expected_size=len(wanted), tqdm_class=_progress_bar(name, lambda *_: None))
+        url, sink, bar = hf_hub_url(repository, name, revision=revision), Sink(), _progress_bar(name, lambda *_: None)
+        retried(read_rest)
 
 
 def _progress_bar(name: str, on_progress: OnProgress) -> type:

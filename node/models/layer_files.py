@@ -14,10 +14,13 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cached_property, partial
+from itertools import groupby
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
 import msgspec
+import numpy as np
+from numpy.typing import NDArray
 
 from atoll.protocol.base.errors import ConfigError
 
@@ -155,6 +158,26 @@ class WeightFiles:
                 self._copy(layer, (hasher := hashlib.sha256()).update, advance)
                 notes[layer].write_text(hasher.hexdigest())
         return {layer: note.read_text() for layer, note in notes.items()}
+
+    def token_rows(self, shape: list[int], tokens: Sequence[int], *, is_head: bool) -> NDArray[np.float32]:
+        """Return some rows of the embedding or the output head. Of two tied tables, the files may have either."""
+        import torch
+
+        types = {"BF16": torch.bfloat16, "F16": torch.float16, "F32": torch.float32}
+        tables = {
+            bool(re.search(r"(head|out|output|decoder|projection)\.weight$", name)): found
+            for file in self._files()
+            for name, found in self._tensors(file).items()
+            if found[1].shape == shape and found[1].dtype in types and not re.search(r"\.\d+\.|per_layer", name)
+        }
+        if (table := tables.get(is_head) or tables.get(True)) is None:
+            raise ConfigError(f"the weights of {self._name} lack an embedding or a head of shape {shape}; restore them")
+        (file, start, stop), data = table[0], bytearray()
+        size = (stop - start) // shape[0]
+        for _, group in groupby(enumerate(tokens), lambda pair: pair[1] - pair[0]):  # Neighbours are read together.
+            run = [token for _, token in group]
+            self._read(_Range(file, start + size * run[0], start + size * (run[-1] + 1)), data.extend)
+        return torch.frombuffer(data, dtype=types[table[1].dtype]).view(len(tokens), -1).float().numpy()
 
     def _copy(self, layer: str, write: Write, advance: Callable[[int], object]) -> None:
         def counted(data: bytes) -> None:

@@ -15,14 +15,16 @@ from .catalog import spec_of
 from .config import read_model_table
 
 
-def main(table: str) -> int:
-    """Prepare the model and return the exit code."""
+def main(table: str, only: str | None = None) -> int:
+    """Prepare the model and return the exit code. With ``only = "tensors"``, nothing but the configuration is read."""
 
     def prepare() -> None:
-        spec_of(read_model_table(json.loads(table))).initial()
+        spec = spec_of(read_model_table(json.loads(table)))
+        if spec.tensors and only is None:
+            spec.initial()
 
     return answer(prepare)
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1]))
+    sys.exit(main(*sys.argv[1:]))

@@ -15,8 +15,8 @@ from .config import HFModelConfig, ModelConfig
 from .cuts import projection
 from .huggingface.balancing import add_routing, loss_of_routing
 from .huggingface.hf import HFSpec
-from .huggingface.hf_loading import load_pretrained, outside_stage
-from .huggingface.hf_network import avoid_quadratic_attention, moved, position_inputs, use_views
+from .huggingface.hf_loading import outside_stage
+from .huggingface.hf_network import autocast_experts, avoid_quadratic_attention, moved, position_inputs, use_views
 from .network import NextLogits, cross_entropy, views_of
 from .spec import Floats, ModelSpec
 from .tensor_specs import matrices
@@ -102,6 +102,7 @@ class HFStage(Stage):
         span, self._balancing = config.spans[self.index], config.router_aux_loss_coef or 0.0
         self.matrices = {n: (len(p),) for n, p in self.named.items() if p.dim() == 2 and n not in self.embeddings}
         avoid_quadratic_attention()
+        autocast_experts()
         if config.lora_rank is None:
             model = _with_buffers(_untied(base.empty_base(), self.named))
         else:  # peft sees all layers, so that it chooses the same adapters as for the whole model.
@@ -184,7 +185,7 @@ def untied_model(spec: CutModel, tensors: Mapping[str, Floats]) -> Any:
     """Return the transformers model with these weights, for saving. Any towers are the pretrained ones."""
     base = spec.base
     assert isinstance(base, HFSpec)
-    model = load_pretrained(base.weights_folder(), multimodal=True) if base.config.multimodal else base.empty_base()
+    model = base.pretrained() if base.config.multimodal else base.empty_base()
     return _untied(model, {name: nn.Parameter(torch.from_numpy(values)) for name, values in tensors.items()})
 
 

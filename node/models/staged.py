@@ -68,7 +68,8 @@ def uncut(config: ModelConfig | HFModelConfig) -> BuiltinSpec | HFSpec:
 
 
 def _without_adapters(config: HFModelConfig) -> HFSpec:
-    return HFSpec(config.model_copy(update=dict.fromkeys(("lora_rank", "lora_alpha", "lora_targets", "base_dtype"))))
+    fields = ("lora_rank", "lora_alpha", "lora_targets", "lora_tokens", "base_dtype")
+    return HFSpec(config.model_copy(update=dict.fromkeys(fields)))
 
 
 def parts_of(spec: ModelSpec) -> Parts:
@@ -188,6 +189,11 @@ class StagedSpec(ModelSpec):
 
     def _adapters_of(self, index: int) -> list[Layer]:
         assert isinstance(self.config, HFModelConfig)
+        if self.config.lora_tokens and self.parts.is_tied:
+            raise ManifestError(
+                "model.lora_tokens does not go with --stages if the embedding and the head are tied; leave out "
+                "--stages, or choose a model that knows the chat template's tokens, such as an instruction-tuned one"
+            )
         found: dict[str, list[TensorSpec]] = {
             EMBEDDING: [],
             **{f"layers.{n}": [] for n in self.blocks[index]},
@@ -202,7 +208,7 @@ class StagedSpec(ModelSpec):
     @property
     def embeddings(self) -> frozenset[str]:
         if self.has_adapters:
-            return frozenset()
+            return frozenset(self.base.embeddings)
         return frozenset((self.parts.embedding[0].name, self.parts.head[-1].name))
 
     @property
@@ -226,7 +232,8 @@ class StagedSpec(ModelSpec):
         pins = self.config.pins()
         if self.has_adapters or "weights" not in pins or "initial" in pins:
             return None
-        return derived_file(".float32", pins["config"].digest, pins["weights"].digest, pins["weights"].span)
+        added = self.config.to_table().get("added_rows")
+        return derived_file(".float32", pins["config"].digest, pins["weights"].digest, pins["weights"].span, added)
 
     def build(self, flat: torch.Tensor, frozen_dtype: torch.dtype | None = None) -> Network:
         from .stage_network import JoinedStages, build_stage

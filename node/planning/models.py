@@ -4,27 +4,40 @@ from __future__ import annotations
 
 import math
 import os
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
-from atoll.node.models.files import read_settings
-from atoll.node.models.hub import hub_errors
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import read_model_table
+from atoll.node.models.files import add_part, folder_of, read_settings
+from atoll.node.models.hub import hub_errors, retried
+from atoll.node.models.huggingface.hf import HFSpec
+from atoll.node.models.huggingface.lora import ALL_LINEAR
 from atoll.node.models.presets import PRESETS
 from atoll.node.models.staged import FAMILIES
-from atoll.node.organiser.drafts.model_pins import DEFAULT_CONTEXT
+from atoll.node.organiser.drafts.model_pins import DEFAULT_CONTEXT, add_default_targets, new_model_settings, pin_model
+from atoll.node.organiser.drafts.model_turns import with_markers
+from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.organiser.drafts.unused_settings import warn
 from atoll.node.sizing.shape import FrozenType, ModelShape
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest_sections import MAX_LAYERS
 
 PARAMETERS = (10_000, 2**40)
 MAX_WIDTH = 1 << 20
+_COUNTED = ("lora_targets", "lora_tokens", "added_rows", "multimodal")
 
 
 def shape_of(
     *, preset: str | None, model: str | None, parameters: int | None, context: int | None, lora: int | None,
     base_dtype: FrozenType | None, layers: int | None = None, width: int | None = None,
+    fields: Mapping[str, Any] | None = None,
 ) -> ModelShape:  # fmt: skip
     """Return the shape for the model options of ``atoll plan``. One of the first three must be given.
+
+    ``fields`` are further ones of the ``[model]`` table of a Hugging Face model.
 
     Raises:
         UsageError: An option is invalid.
@@ -50,14 +63,57 @@ def shape_of(
             raise UsageError("--lora adapts trained weights; give --model or --parameters instead of --preset")
         return ModelShape.from_preset(preset, **({"context": context} if context else {}))
     if model is not None:
-        settings = read_settings(_config_file(model), f"the config.json of {model}")
-        limits = (settings.get(key) for key in ("max_position_embeddings", "n_positions"))
-        longest = next((limit for limit in limits if type(limit) is int and limit >= 8), DEFAULT_CONTEXT)
-        shape = ModelShape.from_hf_config(settings, context or min(DEFAULT_CONTEXT, longest))
-    else:
-        assert parameters is not None
-        shape = sized_shape(parameters, layers=layers, width=width, context=context)
+        return _counted(model, context, {"lora_rank": lora, "base_dtype": base_dtype, **(fields or {})})
+    assert parameters is not None
+    shape = sized_shape(parameters, layers=layers, width=width, context=context)
     return shape if lora is None else shape.with_lora(lora, base_dtype)
+
+
+def _counted(model: str, context: int | None, fields: Mapping[str, Any]) -> ModelShape:
+    """Return the shape of a new run of a Hugging Face model, which is built without weights to count them."""
+    from transformers import CONFIG_MAPPING
+
+    settings = read_settings(path := _config_file(model), f"the config.json of {model}")
+    table = {"source": "hf", "name": model} | {key: value for key, value in fields.items() if value is not None}
+    if str(settings.get("model_type")) not in CONFIG_MAPPING:
+        warn([f"transformers does not know the architecture of {model}, so its size is only a rough estimate"])
+        shape = ModelShape.from_hf_config(settings, context or DEFAULT_CONTEXT)
+        return shape.with_lora(table["lora_rank"], table.get("base_dtype")) if "lora_rank" in table else shape
+    table["config_hash"] = add_part({"config.json": path})
+    table = new_model_settings(table) | table
+    add_default_targets(table)
+    spec = spec_of(read_model_table(table))
+    assert isinstance(spec, HFSpec)
+    longest = min(spec.description.max_context or DEFAULT_CONTEXT, DEFAULT_CONTEXT)
+    return replace(ModelShape.from_spec(spec), context=context or longest)
+
+
+def planned_shape(given: RunSettings, **sizes: int | None) -> ModelShape:
+    """Like :func:`shape_of`, for :func:`resolved` settings that name a Hugging Face model."""
+    fields = {key: given.values.get(f"model.{key}") for key in _COUNTED}
+    flags = dict.fromkeys(("preset", "context", "lora", "base_dtype")) | given.flags("context", "lora", "base_dtype")
+    return shape_of(model=given.model.model, fields=fields, **flags, **sizes)  # type: ignore[arg-type]
+
+
+def resolved(given: RunSettings) -> RunSettings:
+    """Return the settings to predict with: those that ``--init-from`` stands for, and the tokenizer of the run."""
+    given, table = given.with_continued(), given.model.table() if given.model.init_from else {}
+    if table:
+        pins, is_local = read_model_table(table).pins(), "revision" not in table
+        # The folders that the old run names may be on another machine.
+        table |= {"tokenizer": str(folder_of(pins["tokenizer"]))} if "tokenizer" in pins else {}
+        table |= {"name": str(folder_of(pins["config"], pins["weights"]))} if "weights" in pins and is_local else {}
+        given = given.with_defaults({f"model.{key}": value for key, value in table.items() if key != "from_scratch"})
+        given = given.with_defaults({"stages.count": table["cuts"].count(",") + 2} if "cuts" in table else {})
+    values = dict(given.values)
+    if values.pop("model.init_from", None) and "lora_rank" in table and "init_from" in table:
+        values.setdefault("model.lora_targets", ALL_LINEAR)  # Continued adapters do not get the targets of a new run.
+    if "model.name" in values and "data.chat_template" in values and not table:
+        marked = with_markers(given, given.model_table())
+        values |= {f"model.{key}": marked[key] for key in ("tokenizer", "added_rows") if key in marked}
+    elif "model.preset" in values and "model.tokenizer" in values and not table:
+        values.setdefault("model.vocab", pin_model({"tokenizer": values["model.tokenizer"]})["vocab"])
+    return replace(given, values=values, assigned=given.assigned - {f"model.{key}" for key in _COUNTED})
 
 
 def sized_shape(
@@ -107,4 +163,4 @@ def _config_file(model: str) -> Path:
 
     with hub_errors(model):
         cached = try_to_load_from_cache(model, "config.json")
-        return Path(cached if isinstance(cached, str) else hf_hub_download(model, "config.json"))
+        return Path(cached if isinstance(cached, str) else retried(lambda: hf_hub_download(model, "config.json")))

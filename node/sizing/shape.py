@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
@@ -10,8 +12,11 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import HFModelConfig, ModelConfig, read_model_table
 from atoll.node.models.cuts import parse_cuts
 from atoll.node.models.files import MissingFile, folder_of, read_settings
+from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.spec import ModelSpec
-from atoll.node.models.staged import StagedSpec
+from atoll.node.models.staged import StagedSpec, uncut
+from atoll.protocol.base.child_process import ChildFailed, call
+from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.rules.manifest import Manifest, StageManifest
 
 FrozenType = Literal["float32", "bfloat16", "nf4"]
@@ -167,16 +172,19 @@ class ModelShape:
                 trained, *sizes, tables, attention=2 * config.width * (config.heads + config.kv_heads) // config.heads
             )
         if isinstance(config, HFModelConfig):
-            base = _configured(config)
-            tables = base.embeddings if frozen else tables
-            return replace(base, trained=trained, frozen=frozen, embeddings=tables, frozen_dtype=config.base_dtype)
+            whole = spec.base if isinstance(spec, StagedSpec) else spec
+            assert isinstance(whole, HFSpec)
+            found = whole.description
+            base = replace(_configured(config), experts=found.experts, frozen_dtype=config.base_dtype)
+            return replace(base, trained=trained, frozen=frozen, embeddings=found.tables if frozen else tables)
         return replace(cls.from_parameters(trained, context=1), frozen=frozen, frozen_dtype="float32")
 
     @classmethod
     def from_manifest(cls, manifest: Manifest) -> ModelShape:
         """Return the shape of a run's model. At most the ``config.json`` of a Hugging Face model is downloaded.
 
-        A user's own module has no known proportions, so only its parameter count is meaningful. For the manifest of a
+        The frozen parameters of a LoRA run are counted once on each machine, in a process that ends with its torch. A
+        user's own module has no known proportions, so only its parameter count is meaningful. For the manifest of a
         pipeline stage, the shape is that stage's.
 
         Raises:
@@ -202,7 +210,12 @@ class ModelShape:
             return cls.from_parameters(trained, context=config.context)
         if config.lora_rank is None:
             return replace(base, trained=trained, embeddings=min(base.embeddings, trained))
-        return replace(base, trained=trained, frozen=base.trained, frozen_dtype=config.base_dtype)
+        try:
+            if not uncut(config).is_prepared and "torch" not in sys.modules:
+                call("atoll.node.models.prepare", json.dumps(config.to_table()), "tensors", kind=object)
+            return replace(cls.from_spec(uncut(config)), trained=trained)
+        except (ChildFailed, ConfigError):  # This machine cannot build the model, which a server does not need to.
+            return replace(base, trained=trained, frozen=base.trained, frozen_dtype=config.base_dtype)
 
 
 def is_packed(data: Mapping[str, Any]) -> bool:

@@ -11,6 +11,7 @@ from atoll.node.models.config import read_model_table
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
 from atoll.node.organiser.drafts.data_checks import broken_rows, data_warnings, epoch_of, survey_warnings, tokens_for
 from atoll.node.organiser.drafts.manifest_draft import read_template, with_inner_steps, with_token_budget
+from atoll.node.organiser.drafts.model_turns import new_run
 from atoll.node.organiser.drafts.settings import NEW_RUN
 from atoll.node.organiser.drafts.stage_drafts import untying_notice
 from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
@@ -63,7 +64,7 @@ def template(options: SwarmOptions) -> Manifest:
     if given.allows("round.pace"):
         given = given.with_defaults({"round.pace": NEW_RUN["round.pace"]})
     with collecting() as surveys:
-        manifest = given.manifest(table)
+        manifest = new_run(given, table)
     warn(untying_notice(table, manifest))
     model = read_model_table(manifest.model)
     if options.device == "cpu" and spec_of(model).total_parameters >= LARGE_MODEL:

@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 
     from ..network import Network
 
+ROUTED = r"\.experts\.|\.block_sparse_moe\.(in|out)put_linear\.|\.mlp\.(in|out)put_linear\."
+"""Finds the routed experts of a mixture in the names of modules and parameters."""
+
 
 class Description(msgspec.Struct, frozen=True):
     """What atoll needs to know about a model without building it."""
@@ -44,6 +47,10 @@ class Description(msgspec.Struct, frozen=True):
     """The rows of the input embedding."""
     max_context: int | None
     """The longest sequence that the model accepts, or None if its configuration states no limit."""
+    tables: int = 0
+    """The number of trained and frozen parameters in the embeddings and the output head."""
+    experts: int = 0
+    """The number of parameters in the routed experts of a mixture."""
 
 
 class HFSpec(ModelSpec):
@@ -66,7 +73,7 @@ class HFSpec(ModelSpec):
         try:
             return msgspec.json.decode(path.read_bytes(), type=Description)
         except (OSError, msgspec.DecodeError):
-            description = self._describe()
+            description = self.describe(self.empty_base())[0]
         with cache_errors(), new_file(path) as temporary:
             temporary.write_bytes(msgspec.json.encode(description))
         return description
@@ -123,17 +130,28 @@ class HFSpec(ModelSpec):
     def empty_base(self) -> Any:
         """Return the pinned model without weights and adapters."""
         from .hf_loading import empty_model
+        from .token_rows import add_rows
 
-        return empty_model(folder_of(self.config.pins()["config"]), multimodal=bool(self.config.multimodal))
+        model = empty_model(folder_of(self.config.pins()["config"]), multimodal=bool(self.config.multimodal))
+        return add_rows(model, self.config.token_ids("added_rows"))
+
+    def pretrained(self, *arguments: Any, **options: Any) -> Any:
+        """Return the pinned model without adapters. The arguments are those of :func:`.hf_loading.load_pretrained`."""
+        from .hf_loading import load_pretrained
+        from .token_rows import add_rows
+
+        options = {"multimodal": bool(self.config.multimodal), "dequantize": self.config.dequantize} | options
+        model = load_pretrained(self.weights_folder(), *arguments, **options)
+        return add_rows(model, self.config.token_ids("added_rows"))
 
     def _with_weights(self, params: Floats) -> tuple[Any, float]:
         """Return the trained float32 model on the CPU, and the squared norm of what training has added to it."""
         import torch
 
-        from .hf_loading import load_pretrained, trained_parameters
+        from .hf_loading import trained_parameters
         from .hf_saving import squared_norm
 
-        model = self._adapt(load_pretrained(self.weights_folder(), multimodal=bool(self.config.multimodal)))
+        model = self._adapt(self.pretrained())
         trained, change = trained_parameters(model), 0.0
         for name, values in self.unflatten(params).items():
             change += squared_norm(torch.from_numpy(values) - trained[name].data)
@@ -150,12 +168,11 @@ class HFSpec(ModelSpec):
 
     def _with_towers(self, model: Any) -> Any:
         """Return ``model`` in the architecture of its base."""
-        from .hf_loading import load_pretrained
         from .multimodal import language_modules, name_in_whole
 
         if self._lacks_towers(model):
             with suppress(ConfigError):  # The base's files may hold only its language model.
-                whole = load_pretrained(self.weights_folder(), multimodal=True)
+                whole = self.pretrained(multimodal=True)
                 names = language_modules(model), language_modules(whole)
                 state = {name_in_whole(name, *names): tensor for name, tensor in model.state_dict().items()}
                 whole.load_state_dict(whole.state_dict() | state)
@@ -170,10 +187,9 @@ class HFSpec(ModelSpec):
 
     def _load_as(self, span: Span | None, *arguments: Any) -> Any:
         """Like :meth:`load`, with the type and the quantization that :func:`.hf_loading.load_pretrained` takes."""
-        from .hf_loading import load_pretrained
         from .multimodal import remove_towers
 
-        model = load_pretrained(self.weights_folder(), *arguments, multimodal=bool(self.config.multimodal), span=span)
+        model = self.pretrained(*arguments, span=span)
         if self.config.multimodal:
             remove_towers(model)
         return self._adapt(model)
@@ -197,11 +213,14 @@ class HFSpec(ModelSpec):
         # The initialiser is unused, because the initial values come from the pinned weights.
         return TensorSpec(name, shape, "zeros")
 
-    def _describe(self) -> Description:
+    def describe(self, base: Any) -> tuple[Description, Any]:
+        """Return the description for a model of this architecture, and that model with any adapters."""
         from .hf_loading import embedding_names, max_context, trained_parameters
 
-        base = self.empty_base()
-        unused = sum(parameter.numel() for parameter in self._unused_parameters(base))
+        unused = set(self._unused_parameters(base))
+        sizes = {name: one.numel() for name, one in base.named_parameters() if one not in unused}
+        tables = sum(sizes.get(name, 0) for name in embedding_names(base))
+        experts = sum(size for name, size in sizes.items() if re.search(ROUTED, name))
         vocab, limit = base.get_input_embeddings().weight.shape[0], max_context(base.config)
         model = self._adapt(base)
         trained, embeddings = trained_parameters(model), embedding_names(model)
@@ -211,8 +230,9 @@ class HFSpec(ModelSpec):
             block = re.match(r"(.*?)\.(\d+)\.", name)
             key = (1, block[1], int(block[2])) if block else (0 if name in embeddings else 2, "", 0)
             layers.setdefault(key, []).append(self._tensor(name, tuple(trained[name].shape)))
-        total = sum(parameter.numel() for parameter in model.parameters()) - unused
-        return Description([layers[key] for key in sorted(layers)], embeddings, total, vocab, limit)
+        total = sum(parameter.numel() for parameter in model.parameters() if parameter not in unused)
+        ordered = [layers[key] for key in sorted(layers)]
+        return Description(ordered, embeddings, total, vocab, limit, tables, experts), model
 
     def _default_initial(self, out: Floats) -> Floats:
         return read_pretrained(self, self._initial_file, self.load, out)
@@ -220,11 +240,13 @@ class HFSpec(ModelSpec):
     @property
     def _description_file(self) -> Path:
         config = self.config
-        return derived_file(".json", config.config_hash, config.lora_rank, config.lora_targets, config.multimodal)
+        lora = config.lora_rank, config.lora_targets, config.lora_tokens
+        return derived_file(".json", config.config_hash, *lora, config.multimodal, config.added_rows)
 
     @property
     def _initial_file(self) -> Path:
-        return derived_file(".float32", self.config.config_hash, self.config.weights_hash, self.config.multimodal)
+        config = self.config
+        return derived_file(".float32", config.config_hash, config.weights_hash, config.multimodal, config.added_rows)
 
 
 def read_pretrained(spec: ModelSpec, path: Path, load: Callable[[], Any], out: Floats) -> Floats:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.util
 import os
 import re
@@ -18,6 +19,10 @@ from atoll.protocol.base.errors import AtollError, ConfigError, ResourceError
 from ..files import read_settings
 from ..layer_files import EMBEDDING, HEAD, Span, layer_of
 from .multimodal import is_multimodal
+from .token_rows import CHANGES
+
+DEQUANTIZED = ("fp8", "mxfp8", "mxfp4")
+"""The methods of quantization that transformers undoes while it loads a model, without a further package."""
 
 
 def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
@@ -32,7 +37,8 @@ def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 def embedding_names(model: Any) -> list[str]:
     """Return the names of the trained embedding tables and of the output head."""
     modules = [module for module in model.modules() if isinstance(module, nn.Embedding)]
-    weights = {id(getattr(module, "weight", None)) for module in (*modules, model.get_output_embeddings())}
+    modules.append(model.get_output_embeddings())
+    weights = {id(getattr(module, name, None)) for module in modules for name in ("weight", CHANGES)}
     return sorted(name for name, parameter in trained_parameters(model).items() if id(parameter) in weights)
 
 
@@ -46,14 +52,14 @@ def max_context(config: Any) -> int | None:
 def empty_model(folder: Path, *, multimodal: bool = False) -> Any:
     """Return the model that ``folder`` configures on the ``meta`` device, which takes no memory."""
     with _loading(), torch.device("meta"):
-        return _from_config(folder, multimodal)
+        return from_config(read_configuration(folder), multimodal)
 
 
 def write_random_weights(folder: Path, seed: int, target: Path, *, multimodal: bool = False) -> None:
     """Initialise the model that ``folder`` configures as transformers does, and save it to ``target``."""
     with _loading(), torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        _from_config(folder, multimodal).save_pretrained(target)
+        from_config(read_configuration(folder), multimodal).save_pretrained(target)
 
 
 def load_pretrained(
@@ -63,6 +69,7 @@ def load_pretrained(
     *,
     multimodal: bool = False,
     span: Span | None = None,
+    dequantize: bool | None = None,
 ) -> Any:
     """Load the model in ``folder``.
 
@@ -72,6 +79,7 @@ def load_pretrained(
         four_bit_on: The device on which the linear layers are quantized to NF4. None loads on the CPU, unquantized.
         multimodal: Whether the class with the towers is loaded. For some architectures, it is the only one.
         span: The pipeline stage whose layers are loaded. The others stay on the ``meta`` device.
+        dequantize: The manifest's ``model.dequantize``.
 
     Raises:
         ConfigError: transformers cannot load the model, or the files lack some of its tensors.
@@ -81,6 +89,10 @@ def load_pretrained(
 
         config = read_configuration(folder)
         options: dict[str, Any] = {}
+        if dequantize is not False and (stored := stored_quantization(folder)):
+            check_dequantizable(stored, is_four_bit=four_bit_on is not None)
+            config.quantization_config = stored | {"dequantize": True}
+            _allow_partial_blocks()
         if four_bit_on is not None:
             if importlib.util.find_spec("bitsandbytes") is None:
                 raise ResourceError("this run holds its base model in 4 bits; run `pip install bitsandbytes` to join")
@@ -146,13 +158,56 @@ def _stage_class(kind: Any, span: Span, left_out: dict[str, nn.Module]) -> Any:
     return type(kind.__name__, (kind,), {"__init__": init, "__module__": kind.__module__})
 
 
-def _from_config(folder: Path, multimodal: bool) -> Any:
-    config = read_configuration(folder)
+def from_config(config: Any, multimodal: bool) -> Any:
+    """Return a randomly initialised float32 model."""
     return _auto_class(config, multimodal).from_config(config, dtype=torch.float32, trust_remote_code=False)
 
 
+def stored_quantization(folder: Path) -> dict[str, Any]:
+    """Return how the ``config.json`` in ``folder`` says that the weights are quantized. It is empty if they are not."""
+    settings = read_settings(folder / "config.json", "the model's config.json")
+    parts = [part for part in (settings, settings.get("text_config")) if isinstance(part, dict)]
+    found = next(filter(None, (part.get("quantization_config") for part in parts)), {})
+    return found if isinstance(found, dict) else {"quant_method": found}
+
+
+def check_dequantizable(stored: dict[str, Any], *, is_four_bit: bool) -> None:
+    """Raise :class:`ConfigError` unless weights with this :func:`stored_quantization` can be loaded."""
+    start = f"the model's weights are quantized with {str(stored.get('quant_method', 'an unknown method'))[:40]}"
+    if stored.get("quant_method") not in DEQUANTIZED:
+        raise ConfigError(
+            f"{start}, and atoll can only undo {', '.join(DEQUANTIZED)}; choose a copy in one of those or in 16 bits, "
+            "such as the base_model on its model card, or use --from-scratch"
+        )
+    if is_four_bit:
+        raise ConfigError(
+            f"{start}, and cannot be quantized again while they are loaded; leave out --base-dtype nf4, or give "
+            "--model a copy that you have loaded with dequantize=True and saved with transformers"
+        )
+
+
+@functools.cache
+def _allow_partial_blocks() -> None:
+    """transformers takes the size of a block from the number of scales. That fails for DeepSeek-V3, whose last block
+    of some matrices is smaller, so such a matrix is padded first."""
+    from transformers.integrations.finegrained_fp8 import Fp8Dequantize
+
+    original = Fp8Dequantize._dequantize_one
+
+    def padded(self: Any, values: torch.Tensor, scales: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+        block = self.hf_quantizer.quantization_config.weight_block_size
+        if block and values.dim() == 2 and values.dtype is torch.float8_e4m3fn:
+            (rows, columns), (high, wide) = values.shape, block
+            if (rows % high or columns % wide) and scales.shape == (-(-rows // high), -(-columns // wide)):
+                whole = nn.functional.pad(values.float(), (0, -columns % wide, 0, -rows % high))
+                return original(self, whole, scales, *args, **kwargs)[:rows, :columns].contiguous()
+        return original(self, values, scales, *args, **kwargs)
+
+    Fp8Dequantize._dequantize_one = padded
+
+
 def read_configuration(folder: Path) -> Any:
-    """Return the transformers configuration in ``folder``. Raises :class:`ConfigError` if it cannot be used."""
+    """Return the configuration in ``folder``, unquantized. Raises :class:`ConfigError` if it cannot be used."""
     import transformers
 
     settings = read_settings(folder / "config.json", "the model's config.json")
@@ -162,12 +217,11 @@ def read_configuration(folder: Path) -> Any:
             f"transformers {transformers.__version__} does not know the architecture {kind!r}, and atoll runs no code "
             "from a model's repository; upgrade transformers, or choose another model"
         )
-    if settings.get("quantization_config"):
-        raise ConfigError(
-            "the model's weights are quantized; choose the original model, with --base-dtype nf4 for QLoRA"
-        )
     with _loading():
-        return transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False, local_files_only=True)
+        config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False, local_files_only=True)
+    for part in (config, getattr(config, "text_config", None) or config):
+        vars(part).pop("quantization_config", None)
+    return config
 
 
 def _auto_class(config: Any, multimodal: bool) -> Any:
@@ -204,5 +258,12 @@ def _loading() -> Iterator[None]:
             raise MemoryError("the model does not fit") from None
         if isinstance(error, OSError) and error.errno is not None:
             raise
+        if isinstance(error, ImportError) and (
+            found := re.search(r"(?:pip install|module named) '?(\w[\w-]*)", str(error))
+        ):
+            raise ConfigError(
+                f"this model needs the package {found[1]}; run `pip install {found[1]}` in atoll's environment, on "
+                "every machine of the run"
+            ) from None
         reason = " ".join(str(error).split())[:300]
         raise ConfigError(f"transformers cannot load the model ({type(error).__name__}: {reason})") from None

@@ -30,6 +30,7 @@ from .hf_loading import load_pretrained as load_pretrained
 from .hf_loading import max_context as max_context
 from .hf_loading import trained_parameters as trained_parameters
 from .hf_loading import write_random_weights as write_random_weights
+from .token_rows import CHANGES
 
 
 class HFNetwork(nn.Module):
@@ -56,6 +57,7 @@ class HFNetwork(nn.Module):
         super().__init__()
         self._balancing = balancing if has_balancing_loss(model) else None
         avoid_quadratic_attention()
+        autocast_experts()
         self.named = views_of(tensors, flat)
         self.embeddings = embeddings
         self.matrices = {name: (len(p),) for name, p in self.named.items() if p.dim() == 2 and name not in embeddings}
@@ -93,7 +95,8 @@ class HFNetwork(nn.Module):
         rows = chunk_rows(self.logits_at_once, inputs.numel(), self._vocab)
         if rows and self._is_head_separable is not False and (hidden := self._hidden(inputs, options)) is not None:
             module = self.model.get_output_embeddings()
-            head = linear_head(module.weight, module.bias) if type(module) is nn.Linear else module
+            is_plain = type(module) is nn.Linear and not hasattr(module, CHANGES)
+            head = linear_head(module.weight, module.bias) if is_plain else module
             return chunked_cross_entropy(hidden, lambda x: self._adjusted(head(x)), targets, reduction, mask, rows)
         return cross_entropy(self._logits(inputs, options), targets, reduction, mask)
 
@@ -211,3 +214,19 @@ def avoid_quadratic_attention() -> None:
             return not groups_cost_memory(key.device) and original(mask, key, *args, **kwargs)
 
         vars(sdpa_attention)["use_gqa_in_sdpa"] = keeps_groups
+
+
+@functools.cache
+def autocast_experts() -> None:
+    """Make the experts of a mixture compute in the precision of autocast, which ``grouped_mm`` ignores."""
+    from transformers.integrations import moe
+
+    original = moe._grouped_mm
+
+    def rounded(values: Tensor, weight: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        kind, is_aligned = weight.device.type, weight.shape[-1] % 8 == weight.shape[-2] % 8 == 0  # To 16 bytes.
+        if is_aligned and torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind):
+            weight = weight.to(torch.get_autocast_dtype(kind))
+        return original(values, weight, *args, **kwargs)
+
+    moe._grouped_mm = rounded

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,18 @@ from atoll.protocol.base.errors import UsageError
 def squared_norm(tensor: Tensor) -> float:
     """Return the sum of the squares of a tensor's values."""
     return float(torch.linalg.vector_norm(tensor.detach())) ** 2
+
+
+def merged(model: Any) -> Any:
+    """Return the base of a peft model with the adapters added. Adapted layers that were tied no longer are."""
+    uses = Counter(id(parameter) for _, parameter in model.named_parameters(remove_duplicate=False))
+    base = model.get_base_model()
+    for layer in (module for module in model.modules() if hasattr(module, "base_layer")):
+        if uses[id(getattr(layer.base_layer, "weight", None))] > 1:
+            layer.base_layer.weight = torch.nn.Parameter(layer.base_layer.weight.detach().clone())
+            if layer in (base.get_input_embeddings(), base.get_output_embeddings()):
+                base.config.tie_word_embeddings = base.config.get_text_config().tie_word_embeddings = False
+    return model.merge_and_unload()
 
 
 def save_model(model: Any, folder: Path, dtype: str, change: float) -> float:

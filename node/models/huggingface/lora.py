@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import warnings
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,9 +13,9 @@ from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.diloco.initial_weights import TensorSpec, theta0
 
 from ..files import folder_of
-from ..layer_files import Span
+from ..layer_files import Span, WeightFiles
 from ..spec import Floats
-from .hf import HFSpec
+from .hf import ROUTED, HFSpec
 
 if TYPE_CHECKING:
     import torch
@@ -23,28 +24,39 @@ ALL_LINEAR = "all-linear"
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 _PEFT_PREFIX = "base_model.model."
+_PEFT_ROWS = ".token_adapter.trainable_tokens_delta"
 
 
 def default_targets(model: Any) -> str | None:
-    """Return the ``lora_targets`` for a model with Mamba layers, or None for a model that ``all-linear`` suits.
+    """Return the ``lora_targets`` of a new run, or None for a model that ``all-linear`` suits.
 
-    A Mamba layer calls only its input projection. It passes the weights of its other linear layers to a fused kernel,
-    which would bypass their adapters.
+    Routers and routed experts get no adapters. A Mamba layer gets one only on its input projection, because it passes
+    the weights of its other linear layers to a fused kernel, which would bypass their adapters.
     """
     from torch import nn
 
     head = model.get_output_embeddings()
-    called: set[tuple[str, str]] = set()
-    bypassed: set[tuple[str, str]] = set()
+    called: list[str] = []
+    left_out = [name for name, _ in model.named_parameters() if re.search(ROUTED, name)]
     for path, parent in model.named_modules():
         is_mamba = hasattr(parent, "A_log") and re.search("Mamba|Mixer", type(parent).__name__)
         for name, child in parent.named_children():
             if isinstance(child, nn.Linear) and child is not head:
-                (bypassed if is_mamba and name != "in_proj" else called).add((path.rpartition(".")[2], name))
-    if not bypassed:
+                is_router = re.search(r"\.(\w*router|gate|shared_expert_gate)\.", f"{path}.{name}.")
+                is_left_out = (is_mamba and name != "in_proj") or is_router or re.search(ROUTED, f"{path}.{name}.")
+                (left_out if is_left_out else called).append(f"{path}.{name}")
+    if not left_out:
         return None
-    ambiguous = {name for _, name in bypassed}
-    return ",".join(sorted({f"{at}.{name}" if name in ambiguous or name.isdigit() else name for at, name in called}))
+    # peft takes these names for those of the experts and the router too, as they were called in transformers 4.
+    taken = {"gate_proj", "up_proj", "down_proj", "w1", "w2", "w3"} if re.search(ROUTED, " ".join(left_out)) else set()
+    taken |= {ending for name in left_out for ending in _endings(name)}
+    return ",".join(sorted({next(end for end in _endings(name) if end not in taken) for name in called}))
+
+
+def _endings(name: str) -> list[str]:
+    """Return the targets that select a module, shortest first. A number alone is not among them."""
+    parts = name.split(".")
+    return [".".join(parts[-count:]) for count in range(1 + parts[-1].isdigit(), len(parts) + 1)]
 
 
 class LoraSpec(HFSpec):
@@ -57,7 +69,7 @@ class LoraSpec(HFSpec):
 
     @property
     def is_prepared(self) -> bool:
-        return self._description_file.exists()
+        return self.is_described
 
     def export(self, params: Floats, folder: Path, *, merge: bool = False, dtype: str = "float32") -> float:
         import torch
@@ -79,6 +91,8 @@ class LoraSpec(HFSpec):
         from .multimodal import is_multimodal, language_modules, name_in_whole, outside_language_model
 
         base, tensors, folder = self.empty_base(), self.unflatten(params), folder_of(self.config.pins()["config"])
+        for own_name, peft_name, rows, factor in self._trained_rows():
+            tensors[peft_name] = rows + factor * tensors.pop(own_name)
         settings = self._adapt(self.empty_base()).peft_config["default"]
         if self._lacks_towers(base):
             own, base = language_modules(base), empty_model(folder, multimodal=True)
@@ -86,21 +100,52 @@ class LoraSpec(HFSpec):
             tensors = {_PEFT_PREFIX + rename(name.removeprefix(_PEFT_PREFIX)): t for name, t in tensors.items()}
             settings.target_modules = set(map(rename, settings.target_modules))
             settings.exclude_modules = outside_language_model(base)
+        tables = [name[len(_PEFT_PREFIX) : -len(_PEFT_ROWS)] for name in tensors if name.endswith(_PEFT_ROWS)]
+        settings.trainable_token_indices = dict.fromkeys(tables, self.config.token_ids("lora_tokens")) or None
         if is_multimodal(read_configuration(folder)):
             # peft has no task for these models. Without one, AutoPeftModel loads the class that is named here.
             settings.task_type = None
             settings.auto_mapping = {"base_model_class": type(base).__name__, "parent_library": type(base).__module__}
         return settings, tensors
 
+    def from_adapter(self, tensors: dict[str, Floats]) -> dict[str, Floats]:
+        """Return the tensors of a peft adapter, which has trained rows in place of their changes, as this model's."""
+        for own_name, peft_name, rows, factor in self._trained_rows():
+            if peft_name in tensors and tensors[peft_name].shape == rows.shape:
+                tensors[own_name] = (tensors.pop(peft_name) - rows) / factor
+        return tensors
+
+    def base_rows(self, tokens: Sequence[int]) -> dict[str, Floats]:
+        """Return the rows of some tokens in each of :func:`.token_rows.token_tables`. Nothing else is read."""
+        from .token_rows import token_tables
+
+        config, added, found = self.config, self.config.token_ids("added_rows"), {}
+        is_remote = self._weights and self._weights[0].repository is not None
+        source = WeightFiles(config.name, config.revision) if is_remote else WeightFiles(str(self.weights_folder()))
+        for number, (name, module) in enumerate(token_tables(self.empty_base()).items()):
+            shape = [len(module.weight) - len(added), module.weight.shape[1]]
+            stored = [token if token < shape[0] else added[token - shape[0]] for token in tokens]
+            found[name] = source.token_rows(shape, stored, is_head=number == 1)
+        return found
+
+    def _trained_rows(self) -> Iterator[tuple[str, str, Floats, float]]:
+        """Yield the name of each table's changes here and in peft, the base's rows, and the factor of the changes."""
+        from .token_rows import CHANGES, gain
+
+        for name, rows in self.base_rows(tokens).items() if (tokens := self.config.token_ids("lora_tokens")) else ():
+            yield f"{_PEFT_PREFIX}{name}.{CHANGES}", _PEFT_PREFIX + name + _PEFT_ROWS, rows, gain(rows.shape[1])
+
     def _with_weights(self, params: Floats) -> tuple[Any, float]:
         from peft.tuners.lora import LoraLayer
 
-        from .hf_saving import squared_norm
+        from .hf_saving import merged, squared_norm
+        from .token_rows import merge_rows
 
         model, _ = super()._with_weights(params)
         layers = [module for module in model.modules() if isinstance(module, LoraLayer)]
         change = sum(squared_norm(layer.get_delta_weight("default")) for layer in layers)
-        return model.merge_and_unload(), change
+        model = merged(model)
+        return model, change + (merge_rows(model) if self.config.lora_tokens else 0.0)
 
     def load(
         self, device: torch.device | None = None, frozen_dtype: torch.dtype | None = None, span: Span | None = None
@@ -115,6 +160,7 @@ class LoraSpec(HFSpec):
         from peft import LoraConfig, get_peft_model
 
         from .multimodal import outside_language_model
+        from .token_rows import train_rows
 
         config = self.config
         assert config.lora_rank is not None
@@ -131,10 +177,15 @@ class LoraSpec(HFSpec):
             with warnings.catch_warnings():
                 # GPT-2 stores its matrices transposed. peft detects that, corrects the setting and warns.
                 warnings.filterwarnings("ignore", "fan_in_fan_out is set to")
-                return get_peft_model(model, settings)
+                # Adapters on tied tables stay apart, and merging unties the tables.
+                warnings.filterwarnings("ignore", ".*`tie_word_embeddings=True`")
+                adapted = get_peft_model(model, settings)
         except ValueError as error:
             reason = str(error).partition("\n")[0][:200].rstrip(".")
             raise ConfigError(f"LoRA cannot be applied to {targets}: {reason}; correct [model] lora_targets") from None
+        if config.lora_tokens:
+            train_rows(model, config.token_ids("lora_tokens"))
+        return adapted
 
     def _tensor(self, name: str, shape: tuple[int, ...]) -> TensorSpec:
         """Give one factor the variance that peft uses and make the other zero, so that training starts at the base."""

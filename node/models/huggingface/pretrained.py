@@ -13,7 +13,6 @@ import shutil
 import sys
 import tempfile
 import warnings
-from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
@@ -217,15 +216,14 @@ class PretrainedExport:
         return Written("transformers", origin.architecture, origin.repository) if origin.architecture else Written()
 
     def _write_merged(self, folder: Path) -> Written:
-        from .hf_saving import save_model
+        from .hf_saving import merged, save_model
 
         model, tensors = self._adapted(self._empty_base()), self._tensors()
         if not hasattr(model, "merge_and_unload"):
             raise ConfigError("peft cannot merge this kind of adapter; leave out --merge")
         if self._fill(model, tensors):
             model = self._on_base(tensors)
-        _untie_adapted(model.float())
-        save_model(model.merge_and_unload(), folder, self._dtype, 0.0)
+        save_model(merged(model.float()), folder, self._dtype, 0.0)
         return Written("transformers", self._origin.architecture, self._origin.repository)
 
     def _write_adapter(self, folder: Path, final: Path, warn: Callable[[str], None]) -> Written:
@@ -358,16 +356,6 @@ class PretrainedExport:
 
         settings = self._adapter_settings(is_base_changed=base.device.type == "meta")
         return get_peft_model(base, settings, str(self._origin.adapter))
-
-
-def _untie_adapted(model: Any) -> None:
-    """Give each adapted layer weights of its own, because merging would also change a layer that is tied to it."""
-    from torch.nn import Parameter
-
-    uses = Counter(id(parameter) for _, parameter in model.named_parameters(remove_duplicate=False))
-    for layer in (module.base_layer for module in model.modules() if hasattr(module, "base_layer")):
-        if uses[id(getattr(layer, "weight", None))] > 1:
-            layer.weight = Parameter(layer.weight.detach().clone())
 
 
 def _with_dtype(settings: dict[str, Any], dtype: str) -> dict[str, Any]:

@@ -150,6 +150,9 @@ def _adapter_table(folder: Path, old: Mapping[str, Any]) -> dict[str, Any]:
     # For fused experts, peft rewrites the targets and adds patterns. The run's own settings give the same result again.
     derived = ("rank_pattern", "alpha_pattern") if old else ()
     unsupported = [key for key in UNSUPPORTED_ADAPTER_SETTINGS if settings.get(key) and key not in derived]
+    rows = settings.get("trainable_token_indices") or []
+    rows, *others = rows.values() if isinstance(rows, dict) else [rows]
+    unsupported += ["trainable_token_indices"] * (not isinstance(rows, list) or any(one != rows for one in others))
     if settings.get("peft_type") != "LORA" or unsupported or not isinstance(targets, list) or not isinstance(base, str):
         feature = f" with {unsupported[0]}" if unsupported else ""
         raise ConfigError(
@@ -163,9 +166,10 @@ def _adapter_table(folder: Path, old: Mapping[str, Any]) -> dict[str, Any]:
         "lora_alpha": settings.get("lora_alpha"),
         "lora_targets": ",".join(sorted(map(str, targets))),
     }
+    table |= {"lora_tokens": ",".join(map(str, rows))} if rows else {}
     if old:
         del table["lora_targets"]
-        table |= {key: old[key] for key in ("lora_targets", "base_dtype", "multimodal") if key in old}
+        table |= {key: old[key] for key in ("lora_targets", "base_dtype", "multimodal", "added_rows") if key in old}
     if _adapts_only_language_model(folder / ADAPTER_WEIGHTS):
         table["multimodal"] = True
     if re.fullmatch(REVISION, str(settings.get("revision"))):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import tempfile
 from collections.abc import Mapping
 from functools import cache
@@ -21,7 +22,7 @@ from atoll.node.models.config import AnyModelConfig, HFModelConfig, read_model_t
 from atoll.node.models.faults import balancing_weight
 from atoll.node.models.files import Part
 from atoll.node.models.hub import REPOSITORY, Snapshot, cache_home, check_space, list_files
-from atoll.node.models.huggingface.hf import HFSpec
+from atoll.node.models.huggingface.hf import HFSpec, derived_file
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, default_targets
 from atoll.node.models.layer_files import EMBEDDING, HEAD, NORM, Span, WeightFiles, file_of
 from atoll.node.models.module_config import ModuleConfig, is_module
@@ -95,7 +96,7 @@ def pin_model(table: Mapping[str, Any]) -> dict[str, Any]:
     if "source" in table:
         _pin_hf_model(table)
     elif "tokenizer" in table and "tokenizer_hash" not in table:
-        _pin_tokenizer(table)
+        pin_tokenizer(table)
         table.setdefault("vocab", max(_tokenizer_size(spec_of(read_model_table(table)).tokenizer_folder()), 256))
     if "init_from" in table and "initial_hash" not in table:
         _pin_initial(table)
@@ -174,7 +175,8 @@ class _Source:
         return files.add_part(paths)
 
 
-def _pin_tokenizer(table: dict[str, Any]) -> None:
+def pin_tokenizer(table: dict[str, Any]) -> None:
+    """Pin only the tokenizer that ``table`` names."""
     source = _Source(table, "tokenizer", "tokenizer_revision", "tokenizer")
     if not any(
         re.fullmatch(r"tokenizer\.json|vocab\..*|.*\.model", n) for n in files.select("tokenizer", source.names)
@@ -214,12 +216,16 @@ def _pin_hf_model(table: dict[str, Any]) -> None:
 
 def pin_without_weights(table: dict[str, Any]) -> _Source:
     """Pin and check all of a Hugging Face model in ``table`` but its weights, and return where its files are."""
+    from atoll.node.models.huggingface.hf_loading import check_dequantizable, stored_quantization
+
     source = pin_model_config(table)
+    if stored := stored_quantization(files.folder_of(read_model_table(table).pins()["config"])):
+        if not table.get("from_scratch"):
+            check_dequantizable(stored, is_four_bit=table.get("base_dtype") == "nf4")
+        table["dequantize"] = not table.get("from_scratch")
     if table.get("multimodal") and "processor_hash" not in table:
         table["processor_hash"] = source.add("processor")
-    is_new_lora = "lora_rank" in table and not table.keys() & {"lora_targets", "init_from", "weights_hash"}
-    if is_new_lora and (targets := default_targets(_hf_spec(table).empty_base())):
-        table["lora_targets"] = targets
+    add_default_targets(table)
     if table.get("router_aux_loss_coef"):
         _check_balancing(_hf_spec(table))
     description = _hf_spec(table).description
@@ -228,10 +234,34 @@ def pin_without_weights(table: dict[str, Any]) -> _Source:
         if "revision" in table:
             table["tokenizer_revision"] = table["revision"]
     if "tokenizer_hash" not in table:
-        _pin_tokenizer(table)
+        pin_tokenizer(table)
     table.setdefault("context", min(description.max_context or DEFAULT_CONTEXT, DEFAULT_CONTEXT))
     _check_limits(read_model_table(table))
+    check_step(table)
     return source
+
+
+def add_default_targets(table: dict[str, Any]) -> None:
+    """Write the ``lora_targets`` of a new run into a table with a pinned configuration, unless ``all-linear`` suits."""
+    is_new_lora = "lora_rank" in table and not table.keys() & {"lora_targets", "init_from", "weights_hash"}
+    if is_new_lora and (targets := default_targets(_hf_spec(table).empty_base())):
+        table["lora_targets"] = targets
+
+
+def check_step(table: Mapping[str, Any]) -> None:
+    """Raise :class:`ConfigError` unless a tiny model with the settings of a ``[model]`` table takes a training step."""
+    if table.get("source") != "hf":
+        return
+    fields = ("config_hash", "lora_rank", "lora_targets", "multimodal", "router_aux_loss_coef", "added_rows")
+    if (note := derived_file(".step", *map(table.get, (*fields, "lora_tokens")))).exists():
+        return
+    from atoll.node.models.huggingface.trial import try_step
+
+    if (warning := try_step(_hf_spec(table))) is not None:
+        print(f"atoll: warning: {warning}", file=sys.stderr)
+        return
+    with files.cache_errors(), files.new_file(note) as temporary:
+        temporary.touch()
 
 
 def pin_layers(spec: StagedSpec) -> str:
@@ -301,7 +331,7 @@ def _pin_initial(table: dict[str, Any]) -> None:
 
     path = Path(os.path.expanduser(table["init_from"])).absolute()
     spec = spec_of(read_model_table(table))
-    data = save(spec.unflatten(spec.flatten(read_initial(path))))
+    data = save(spec.unflatten(spec.flatten(read_initial(path, spec))))
     check_space(cache_home(), len(data), "the initial weights")
     with files.cache_errors():
         cache_home().mkdir(parents=True, exist_ok=True)

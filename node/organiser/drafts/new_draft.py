@@ -20,6 +20,7 @@ from .data_checks import check_length
 from .manifest_defaults import Tables, protocol_needed
 from .manifest_draft import draft
 from .manifest_edit import write_manifest
+from .model_turns import new_run
 from .run_settings import NAMED_DATA, RunSettings
 from .scaling import is_scaled
 from .stage_drafts import untying_notice
@@ -81,7 +82,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         stages = max(values.get("stages.count", len(parse_cuts(model.get("cuts"))) + 1), 1)
         lanes = options.peers and max(options.peers // stages, 1)
         given = given.with_new_features(lanes)
-        manifest = given.manifest(model, tokens=tokens, epochs=epochs, peers=lanes, scaled=True, digest=False)
+        manifest = new_run(given, model, tokens=tokens, epochs=epochs, peers=lanes, scaled=True, digest=False)
     given.check(manifest)
     if manifest.data["source"] == "text" and "|" not in given.data[0]:
         surveys = [survey_of(DataConfig.from_table(sharded_table(given.data)), None)]

@@ -19,6 +19,7 @@ from atoll.protocol.wire.identity import load_or_create_identity
 
 from .manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
 from .manifest_edit import filled_fields, with_values, write_manifest
+from .model_pins import check_step
 from .stage_drafts import untying_notice
 from .summaries import Notes, data_line, data_use, model_lines, summary
 from .unused_settings import unused_settings
@@ -45,6 +46,7 @@ def sign_draft(file: Path, key: Path) -> Signed:
             full = complete(raw)
         unsigned = Manifest.from_dict(full | {"owner": "", "signature": ""})
         tables = verify(unsigned, digest=has_digest(raw))  # A digest that was just computed needs no check.
+        check_step(unsigned.model)
         difference = data_here(tables.data, tables.model.context, files_beside(file))
         if difference is not None and any(map(os.path.exists, folders)):
             raise ManifestError(f"{difference}; to use the files that are there now, {anew(unsigned, 'data')}")

@@ -22,7 +22,7 @@ from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.stages import MAX_FRAME_VALUES, MAX_STAGES, initial_digest_of
-from atoll.protocol.rules.versions import lowest_version
+from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version
 from atoll.protocol.wire.messages import NO_DIGEST
 
 from .model_pins import check_model, pin_layers, pin_model, pin_model_config, pin_without_weights
@@ -40,6 +40,7 @@ IN_FLIGHT_PER_STAGE = 3
 """The default number of micro-batches in a lane, per stage. It hides a delay per hop of one micro-batch's compute."""
 LAYERS_PROTOCOL = 4
 """The protocol version from which the stages of a Hugging Face model fetch their own layers."""
+_BY_LAYER = range(LAYERS_PROTOCOL, NEWEST_PROTOCOL + 1)
 _OWN_KEYS = ("cuts", "stage_hashes", "layer_hashes", "bottleneck", "init_from")
 
 Digest = Callable[[AnyModelConfig, ChunkLayout], str]
@@ -85,7 +86,7 @@ def cut_model(table: Mapping[str, Any], count: int, draft: Mapping[str, Any] | N
     if whole.get("source") == "hf":  # Refuse the architecture before its weights are downloaded.
         pin_model_config(whole)
         is_needed = check_cuttable(whole, is_protocol_3=draft.get("protocol") == 3) or "layer_hashes" in table
-        is_allowed = LAYERS_PROTOCOL in (draft.get("protocol"), lowest_version(draft))
+        is_allowed = lowest_version(draft) >= LAYERS_PROTOCOL or draft.get("protocol") in _BY_LAYER
         has_weights = "stage_hashes" in table or {"init_from", "weights_hash"} <= table.keys()
         is_by_layer = is_needed or (is_allowed and not has_weights)
     if is_by_layer and not whole.get("from_scratch"):
@@ -154,7 +155,7 @@ def _store_stages(spec: StagedSpec, init_from: str | None) -> list[str]:
     from ..exports.saved_weights import read_initial
 
     check_space(cache_home(), 4 * spec.parameters, "the initial weights of the stages")
-    given = read_initial(Path(init_from)) if init_from is not None else None
+    given = read_initial(Path(init_from), spec.base) if init_from is not None else None
     if given is not None and spec.has_adapters:
         spec.flatten(given)  # This refuses an adapter with further tensors.
     read = given.get if given is not None else _pretrained_reader(spec)
@@ -221,7 +222,7 @@ def _stage_digest(stage: Manifest, digest: Digest) -> str:
     if "weights" not in (pins := model.pins()) or "initial" in pins or "lora_rank" in stage.model:
         return digest(model, stage.layout)
     layout = stage.state.model_dump(exclude={"theta0"}), stage.round.fragments, stage.round.packing, stage.codec.rank
-    note = derived_file(".digest", pins["config"], pins["weights"], layout)
+    note = derived_file(".digest", pins["config"], pins["weights"], layout, stage.model.get("added_rows"))
     with files.cache_errors():
         if not note.exists() or note.stat().st_size != 64:
             with files.new_file(note) as temporary, files.looking_in(files.stored("")), temporary_cache():

@@ -6,6 +6,7 @@ import json
 import math
 import os
 import shutil
+import sys
 import tempfile
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -26,6 +27,7 @@ from atoll.node.training.generate import GENERATION_CONFIG, generation_settings
 from atoll.protocol.base.errors import ResourceError, UsageError
 
 from ..drafts.unused_settings import warn
+from .base_files import add_older_forms, copy_tokenizer, keep_configuration, write_json
 from .model_card import model_card
 
 RECORD_FILE = "atoll.json"
@@ -85,7 +87,8 @@ def export_model(
         folder: A new or empty folder.
         merge: Whether LoRA adapters are merged into their base. It has no effect on other models.
         force: Whether the files of an earlier export in ``folder`` are replaced. Other files there are kept.
-        dtype: One of :data:`DTYPES`. The default is the type of a pretrained base, and float32 for other weights.
+        dtype: One of :data:`DTYPES`. The default is the type of a pretrained base if that keeps what training has
+            changed, and otherwise float32.
         base: The Hub name or the folder of the base model, for a run from ``atoll.create_run``.
         check_base: Compares that base with the organiser's.
         location: Where the model card says to load the model from. The default is the folder's name.
@@ -93,7 +96,7 @@ def export_model(
     check_target(folder, force=force)
     spec = spec_of(checkpoint.model)
     is_adapter = _lora_of(checkpoint.model) is not None and not merge
-    dtype = dtype or ("float32" if is_adapter else _base_dtype(checkpoint.model))
+    is_chosen, dtype = dtype is not None, dtype or ("float32" if is_adapter else _base_dtype(checkpoint.model))
     size = DTYPES[dtype] * (spec.parameters if is_adapter else spec.total_parameters)
     check_space(folder, size, "the exported model", "-o")
     try:
@@ -101,7 +104,8 @@ def export_model(
         parent = folder if folder.is_dir() else folder.absolute().parent
         with tempfile.TemporaryDirectory(dir=parent, prefix=".export-") as temporary:
             if not isinstance(spec, ModuleSpec):
-                written = _write_model(checkpoint, Path(temporary), folder.absolute(), is_adapter, dtype)
+                dtype = _write_weights(checkpoint, Path(temporary), is_adapter, dtype, is_chosen)
+                written = _write_settings(checkpoint, Path(temporary), folder.absolute(), is_adapter, dtype)
             elif "pretrained" in spec.config.pins():
                 export = PretrainedExport(spec, checkpoint.params, dtype, base, check_base)
                 written = export.write(Path(temporary), folder.absolute(), lambda text: warn([text]), merge=merge)
@@ -109,6 +113,10 @@ def export_model(
                 spec.export(checkpoint.params, Path(temporary), dtype=dtype)
                 written = Written()
             record = _write_record(checkpoint, Path(temporary), written, dtype, location or folder.absolute().name)
+            for settings in (Path(temporary), Path(temporary, BASE_FOLDER)):
+                add_older_forms(settings)
+            for file in filter(Path.is_file, Path(temporary).rglob("*")):  # safetensors lets only the owner read.
+                shutil.copymode(Path(temporary, RECORD_FILE), file)
             _remove_earlier_export(folder)
             folder.mkdir(exist_ok=True)
             for name in record["files"]:
@@ -136,14 +144,27 @@ def _base_dtype(config: AnyModelConfig) -> str:
     return "bfloat16" if "BF16" in found else "float16" if "F16" in found else "float32"
 
 
-def _write_model(checkpoint: Checkpoint, temporary: Path, final: Path, is_adapter: bool, dtype: str) -> Written:
-    config, spec, lora = checkpoint.model, spec_of(checkpoint.model), _lora_of(checkpoint.model)
+def _write_weights(checkpoint: Checkpoint, temporary: Path, is_adapter: bool, dtype: str, is_chosen: bool) -> str:
+    """Write the weights and return their type, which is ``dtype`` unless that is a default and loses the training."""
+    spec, lora = spec_of(checkpoint.model), _lora_of(checkpoint.model)
     rounding = spec.export(checkpoint.params, temporary, merge=not is_adapter, dtype=dtype)
+    if rounding >= NOTICEABLE_ROUNDING and not is_chosen:
+        print(f"writing float32, because {dtype} would lose part of the trained changes", file=sys.stderr)
+        for file in temporary.iterdir():
+            file.unlink()
+        check_space(temporary, DTYPES["float32"] * spec.total_parameters, "the model in float32", "-o")
+        return _write_weights(checkpoint, temporary, is_adapter, "float32", True)
     if not rounding < NOTICEABLE_ROUNDING:
         share = "" if math.isnan(rounding) else f" (its error is {rounding:.0%} of their size)"
         remedy = "--dtype float32" + (", or an adapter without --merge," if lora is not None else "")
         warn([f"rounding to {dtype} loses part of the trained changes{share}; {remedy} keeps them"])
-    folders = [temporary]
+    return dtype
+
+
+def _write_settings(checkpoint: Checkpoint, temporary: Path, final: Path, is_adapter: bool, dtype: str) -> Written:
+    config, lora, folders = checkpoint.model, _lora_of(checkpoint.model), [temporary]
+    if isinstance(config, HFModelConfig) and not is_adapter:
+        keep_configuration(folder_of(config.pins()["config"]), temporary, dtype)
     if is_adapter and lora is not None and lora.config.revision is None:
         # The base is not on the Hub, and the organiser's folder may not exist on this machine.
         folders.append(shutil.copytree(lora.weights_folder(), temporary / BASE_FOLDER))
@@ -174,14 +195,15 @@ def _write_text_settings(checkpoint: Checkpoint, folders: Sequence[Path]) -> Non
     """Write the tokenizer with the run's chat template, the generation configuration and the processor."""
     config, data = checkpoint.model, checkpoint.data
     tokenizer, pins = load_tokenizer(spec_of(config).tokenizer_folder()), config.pins()
-    if data.chat_template is not None and isinstance(tokenizer, PretrainedTokenizer):
-        tokenizer.backend.chat_template = data.chat_template
     generation = generation_settings(config, tokenizer, data)
     processor = folder_of(pins["processor"]) if "processor" in pins else None
     has_own_template = data.chat_template is not None or config.tokenizer != config.to_table().get("name")
     for folder in folders:
-        tokenizer.save(folder)
-        (folder / GENERATION_CONFIG).write_text(json.dumps(generation, indent=2) + "\n", "utf-8")
+        if isinstance(tokenizer, PretrainedTokenizer):
+            copy_tokenizer(folder_of(pins["tokenizer"]), folder, type(tokenizer.backend).__name__, data.chat_template)
+        else:
+            tokenizer.save(folder)
+        write_json(folder / GENERATION_CONFIG, generation)
         for file in processor.glob("*.json") if processor is not None else ():
             # A processor would prefer this file to a template that the run has brought.
             if file.name != "chat_template.json" or not has_own_template:
@@ -213,7 +235,7 @@ def _remove_earlier_export(folder: Path) -> None:
 
 
 def _update_json(path: Path, **values: Any) -> None:
-    path.write_text(json.dumps(json.loads(path.read_bytes()) | values, indent=2) + "\n", "utf-8")
+    write_json(path, json.loads(path.read_bytes()) | values)
 
 
 def _without_folders(table: dict[str, Any]) -> dict[str, Any]:

@@ -20,7 +20,8 @@ from atoll.node.models import export as checkpoints
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.models.export import Checkpoint, Provenance
-from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraSpec
+from atoll.node.models.spec import ModelSpec
 from atoll.node.runtime.contributors import credited, logged_contributors
 from atoll.node.runtime.session import MANIFEST_FILE
 from atoll.protocol.archive.history import HISTORY_FOLDER
@@ -76,8 +77,8 @@ def _with_names(provenance: Provenance, folders: Sequence[Path]) -> Provenance:
     return replace(provenance, contributors={peer: names.get(peer, name) for peer, name in known.items()})
 
 
-def read_initial(path: Path) -> dict[str, NDArray[Any]]:
-    """Return the trained tensors at ``path`` by name. ``path`` may also be the folder of a peft adapter."""
+def read_initial(path: Path, spec: ModelSpec | None = None) -> dict[str, NDArray[Any]]:
+    """Return the trained tensors at ``path`` by name. ``path`` may also be the folder of a peft adapter of ``spec``."""
     if not os.path.isfile(path / ADAPTER_CONFIG):
         found = read_weights(path)
         return spec_of(found.model).unflatten(found.params)
@@ -85,9 +86,10 @@ def read_initial(path: Path) -> dict[str, NDArray[Any]]:
     from safetensors.torch import load_file
 
     try:
-        return {name: tensor.float().numpy() for name, tensor in load_file(path / ADAPTER_WEIGHTS).items()}
+        tensors = {name: tensor.float().numpy() for name, tensor in load_file(path / ADAPTER_WEIGHTS).items()}
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"cannot read {path / ADAPTER_WEIGHTS}: {error}; only safetensors are read") from None
+    return spec.from_adapter(tensors) if isinstance(spec, LoraSpec) else tensors
 
 
 def _holds_stages(folder: Path) -> bool:

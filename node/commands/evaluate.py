@@ -1,0 +1,84 @@
+"""``atoll evaluate``: scores an exported model with lm-evaluation-harness."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import importlib.util
+import json
+import os
+import sys
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from atoll.options import option
+from atoll.protocol.base.errors import AtollError, ConfigError, ResourceError, UsageError
+
+from .options.arguments import DeviceOption
+
+
+def evaluate(
+    model: Annotated[Path, typer.Argument(metavar="DIR", help="A folder that `atoll export` has written.")],
+    tasks: Annotated[str | None, option("--tasks", "Tasks of the harness, separated by commas.", "NAMES")] = None,
+    questions: Annotated[
+        Path | None, option("--questions", "JSON Lines with question, choices, and the index of the answer.", "FILE")
+    ] = None,
+    limit: Annotated[int | None, option("--limit", "The most examples of each task.", default="all", min=1)] = None,
+    device: DeviceOption = "auto",
+) -> int:
+    """Score an exported model or adapter with lm-evaluation-harness, and print one line of JSON for each task.
+
+    Examples:
+
+      atoll observe ADDRESS --on-checkpoint 'atoll evaluate {} --tasks hellaswag,piqa --limit 200'
+    """
+    from atoll.node.organiser.exports.model_export import read_record
+
+    if (record := read_record(model)).get("format") not in ("transformers", "peft"):
+        raise UsageError(f"{model} is not an exported transformers or peft model; write one with `atoll export`")
+    if not (tasks or questions) or (questions is not None and not os.path.isfile(questions)):
+        raise UsageError("name tasks of the harness with --tasks hellaswag,piqa, or an existing file with --questions")
+    if importlib.util.find_spec("lm_eval") is None:
+        raise ResourceError(
+            "this command needs lm-evaluation-harness; run `pip install lm-eval` in atoll's environment"
+        )
+    chosen: list[Any] = [name.strip() for name in tasks.split(",")] if tasks else []
+    try:
+        with contextlib.redirect_stdout(sys.stderr):
+            found = _results(model, record, chosen + ([_task(questions)] if questions else []), limit, device)
+    except (AtollError, MemoryError):
+        raise
+    except Exception as error:  # An unknown task, a missing data set and a faulty row each have their own type.
+        reason = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
+        raise ConfigError(f"the evaluation failed ({reason}); check --tasks and --questions") from None
+    for task, results in found.items():
+        # The harness names a result "metric,filter", and lists other facts beside them.
+        names = [name for name in results if "," in name and "_stderr" not in name]
+        print(json.dumps({task: {name.removesuffix(",none"): results[name] for name in names}}))
+    return 0
+
+
+def _task(questions: Path) -> dict[str, Any]:
+    source = {"dataset_path": "json", "dataset_kwargs": {"data_files": {"test": str(questions)}}, "test_split": "test"}
+    fields = {"doc_to_text": "question", "doc_to_choice": "choices", "doc_to_target": "answer"}
+    metrics = [{"metric": "acc"}, {"metric": "acc_norm"}]
+    return {"task": questions.stem, "output_type": "multiple_choice", "metric_list": metrics} | source | fields
+
+
+def _results(folder: Path, record: dict[str, Any], tasks: list[Any], limit: int | None, device: str) -> dict[str, Any]:
+    import lm_eval
+    from lm_eval.models.huggingface import HFLM
+    from lm_eval.tasks import TaskManager
+    from transformers import AutoTokenizer
+
+    from atoll.node.organiser.exports.model_card import loader_of
+    from atoll.node.training.device import choose_device
+
+    loader = loader_of({"multimodal": False} | record)[1]
+    model = getattr(importlib.import_module(record["format"]), loader).from_pretrained(folder)
+    scorer = HFLM(model.to(choose_device(device)), tokenizer=AutoTokenizer.from_pretrained(folder), batch_size=8)
+    manager = TaskManager(include_defaults=isinstance(tasks[0], str))
+    options = {"limit": limit, "bootstrap_iters": 0, "log_samples": False}
+    return lm_eval.simple_evaluate(scorer, tasks=tasks, task_manager=manager, **options)["results"]

@@ -1,0 +1,149 @@
+"""Lets a base model learn the markers of a chat template, above all the one that ends its turn.
+
+A marker that the tokenizer lacks becomes a token. In a LoRA run, the markers' rows in the embedding and the head are
+trained if the base has left them untrained, because such rows are nearly equal and adapters cannot tell them apart.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from atoll.node.data.formats.report import LeftOut
+from atoll.node.data.tokens.templates import Chat, pin_template, stop_tokens, template_of
+from atoll.node.data.tokens.tokenizer import PretrainedTokenizer
+from atoll.node.models import files
+from atoll.node.models.config import DataConfig, HFModelConfig, read_model_table
+from atoll.node.models.hub import cache_home
+from atoll.node.models.huggingface.lora import LoraSpec
+from atoll.node.models.staged import uncut
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.versions import lowest_version
+
+from ..exports.base_files import TOKENIZER_CONFIG, write_json
+from .manifest_defaults import DERIVED, Tables, complete, without
+from .model_pins import pin_model_config, pin_tokenizer
+from .run_settings import RunSettings
+from .unused_settings import warn
+
+ALIKE = 0.95
+"""The cosine from which a token's row in the head counts as equal to that of another special or unused token."""
+_MARKER = re.compile(r"<<\S{1,40}?>>|<[^<>\s]{1,40}>|\[/?[A-Z_]{2,30}\]")
+_SIZED = [field for field in DERIVED if field[0] == "state" and field[1] != "chunk"]
+
+
+def new_run(given: RunSettings, model: Mapping[str, Any], **options: Any) -> Manifest:
+    """Like :meth:`RunSettings.manifest`, with the tokens and the trained rows that the chat template needs."""
+    manifest = given.manifest(with_markers(given, model), **options)
+    tables = Tables.of(manifest.model_dump())
+    config, data = tables.model, tables.data
+    is_open = isinstance(config, HFModelConfig) and config.lora_rank and config.lora_tokens is None
+    if not (is_open and data.packing and (tokens := _untrained(config, data))):
+        return manifest
+    if not _may_train_rows(given, model) or "init_from" in model:
+        if "head" not in str(model.get("lora_targets")):
+            warn(["the base has not learned the chat template's tokens, so this run may not learn to end its turns; "
+                  "a new run of protocol 5 with the default lora_targets trains them"])  # fmt: skip
+        return manifest
+    raw = manifest.model_dump(exclude={"owner", "signature"})
+    raw = without(raw, [*_SIZED, ("stages", "parameters"), ("stages", "theta0")])
+    raw["model"]["lora_tokens"] = ",".join(map(str, tokens))
+    raw["protocol"] = max(manifest.protocol, lowest_version(raw))
+    return Manifest.from_dict(complete(raw, digest=options.get("digest", True)))
+
+
+def with_markers(given: RunSettings, model: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a ``[model]`` table whose tokenizer has a token for each marker of the chosen chat template."""
+    table, chosen = dict(model), given.values.get("data.chat_template")
+    is_new = table.get("source") == "hf" and not table.keys() & {"init_from", "tokenizer_hash"}
+    if chosen is None or not is_new or not _may_train_rows(given, table):
+        return table
+    from atoll.node.models.huggingface.hf_loading import embedding_names
+
+    data = pin_template(DataConfig(examples=True, chat_template=chosen))
+    pinned = table | {"tokenizer": table.get("tokenizer", table["name"])}
+    pinned |= {"tokenizer_revision": table["revision"]} if "revision" in table and "tokenizer" not in table else {}
+    pin_model_config(pinned)
+    pin_tokenizer(pinned)
+    config = read_model_table(pinned)
+    assert isinstance(config, HFModelConfig)
+    tokenizer = PretrainedTokenizer(source := files.folder_of(config.pins()["tokenizer"]))
+    # A model whose own template has a marker has learned it as several tokens.
+    known = _sample(tokenizer, None) + " ".join(tokenizer.backend.get_added_vocab())
+    markers = [one for one in dict.fromkeys(_MARKER.findall(_sample(tokenizer, data))) if one not in known]
+    if not (markers and (source / "tokenizer.json").exists()):
+        return table
+    base, folder = uncut(config).empty_base(), _with_tokens(source, markers)  # type: ignore[union-attr]
+    rows = len(base.get_input_embeddings().weight)
+    if tokenizer.size <= rows < (size := PretrainedTokenizer(folder).size):
+        if any("per_layer" in name for name in embedding_names(base)):  # peft could not load such further rows.
+            return table
+        table["added_rows"] = ",".join([str(tokenizer.end_of_text)] * (size - rows))
+    table.pop("tokenizer_revision", None)
+    return table | {"tokenizer": str(folder)}
+
+
+def _may_train_rows(given: RunSettings, model: Mapping[str, Any]) -> bool:
+    """Return whether nothing rules that out. peft cannot train rows of a table that has an adapter."""
+    is_adapted = re.search("embed|head|wte", str(model.get("lora_targets")))
+    return given.allows("model.lora_tokens") and model.get("lora_tokens") != "" and not is_adapted
+
+
+def _sample(tokenizer: PretrainedTokenizer, data: DataConfig | None) -> str:
+    """Return the text of a conversation in a run's chat template, which is empty if it has none."""
+    if template_of(tokenizer, data) is None:
+        return ""
+    chat, turns = Chat(tokenizer, data), [{"role": role, "content": "Yes"} for role in ("user", "assistant") * 2]
+    for messages in ([{"role": "system", "content": "Yes"}, *turns], turns):
+        with contextlib.suppress(LeftOut):
+            return chat.render(messages, {}).text
+    return ""
+
+
+def _copies() -> Path:
+    return (cache_home() / "tokenizers").resolve()
+
+
+def _with_tokens(source: Path, markers: list[str]) -> Path:
+    """Write a copy of a tokenizer with further tokens into the cache. Tags such as <think> stay visible in text."""
+    from tokenizers import AddedToken, Tokenizer
+
+    folder = _copies() / hashlib.sha256(repr((source.name, markers)).encode()).hexdigest()[:32]
+    backend = Tokenizer.from_file(str(source / "tokenizer.json"))
+    for marker in markers:
+        backend.add_tokens([AddedToken(marker, special="think" not in marker, normalized=False)])
+    with files.cache_errors():
+        for file in filter(Path.is_file, source.iterdir()):
+            files.link(file, folder / file.name, copy=True)
+        backend.save(str(folder / "tokenizer.json"))
+        settings = files.read_settings(path, path.name) if (path := folder / TOKENIZER_CONFIG).exists() else {}
+        if "added_tokens_decoder" in settings:
+            added = {str(key): one.__getstate__() for key, one in backend.get_added_tokens_decoder().items()}
+            write_json(path, settings | {"added_tokens_decoder": added | settings["added_tokens_decoder"]})
+    return folder
+
+
+def _untrained(config: Any, data: DataConfig) -> list[int]:
+    """Return the markers of the run's template if the base has not learned all that matter, and otherwise nothing."""
+    spec = uncut(config)
+    assert isinstance(spec, LoraSpec)
+    tokenizer = PretrainedTokenizer(files.folder_of(config.pins()["tokenizer"]))
+    added = set(tokenizer.backend.added_tokens_decoder)
+    markers = sorted(added.intersection(tokenizer.encode(_sample(tokenizer, data))))
+    # Even a tuned model never predicts the markers that begin a turn, so only those that end one tell.
+    stops = [token for token in stop_tokens(tokenizer, data) if token in markers] if markers else []
+    if Path(config.tokenizer).parent == _copies():  # The run has added tokens.
+        return markers
+    if not stops:
+        return []
+    others = sorted({*added, *range(tokenizer.size, spec.vocabulary)}.difference(stops))[-256:]
+    rows = list(spec.base_rows([*stops, *others]).values())[-1]
+    rows = rows / np.maximum(norms := np.linalg.norm(rows, axis=1, keepdims=True), 1e-12)
+    is_alike = (rows[: len(stops)] @ rows[len(stops) :].T > ALIKE).any() or not norms[: len(stops)].all()
+    return markers if is_alike else []
