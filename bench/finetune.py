@@ -7,10 +7,14 @@
 ``full``   Two node processes train all weights of a model for a few rounds.
 ``speed``  The trainer process of a node and a plain loop take turns on the same batches, with one thread each. The
            ratios are atoll's speed by the clock and by CPU time. Only atoll's time includes data loading.
+``turns``  Two simulated peers train LoRA adapters on a base model with a borrowed chat template. The merged export then
+           answers held-out questions, and the answers that it ends by itself are counted.
+``outer``  Two simulated peers train LoRA adapters with an outer Nesterov step, and with plain averaging. One learner
+           with both batches is the synchronous reference. ``--seed`` chooses the repetition.
 
-All but ``speed`` also compare the logits of the exported model with those of the model that nodes train. The text is
-the Python language reference that comes with the standard library, and the conversations ask what its functions do
-and answer with their docstrings. The models are downloaded from Hugging Face.
+``loss``, ``chat`` and ``full`` compare the logits of the exported model with those of the model that nodes train. The
+text is the Python language reference that comes with the standard library, and the conversations ask what its
+functions do and answer with their docstrings. The models are downloaded from Hugging Face.
 """
 
 from __future__ import annotations
@@ -42,13 +46,17 @@ from atoll.node.data.loader import open_samples
 from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.trainer.watchdog import share_of
 from atoll.node.models.catalog import spec_of
+from atoll.node.models.export import Checkpoint, Metadata, Provenance
 from atoll.node.monitor.events import EVENT_FILE, read_events
 from atoll.node.organiser.drafts.manifest_draft import Tables
+from atoll.node.organiser.exports.model_export import export_model
 from atoll.node.organiser.exports.saved_weights import read_weights
 from atoll.node.swarm.launch import start_bootstrap, start_node
 from atoll.node.swarm.processes import Family, Interrupts, child_environment
 from atoll.node.training.evaluate import Evaluator
+from atoll.node.training.learner import Learner
 from atoll.node.training.optim import rate
+from atoll.protocol.diloco.outer_step import outer_step
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Span
 
@@ -58,6 +66,7 @@ LORA = ["--model", "HuggingFaceTB/SmolLM2-135M", "--lora", "8", "--batch", "2"]
 CHAT = ["--model", "HuggingFaceTB/SmolLM2-135M-Instruct", "--lora", "8", "--peers", "2", "--tokens", "16000"]
 FULL = ["--model", "distilbert/distilgpt2", "--batch", "2"]
 SCORED_SEQUENCES = 24
+QUESTIONS = 40
 
 
 def reference_text() -> Iterator[Row]:
@@ -167,6 +176,21 @@ class Run:
             "largest_logit_difference": difference,
         }
 
+    def simulate(self, rounds: int, lr: float, momentum: float, peers: int = 2) -> Any:
+        """Return the weights after ``peers`` learners have taken turns here. One alone takes the batches of two."""
+        inner, steps, weights = self.tables.inner, self.manifest.round.inner_steps, self.spec.initial()
+        inner = inner.model_copy(update={"batch": inner.batch * (2 if peers == 1 else 1)})
+        local, velocity = [weights.copy() for _ in range(peers)], np.zeros_like(weights)
+        learners = [Learner(self.tables.model, inner, steps, rounds, self.samples, one, device="cpu") for one in local]
+        for number in range(rounds):
+            for peer, learner in enumerate(learners):
+                local[peer][:] = weights
+                for step in range(steps):
+                    start = ((number * steps + step) * peers + peer) * inner.batch
+                    learner.step(np.arange(start, start + inner.batch), number, step)
+            outer_step(weights, velocity, weights - np.mean(local, axis=0), lr, momentum)
+        return weights
+
     def events(self, index: int, kind: str) -> list[dict[str, Any]]:
         return [event for event in read_events(self.folder / f"node-{index}" / EVENT_FILE) if event["event"] == kind]
 
@@ -232,6 +256,46 @@ def measure_chat(folder: Path) -> Row:
     return row | {"share_of_gain": (row["initial_loss"] - row["atoll_loss"]) / (row["initial_loss"] - row["trl_loss"])}
 
 
+def measure_turns(folder: Path, *more: str) -> Row:
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    rows, template = conversations(), ["--chat-template", CHAT[1]]
+    run = Run(folder / "run", [*CHAT, *LORA[:2], *template, "--tokens", "10000", *more], rows[QUESTIONS:])
+    manifest, outer = run.manifest, run.manifest.outer
+    params = run.simulate(manifest.budget.rounds, outer.lr, outer.momentum)
+    metadata = Metadata("00" * 32, "turns", dict(manifest.model), 0, manifest.budget.rounds, 0, "00" * 32)
+    found = Checkpoint(params, run.tables.model, metadata, Provenance.of(manifest, "", {}))
+    row = {"dtype": export_model(found, folder / "model", merge=True)["dtype"], "rounds": manifest.budget.rounds}
+    model = AutoModelForCausalLM.from_pretrained(folder / "model", dtype=torch.float32)
+    tokenizer = AutoTokenizer.from_pretrained(folder / "model", padding_side="left", pad_token="<|endoftext|>")
+    questions = [one["messages"][:1] for one in rows[:QUESTIONS]]
+    inputs = tokenizer.apply_chat_template(questions, add_generation_prompt=True, padding=True, return_tensors="pt")
+    torch.manual_seed(0)
+    tokens = model.generate(**inputs, max_new_tokens=100, do_sample=True, temperature=0.7, top_k=0)
+    answers = tokenizer.batch_decode(tokens[:, inputs["input_ids"].shape[1] :])
+    row |= {"lora_tokens": manifest.model.get("lora_tokens"), "questions": QUESTIONS}
+    row |= {"answers": [text.partition("<|endoftext|>")[0] for text in answers[:3]]}
+    return row | {"ended_turns": sum("<|im_end|>" in text for text in answers)}
+
+
+def measure_outer(folder: Path, seed: int) -> Row:
+    row: Row = {}
+    for rounds in (6, 40):
+        options = ["--model", "EleutherAI/pythia-14m", "--lora", "8", "--context", "32", "--seed", str(seed)]
+        options += ["--peers", "2", "--batch", "1", "--inner-steps", "10", "--tokens", str(rounds * 2 * 10 * 32)]
+        run = Run(folder / str(rounds), [*options, "--set", "data.val_tokens=4096"])
+        evaluator = Evaluator(run.tables.model, run.tables.data, samples=run.samples)
+        row[f"{rounds} rounds"] = {"initial": evaluator.loss(run.spec.initial())} | {
+            name: evaluator.loss(run.simulate(rounds, *settings))
+            for name, settings in {
+                "nesterov": (1.0, 0.6),
+                "averaging": (1.0, 0.0),
+                "synchronous": (1.0, 0.0, 1),
+            }.items()
+        }
+    return row
+
+
 def measure_full(folder: Path) -> Row:
     run = Run(folder / "run", [*FULL, "--inner-steps", "4", "--rounds", "3"])
     return run.train(kill_at=None) | {"initial_loss": run.score(run.plain_loop()[0])}
@@ -292,13 +356,19 @@ def main() -> None:
         "chat": measure_chat,
         "full": measure_full,
         "speed": measure_speed,
+        "turns": lambda folder: measure_turns(folder, *[f"--set={word}" for word in options.set]),
+        "outer": lambda folder: measure_outer(folder, options.seed),
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=parts)
-    part = parser.parse_args().part
+    parser.add_argument("--seed", type=int, default=0, help="the seed of `outer`")
+    parser.add_argument("--set", action="append", default=[], help="a manifest field of `turns`, as KEY=VALUE")
+    parser.add_argument("--keep", type=Path, help="a new folder for the runs and their exports")
+    options = parser.parse_args()
     end_on_sigterm()
     with tempfile.TemporaryDirectory(prefix="atoll-finetune-") as folder:
-        print(json.dumps({"machine": machine()} | parts[part](Path(folder)), indent=2))
+        (place := options.keep or Path(folder)).mkdir(exist_ok=True)
+        print(json.dumps({"machine": machine()} | parts[options.part](place), indent=2))
 
 
 if __name__ == "__main__":

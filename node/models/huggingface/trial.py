@@ -33,7 +33,7 @@ _LIMITS = {
     r"\w*vocab_size\w*": 512,
     r"(\w+_)?(n|num)_(local_|routed_)?experts|zero_expert_num": 4,
     r"\w*experts_per_tok\w*|moe_top_?k|moe_k|top_k_experts": 2,
-    r"n_group|topk_group|(mamba_)?n_groups": 1,
+    r"n(um)?_group|topk_group|(mamba_)?n_groups": 1,
     r"(mamba_)?chunk_size": 16,
     r"num_kv_shared_layers": 0,
 }
@@ -50,12 +50,12 @@ def shrunk(settings: dict[str, Any], *, keeps_layers: bool = False) -> dict[str,
     kept = layers if keeps_layers else min(max(3, *firsts, 0) + 1, layers)
 
     def small(key: str, value: Any) -> Any:
+        if key == "per_layer_config" and value:
+            return {n: {k: small(k, v) for k, v in own.items()} for n, own in value.items() if int(n) < kept}
         if isinstance(value, dict):
             return shrunk(value, keeps_layers=keeps_layers)
-        if key in by_layer:
-            return [
-                small(f"{key}_of_layer" if key in _LAYERS else key.removesuffix("_list"), one) for one in value[:kept]
-            ]
+        if isinstance(value, list) and key in by_layer:
+            return [small(key, one) for one in value[:kept]]
         if type(value) is not int or value <= 0:
             return value
         if key in _LAYERS:
@@ -63,7 +63,8 @@ def shrunk(settings: dict[str, Any], *, keeps_layers: bool = False) -> dict[str,
         if re.fullmatch("(pad|bos|eos)_token_id", key):
             return value % 256
         if _SCALED.fullmatch(key):
-            return max(round(value * min(factor, 1)), 1)
+            scaled = max(round(value * min(factor, 1)), 1)
+            return scaled + -scaled % 4 * (key in _WIDTHS)  # The kernel of experts needs rows of 16 bytes.
         return min([value, *(most for pattern, most in _LIMITS.items() if re.fullmatch(pattern, str(key)))])
 
     return {key: small(key, value) for key, value in settings.items()}

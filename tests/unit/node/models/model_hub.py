@@ -35,6 +35,8 @@ class Handler(BaseHTTPRequestHandler):
                 first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
                 headers["Content-Range"] = f"bytes {first}-{last}/{len(body)}"
                 status, body = 206, body[first : last + 1]
+        if self.command == "GET" and hub.faults and (fault := hub.faults.pop(0)):
+            status, body, headers = fault, b"", {}
         self.send_response(status)
         for key, value in {"Content-Length": str(len(body)), **headers}.items():
             self.send_header(key, value)
@@ -65,6 +67,7 @@ def hub(llama, monkeypatch, move_to):
         server.files = {path.name: path.read_bytes() for path in llama.iterdir()}
         server.files |= {"pytorch_model.bin": b"a pickle", "modeling.py": b"code"}
         server.is_gated, server.scale, server.requested = False, 1, set()
+        server.faults = []
         server.has_ranges, server.cuts, server.sent = True, [], 0
         endpoint = f"http://127.0.0.1:{server.server_port}"
         monkeypatch.setattr(constants, "ENDPOINT", endpoint)

@@ -146,12 +146,12 @@ def test_a_balancing_loss_that_the_architecture_lacks_is_refused(llama):
 
 
 @pytest.mark.parametrize("kind", ["full", "lora", "stages"])
-def test_an_export_has_the_bases_dtype_and_warns_when_that_loses_changes(kind, tmp_path, capsys):
+def test_an_export_has_the_bases_dtype_unless_that_loses_changes(kind, tmp_path, capsys):
     base = tiny_models.write_model(tmp_path / "base", dtype=torch.bfloat16)
     config = pinned(base, **({"lora_rank": 2} if kind == "lora" else {}))
     config = read_model_table(cut_model(config.to_table(), 2)) if kind == "stages" else config
-    cases = [(1e-5, None, torch.bfloat16, True), (0.1, None, torch.bfloat16, False)]
-    for size, dtype, expected, warns in [*cases, (1e-5, "float32", torch.float32, False)]:
+    cases = [(1e-5, "bfloat16", torch.bfloat16, True), (0.1, None, torch.bfloat16, False)]
+    for size, dtype, expected, warns in [*cases, (1e-5, None, torch.float32, False)]:
         export_model(
             checkpoint(config, changed(config, size)[0]), tmp_path / "out", merge=True, force=True, dtype=dtype
         )

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import shutil
+import time
 
 import numpy as np
 import pytest
+from huggingface_hub import constants
 
 from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
+from atoll.node.models.hub import download_files, list_files, read_range
 from atoll.node.organiser.drafts.model_pins import pin_model
 from atoll.protocol.base.errors import ConfigError, DiskFull, NetworkError
 
@@ -72,3 +75,25 @@ def test_mistakes_are_found_before_the_weights_are_downloaded(hub, tmp_path):  #
     with pytest.raises(ConfigError, match="no weights in safetensors"):
         pinned()
     assert "model.safetensors" not in hub.requested
+
+
+def test_a_busy_hub_is_asked_again_with_backoff(hub, monkeypatch):  # noqa: F811
+    waits, data, weights = [], bytearray(), hub.files["model.safetensors"]
+    monkeypatch.setattr(time, "sleep", waits.append)
+    hub.faults = [429, 500, 503]
+    assert list_files(NAME).revision == COMMIT
+    assert len(waits) == 3
+    assert 1 <= waits[0] < waits[1] < waits[2]
+    hub.faults = [502]
+    assert download_files(NAME, COMMIT, {"config.json": 0})["config.json"].read_bytes() == hub.files["config.json"]
+    monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 1000)
+    hub.cuts, hub.faults = [True], [503, None, 503]  # The second 503 answers the request for the rest.
+    read_range(NAME, COMMIT, "model.safetensors", range(5, len(weights)), data.extend)
+    assert (data, hub.faults) == (weights[5:], [])
+    hub.faults = [503] * 100
+    with pytest.raises(NetworkError, match="HTTP 503"):
+        list_files(NAME)
+    hub.faults = [403, 403]
+    with pytest.raises(NetworkError, match="HTTP 403"):
+        list_files(NAME)
+    assert hub.faults == [403]

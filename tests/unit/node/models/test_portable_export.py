@@ -1,0 +1,92 @@
+"""An export keeps its base's files, and means the same to transformers 4."""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+import torch
+
+from atoll.node.models.catalog import spec_of
+from atoll.node.organiser.exports.model_export import export_model
+from tests.support import tiny_models
+
+from .hf_models import TOKENS, checkpoint, edit, pinned
+
+pytestmark = pytest.mark.slow
+
+ROPE = {"rope_theta": 50.0, "rope_scaling": {"rope_type": "linear", "factor": 2.0}}
+TEMPLATE = "{% for m in messages %}{{ m.content }}!{% endfor %}"
+LOAD = """
+import sys, torch, transformers
+assert transformers.__version__.startswith("4.57")
+for folder in sys.argv[1:]:
+    tokens, text, expected = torch.load(folder + ".pt")
+    assert transformers.AutoTokenizer.from_pretrained(folder).encode("the reef") == text, folder
+    found = transformers.AutoModelForCausalLM.from_pretrained(folder)(tokens).logits
+    assert (found - expected).abs().max() < 1e-4, (folder, (found - expected).abs().max())
+"""
+
+
+def read(folder, name):
+    return json.loads((folder / name).read_text())
+
+
+def write_as_version_4(folder, family="llama", **options):
+    settings = read(tiny_models.write_model(folder, family, **options), "config.json")
+    del settings["rope_parameters"]
+    settings = {key.replace("num_local_experts", "num_experts"): value for key, value in settings.items()}
+    (folder / "config.json").write_text(json.dumps(settings | ROPE | {"torch_dtype": settings.pop("dtype")}))
+    own = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": "<|endoftext|>", "chat_template": "{{ 1 }}"}
+    (folder / "tokenizer_config.json").write_text(json.dumps(own | {"additional_special_tokens": ["<|endoftext|>"]}))
+    return folder
+
+
+@pytest.mark.parametrize("table", [{}, {"lora_rank": 2}])
+def test_what_training_did_not_change_is_copied_with_the_usual_permissions(table, tmp_path):
+    base, out, mask = write_as_version_4(tmp_path / "base"), tmp_path / "out", os.umask(0o027)
+    config = pinned(base, **table)
+    try:
+        found = checkpoint(config, spec_of(config).initial(), data={"examples": True, "chat_template": TEMPLATE})
+        export_model(found, out)
+    finally:
+        os.umask(mask)
+    assert read(out / "base" if table else out, "config.json") == read(base, "config.json")
+    assert read(out, "tokenizer_config.json") == read(base, "tokenizer_config.json") | {"chat_template": TEMPLATE}
+    assert (out / "tokenizer.json").read_bytes() == (base / "tokenizer.json").read_bytes()
+    assert {stat.S_IMODE(path.stat().st_mode) for path in out.rglob("*") if path.is_file()} == {0o640}
+
+
+@pytest.mark.long
+def test_transformers_4_computes_the_same_logits(tmp_path):
+    """The older libraries are installed beside the tested torch. ATOLL_TRANSFORMERS_4 names a folder that has them."""
+    from atoll.node.data.tokens.tokenizer import load_tokenizer
+
+    if not (older := os.environ.get("ATOLL_TRANSFORMERS_4")):
+        wanted = ["transformers==4.57.*", "huggingface_hub<1", "tokenizers==0.22.*"]
+        older = str(tmp_path / "older")
+        subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--no-deps", "-t", older, *wanted], check=True)
+    saved_by_5 = tiny_models.write_model(tmp_path / "new")
+    edit(saved_by_5, "config.json", rope_parameters=ROPE["rope_scaling"] | {"rope_theta": 50.0})
+    configs = {
+        "full": pinned(write_as_version_4(tmp_path / "a")),
+        "experts": pinned(write_as_version_4(tmp_path / "b", "qwen3_moe"), lora_rank=2),
+        "untied": pinned(tmp_path / "a", lora_rank=2, lora_targets="q_proj,lm_head"),
+        "rows": pinned(tmp_path / "a", lora_rank=2, lora_tokens="3,300", added_rows="0"),
+        "saved-by-5": pinned(saved_by_5),
+        "bytes": pinned(rope_theta=50.0),
+        "builtin": pinned(rope_theta=50.0, tokenizer=str(saved_by_5)),
+    }
+    for name, config in configs.items():
+        spec = spec_of(config)
+        params = spec.initial() + np.random.default_rng(0).normal(0, 0.05, spec.parameters).astype(np.float32)
+        export_model(checkpoint(config, params), tmp_path / name, merge=True)
+        logits, text = spec.build(torch.from_numpy(params)).eval()(TOKENS), load_tokenizer(spec.tokenizer_folder())
+        torch.save((TOKENS, text.encode("the reef"), logits.detach()), tmp_path / f"{name}.pt")
+    folders = [tmp_path / name for name in configs]
+    subprocess.run([sys.executable, "-c", LOAD, *folders], check=True, env=os.environ | {"PYTHONPATH": older})
