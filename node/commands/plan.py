@@ -102,6 +102,12 @@ def plan(
     init_from: InitFromOption = None,
     tokenizer: TokenizerOption = None,
     val_data: ValDataOption = None,
+    helper_rate: Annotated[
+        str | None, _machine("--helper-rate", "The rate of a helper on the relay's server.", "RATE", "no helper")
+    ] = None,
+    relayed: Annotated[
+        float | None, _machine("--relayed", "The share of the pairs behind NAT that cannot punch a hole.", "SHARE", "1")
+    ] = None,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 

@@ -9,7 +9,7 @@ from .links import Link
 
 
 class About(msgspec.Struct, frozen=True):
-    """What a visitor needs to know before joining. docs/monitoring.md describes the fields."""
+    """What a visitor needs to know before joining. docs/reference/monitoring.md describes the fields."""
 
     model: str | None = None
     data: str | None = None
@@ -87,6 +87,7 @@ class PeerRow(msgspec.Struct, frozen=True):
     tokens_per_sample: float = 0.0
     box: str | None = None
     """The id of its box, unless it is the box's first node or in no box."""
+    is_helper: bool = False
 
 
 class CommitRow(msgspec.Struct, frozen=True):
