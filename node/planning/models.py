@@ -11,7 +11,7 @@ from typing import Any
 
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
-from atoll.node.models.files import add_part, folder_of, read_settings
+from atoll.node.models.files import add_part, read_settings
 from atoll.node.models.hub import hub_errors, retried
 from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.huggingface.lora import ALL_LINEAR
@@ -98,13 +98,8 @@ def planned_shape(given: RunSettings, **sizes: int | None) -> ModelShape:
 def resolved(given: RunSettings) -> RunSettings:
     """Return the settings to predict with: those that ``--init-from`` stands for, and the tokenizer of the run."""
     given, table = given.with_continued(), given.model.table() if given.model.init_from else {}
-    if table:
-        pins, is_local = read_model_table(table).pins(), "revision" not in table
-        # The folders that the old run names may be on another machine.
-        table |= {"tokenizer": str(folder_of(pins["tokenizer"]))} if "tokenizer" in pins else {}
-        table |= {"name": str(folder_of(pins["config"], pins["weights"]))} if "weights" in pins and is_local else {}
-        given = given.with_defaults({f"model.{key}": value for key, value in table.items() if key != "from_scratch"})
-        given = given.with_defaults({"stages.count": table["cuts"].count(",") + 2} if "cuts" in table else {})
+    given = given.with_defaults({f"model.{key}": value for key, value in table.items() if key != "from_scratch"})
+    given = given.with_defaults({"stages.count": table["cuts"].count(",") + 2} if "cuts" in table else {})
     values = dict(given.values)
     if values.pop("model.init_from", None) and "lora_rank" in table and "init_from" in table:
         values.setdefault("model.lora_targets", ALL_LINEAR)  # Continued adapters do not get the targets of a new run.

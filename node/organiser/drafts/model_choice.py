@@ -12,7 +12,7 @@ from typing import Any
 
 from atoll.node.models.config import AnyModelConfig, HFModelConfig
 from atoll.node.models.export import Checkpoint
-from atoll.node.models.files import cache_errors, read_settings
+from atoll.node.models.files import cache_errors, folder_of, read_settings
 from atoll.node.models.hub import REVISION, cache_home
 from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, ADAPTER_WEIGHTS
@@ -102,6 +102,11 @@ class ModelChoice:
             _refuse_module(table, path)
             if self.lora is not None and "lora_rank" not in table:
                 return {"source": "hf", "name": str(_as_base(found)), "context": found.model.context}
+            pins = found.model.pins()
+            for key, parts in (("tokenizer", ["tokenizer"]), ("name", ["config", "weights"])):
+                is_local = all(part in pins and pins[part].revision is None for part in parts)
+                if is_local and not os.path.isdir(table[key]):  # The old run was made on another machine.
+                    table[key] = str(folder_of(*map(pins.__getitem__, parts)))
             table.pop("initial_hash", None)
             table.pop("stage_hashes", None)
             if self.stages not in (None, str(table.get("cuts")).count(",") + 2):

@@ -192,7 +192,10 @@ def test_nodes_behind_nat_share_the_cap_of_the_relay(plan, tmp_path):
     # The open port takes as much as it can in the time that the relay needs for the rest.
     assert found["averaging_seconds"] == pytest.approx(1.15 * 3.2 * 40 / 14 + 0.8, rel=0.02)
     punched = plan(f"{line} --machines m.toml --relayed 0")
-    assert (punched["relay_rate"], punched["averaging_seconds"]) == (None, pytest.approx(1.15 * 3.2 * 1.5 + 0.8, rel=0.02))
+    assert (punched["relay_rate"], punched["averaging_seconds"]) == (
+        None,
+        pytest.approx(1.15 * 3.2 * 1.5 + 0.8, rel=0.02),
+    )
     helped = plan(f"{line} --machines m.toml --helper-rate 20Gbit --up 100Mbit")
     assert (helped["helper_share"], helped["averaging_seconds"]) == (1, pytest.approx(1.15 * 32, rel=0.02))
     (tmp_path / "m.toml").write_text("[[machine]]\nnat = 1\n")

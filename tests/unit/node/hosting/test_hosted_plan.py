@@ -1,12 +1,21 @@
 """The settings of a new run of ``atoll host``, without the command."""
 
+import json
 import os
+import shutil
+
+import numpy as np
+import pytest
 
 from atoll.__main__ import run
+from atoll.node.models import export
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import read_model_table
 from atoll.node.organiser.drafts.new_draft import make_draft
 from atoll.node.planning.machines import GPUS, Machine
 from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.protocol.rules.manifest import Manifest
+from tests.support import tiny_models
 from tests.support.hosting import free_port
 
 
@@ -31,3 +40,32 @@ def test_any_size_can_be_planned_for_listed_machines():
     made = make_draft(plan.draft_options()).manifest
     assert plan.found.job.machines == tuple(machines)
     assert (made.round.inner_steps, made.round.quorum) == (plan.found.settings.inner_steps, 5)
+
+
+def hosted(words, state):
+    server = f"--public-name 127.0.0.1 --listen 127.0.0.1:{free_port()} --http off --skip-check --service systemd"
+    assert run(f"host {words} --data corpus --tokens 200k --state {state} {server}".split()) == 0
+    return Manifest.load(f"{state}/run.toml")
+
+
+@pytest.mark.slow
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("model", ["--preset demo --tokenizer base", "--model base --lora 2", "--model base"])
+def test_a_hosted_run_takes_a_tokenizer_validation_data_and_earlier_weights(model, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    tiny_models.write_model(tmp_path / "base")
+    tiny_models.write_corpus(tmp_path / "corpus")
+    (tmp_path / "held.txt").write_text(tiny_models.sentences(100, seed=1))
+    first = hosted(f"{model} --val-data held.txt --optimizer adamw8bit --batch 3", "first")
+    assert (first.model["tokenizer"], first.data["val_path"]) == (str(tmp_path / "base"), str(tmp_path / "held.txt"))
+    assert hosted(f"{model} --val-data ./held.txt", "first").run_id == first.run_id
+    params = spec_of(read_model_table(first.model)).initial() + 1
+    metadata = export.Metadata(first.run_id.hex(), "first", dict(first.model), 1, 1, 1, "00" * 32)
+    export.save(tmp_path / "saved", params, metadata, provenance=export.Provenance.of(first, "", {}))
+    shutil.rmtree("base")
+    second = hosted("--init-from saved", "second")
+    assert np.array_equal(spec_of(read_model_table(second.model)).initial(), params)
+    assert (second.name, second.inner["optimizer"], second.inner["batch"]) == ("saved", "adamw8bit", 3)
+    capsys.readouterr()
+    assert run(["plan", "--init-from", "saved", "--tokens", "1M", "--up", "1Gbit", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["parameters"] == params.size

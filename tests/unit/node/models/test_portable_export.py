@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 
+from atoll.__main__ import run
 from atoll.node.models.catalog import spec_of
 from atoll.node.organiser.exports.model_export import export_model
 from tests.support import tiny_models
@@ -90,3 +91,16 @@ def test_transformers_4_computes_the_same_logits(tmp_path):
         torch.save((TOKENS, text.encode("the reef"), logits.detach()), tmp_path / f"{name}.pt")
     folders = [tmp_path / name for name in configs]
     subprocess.run([sys.executable, "-c", LOAD, *folders], check=True, env=os.environ | {"PYTHONPATH": older})
+
+
+def test_evaluate_names_what_is_missing(llama, tmp_path, monkeypatch, capsys):
+    config, out = pinned(llama), tmp_path / "out"
+    export_model(checkpoint(config, spec_of(config).initial()), out)
+    monkeypatch.setitem(sys.modules, "lm_eval", None)
+    for words, code, advice in (
+        ([llama, "--tasks", "piqa"], 2, "atoll export"),
+        ([out, "--questions", "absent.jsonl"], 2, "an existing file"),
+        ([out, "--tasks", "piqa"], 7, "pip install lm-eval"),
+    ):
+        assert run(["evaluate", *map(str, words)]) == code
+        assert advice in capsys.readouterr().err
