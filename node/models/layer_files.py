@@ -171,7 +171,7 @@ class WeightFiles:
             if found[1].shape == shape and found[1].dtype in types and not re.search(r"\.\d+\.|per_layer", name)
         }
         if (table := tables.get(is_head) or tables.get(True)) is None:
-            raise ConfigError(f"the weights of {self._name} lack an embedding or a head of shape {shape}; restore them")
+            raise ConfigError(f"{self._name} stores no plain table of shape {shape}; add --set model.lora_tokens=")
         (file, start, stop), data = table[0], bytearray()
         size = (stop - start) // shape[0]
         for _, group in groupby(enumerate(tokens), lambda pair: pair[1] - pair[0]):  # Neighbours are read together.

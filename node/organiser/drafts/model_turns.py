@@ -23,6 +23,7 @@ from atoll.node.models.config import DataConfig, HFModelConfig, read_model_table
 from atoll.node.models.hub import cache_home
 from atoll.node.models.huggingface.lora import LoraSpec
 from atoll.node.models.staged import uncut
+from atoll.protocol.base.errors import DataError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import lowest_version
 
@@ -32,8 +33,9 @@ from .model_pins import pin_model_config, pin_tokenizer
 from .run_settings import RunSettings
 from .unused_settings import warn
 
-ALIKE = 0.95
-"""The cosine from which a token's row in the head counts as equal to that of another special or unused token."""
+ALIKE = 0.995
+"""The cosine from which a token's row in the head counts as equal to that of another special or unused token. The end
+of a turn has 0.9999 in SmolLM2-135M, and 0.991 after its instruction tuning."""
 _MARKER = re.compile(r"<<\S{1,40}?>>|<[^<>\s]{1,40}>|\[/?[A-Z_]{2,30}\]")
 _SIZED = [field for field in DERIVED if field[0] == "state" and field[1] != "chunk"]
 
@@ -44,7 +46,7 @@ def new_run(given: RunSettings, model: Mapping[str, Any], **options: Any) -> Man
     tables = Tables.of(manifest.model_dump())
     config, data = tables.model, tables.data
     is_open = isinstance(config, HFModelConfig) and config.lora_rank and config.lora_tokens is None
-    if not (is_open and data.packing and (tokens := _untrained(config, data))):
+    if not (is_open and (data.packing or "added_rows" in manifest.model) and (tokens := _untrained(config, data))):
         return manifest
     if not _may_train_rows(given, model) or "init_from" in model:
         if "head" not in str(model.get("lora_targets")):
@@ -92,7 +94,7 @@ def with_markers(given: RunSettings, model: Mapping[str, Any]) -> dict[str, Any]
 def _may_train_rows(given: RunSettings, model: Mapping[str, Any]) -> bool:
     """Return whether nothing rules that out. peft cannot train rows of a table that has an adapter."""
     is_adapted = re.search("embed|head|wte", str(model.get("lora_targets")))
-    return given.allows("model.lora_tokens") and model.get("lora_tokens") != "" and not is_adapted
+    return given.allows("model.lora_tokens") and "lora_tokens" not in model and not is_adapted
 
 
 def _sample(tokenizer: PretrainedTokenizer, data: DataConfig | None) -> str:
@@ -101,20 +103,16 @@ def _sample(tokenizer: PretrainedTokenizer, data: DataConfig | None) -> str:
         return ""
     chat, turns = Chat(tokenizer, data), [{"role": role, "content": "Yes"} for role in ("user", "assistant") * 2]
     for messages in ([{"role": "system", "content": "Yes"}, *turns], turns):
-        with contextlib.suppress(LeftOut):
+        with contextlib.suppress(LeftOut, DataError):
             return chat.render(messages, {}).text
     return ""
-
-
-def _copies() -> Path:
-    return (cache_home() / "tokenizers").resolve()
 
 
 def _with_tokens(source: Path, markers: list[str]) -> Path:
     """Write a copy of a tokenizer with further tokens into the cache. Tags such as <think> stay visible in text."""
     from tokenizers import AddedToken, Tokenizer
 
-    folder = _copies() / hashlib.sha256(repr((source.name, markers)).encode()).hexdigest()[:32]
+    folder = cache_home() / "tokenizers" / hashlib.sha256(repr((source.name, markers)).encode()).hexdigest()[:32]
     backend = Tokenizer.from_file(str(source / "tokenizer.json"))
     for marker in markers:
         backend.add_tokens([AddedToken(marker, special="think" not in marker, normalized=False)])
@@ -136,10 +134,11 @@ def _untrained(config: Any, data: DataConfig) -> list[int]:
     tokenizer = PretrainedTokenizer(files.folder_of(config.pins()["tokenizer"]))
     added = set(tokenizer.backend.added_tokens_decoder)
     markers = sorted(added.intersection(tokenizer.encode(_sample(tokenizer, data))))
-    # Even a tuned model never predicts the markers that begin a turn, so only those that end one tell.
-    stops = [token for token in stop_tokens(tokenizer, data) if token in markers] if markers else []
-    if Path(config.tokenizer).parent == _copies():  # The run has added tokens.
+    own = tokenizer.encode(_sample(tokenizer, None)) if data.chat_template is not None else markers
+    if set(markers).difference(own, tokenizer.start, [tokenizer.end_of_text]):
         return markers
+    # A base may come with a template. Even tuned models never predict the start of a turn, so only its end tells.
+    stops = [token for token in stop_tokens(tokenizer, data) if token in markers] if markers else []
     if not stops:
         return []
     others = sorted({*added, *range(tokenizer.size, spec.vocabulary)}.difference(stops))[-256:]

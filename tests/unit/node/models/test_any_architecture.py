@@ -58,7 +58,7 @@ def test_every_architecture_trains_or_is_refused_by_name(family, llama, tmp_path
     except Exception as error:
         assert family not in MUST_TRAIN
         if "not a causal language model" in str(error):
-            assert family in str(error)
+            assert family in str(error)  # noqa: PT017
             return
         pytest.skip(f"it cannot be built small: {str(error)[:80]}")
     for lora in ({}, {"lora_rank": 2}):
