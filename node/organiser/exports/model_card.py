@@ -102,4 +102,5 @@ def _describe_data(data: dict[str, Any]) -> str:
         return "not recorded in this checkpoint"
     if data.get("source") == "private":
         return "private files of each contributor"
-    return ", ".join(_code(f"{key} = {value}") for key, value in data.items() if key not in ("unit", "chat_template"))
+    hidden = ("unit", "chat_template", "positions")
+    return ", ".join(_code(f"{key} = {value}") for key, value in data.items() if key not in hidden)
