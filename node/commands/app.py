@@ -14,6 +14,7 @@ from .anchor import anchor, delegate
 from .compare import compare
 from .data import data_app
 from .doctor import doctor
+from .evaluate import evaluate
 from .export import export
 from .generate import generate
 from .helper import helper
@@ -48,5 +49,6 @@ def register(app: typer.Typer) -> None:
     organise("anchor delegate", short_help="Let an archive anchor commits for a limited time.")(delegate)
     organise(short_help="Check a run's history and list its contributors.")(verify)
     organise(short_help="Write a run's weights as a Hugging Face model.")(export)
+    organise(short_help="Score an exported model with lm-evaluation-harness.")(evaluate)
     for name, group in {"data": data_app, "manifest": manifest_app, "run": run_app, "ticket": ticket_app}.items():
         app.add_typer(group, name=name, rich_help_panel="Organise a run")

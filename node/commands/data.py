@@ -109,6 +109,7 @@ def show(
     from atoll.node.data.tokens.tokenizer import load_tokenizer
     from atoll.node.models.data_config import DataConfig
     from atoll.node.organiser.drafts import data_checks as checks
+    from atoll.node.organiser.drafts.model_turns import with_markers
     from atoll.node.organiser.drafts.run_settings import RunSettings
 
     from .data_view import print_view, view
@@ -119,6 +120,8 @@ def show(
     paths = given.values["data.path"]
     table, seen = sharded_table(paths, val_data, given.values.get("data.text_field")) | given.data_fields(), {}
     with reporting():
+        if model and chat_template:
+            tokenizer = with_markers(given, given.model_table()).get("tokenizer")
         if model or tokenizer:
             survey, config, folder, context = checks.survey_for(table, model, tokenizer, context)
             assert survey is not None

@@ -19,7 +19,7 @@ from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
 
 from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, given_settings, report, units
 from .machines import FIELDS, Machine, make_machine, read_machines
-from .models import can_be_cut
+from .models import can_be_cut, planned_shape, resolved
 from .prediction import MFU, Job, Prediction
 from .search import choose
 
@@ -76,7 +76,11 @@ class PlanOptions:
     @property
     def is_tuned(self) -> bool:
         choice = self.given.model
-        return choice.lora is not None or (choice.model is not None and not choice.from_scratch)
+        return (
+            choice.lora is not None
+            or choice.init_from is not None
+            or (choice.model is not None and not choice.from_scratch)
+        )
 
 
 @dataclass(frozen=True)
@@ -124,11 +128,12 @@ def plan_for_host(options: PlanOptions) -> Plan:
 
 def make_plan(options: PlanOptions) -> Plan:
     """Choose the settings of a run, and predict its speed. This writes nothing. Raises :class:`AtollError`."""
-    given, has_output = options.given, options.output is not None
+    _check(options, given_settings.fixed(options.given))
+    given, has_output = resolved(options.given), options.output is not None
     fixed, model, lora = given_settings.fixed(given), given.model.model, given.model.lora
-    _check(options, fixed)
     kinds = _machines(options)
-    shape = given_settings.shape(given, options.parameters, options.layers, options.width)
+    sizes = {"parameters": options.parameters, "layers": options.layers, "width": options.width}
+    shape = planned_shape(given, **sizes) if model else given_settings.shape(given, **sizes)
     shape, epoch, lost = given_settings.with_data(given, shape) if options.has_data else (shape, None, [])
     tokens = options.tokens if options.epochs is None else tokens_for(options.epochs, epoch)
     if options.is_tuned and tokens is None:
@@ -136,7 +141,7 @@ def make_plan(options: PlanOptions) -> Plan:
     relay, helper = _server_rates(options)
     job = Job(
         shape, tuple(kinds), tokens or TOKENS_PER_PARAMETER * shape.trained,
-        optimizer=given.values.get("inner.optimizer", "adamw" if model or lora else "muon"),
+        optimizer=given.values.get("inner.optimizer", "adamw" if model or options.is_tuned else "muon"),
         silence=given.values.get("round.silence", Job.silence),
         pace=given.values.get("round.pace", Job.pace if given.allows("round.pace") else "slowest"),
         relay=relay, helper=helper, relayed=1.0 if options.relayed is None else options.relayed,
@@ -177,8 +182,10 @@ def write_plan(plan: Plan) -> Draft | None:
 def _check(options: PlanOptions, fixed: Mapping[str, Any]) -> None:
     """Raise :class:`UsageError` if options are invalid or contradict each other."""
     choice, mfu, plot = options.given.model, options.mfu, options.plot
-    if sum(source is not None for source in (choice.preset, choice.model, options.parameters)) != 1:
-        raise UsageError("choose the model with one of --preset 150m, --model NAME and --parameters 12B")
+    if sum(source is not None for source in (choice.preset, choice.model, choice.init_from, options.parameters)) != 1:
+        raise UsageError(
+            "choose the model with one of --preset 150m, --model NAME, --init-from PATH and --parameters 12B"
+        )
     if options.output is not None:
         if options.parameters is not None:
             raise UsageError("-o: a manifest needs an actual model; give --preset or --model instead of --parameters")
@@ -195,8 +202,10 @@ def _check(options: PlanOptions, fixed: Mapping[str, Any]) -> None:
         raise UsageError(f"--plot: the plot is a PNG file; the nearest name is {plot.parent / plot.stem}.png")
     check_length(epochs=options.epochs, tokens=options.tokens)
     has_flags = (options.given.values.keys() - options.given.assigned) & set(EXAMPLE_FLAGS.values())
-    if not options.has_data and (has_flags or options.epochs is not None):
-        raise UsageError("--epochs, --columns, --chat-template and --loss-on describe the data; give --data too")
+    if not options.has_data and (has_flags or options.epochs is not None or "data.val_path" in options.given.values):
+        raise UsageError(
+            "--epochs, --val-data, --columns, --chat-template and --loss-on describe the data; give --data too"
+        )
 
 
 def _server_rates(options: PlanOptions) -> tuple[float, float]:
