@@ -49,7 +49,7 @@ ColumnsOption = Annotated[
     str | None,
     data_option(
         "--columns",
-        "What each column is, such as prompt=question,completion=answer.",
+        "What each column is, such as prompt=question,completion=answer. | separates weighted sources.",
         "ROLE=NAME,...",
         env=False,
         default="detected",
@@ -75,7 +75,7 @@ data_app = typer.Typer(help="Inspect training data.", no_args_is_help=True)
 
 @data_app.command()
 def show(
-    paths: Annotated[list[str], typer.Argument(metavar="PATH", help="Folders, files or hf://OWNER/NAME.")],
+    paths: Annotated[list[str], typer.Argument(metavar="PATH", help="Folders, files or hf://NAME[:WEIGHT].")],
     val_data: ValDataOption = None,
     text_field: TextFieldOption = None,
     json: JsonOption = False,
@@ -104,11 +104,12 @@ def show(
 
       atoll data show reviews.csv --text-field review --json
     """
-    arguments = dict(locals())
+    arguments = dict(locals()) | {"data": paths}
     from atoll.node.data.pinning import sharded_table, survey_of
     from atoll.node.data.tokens.tokenizer import load_tokenizer
     from atoll.node.models.data_config import DataConfig
-    from atoll.node.organiser.drafts.data_checks import survey_for, survey_warnings
+    from atoll.node.organiser.drafts import data_checks as checks
+    from atoll.node.organiser.drafts.model_turns import with_markers
     from atoll.node.organiser.drafts.run_settings import RunSettings
 
     from .data_view import print_view, view
@@ -116,18 +117,23 @@ def show(
     given = RunSettings.read(arguments, settings)
     if other := [key for key in given.assigned if not key.startswith("data.")]:
         raise UsageError(f"{other[0]} does not change how data is read; --set takes only fields of [data] here")
+    paths = given.values["data.path"]
     table, seen = sharded_table(paths, val_data, given.values.get("data.text_field")) | given.data_fields(), {}
     with reporting():
+        if model and chat_template:
+            tokenizer = with_markers(given, given.model_table()).get("tokenizer")
         if model or tokenizer:
-            survey, config, folder, context = survey_for(table, model, tokenizer, context)
+            survey, config, folder, context = checks.survey_for(table, model, tokenizer, context)
             assert survey is not None
             seen = view(survey, config, load_tokenizer(folder), context, examples)
         elif context or chat_template or loss_on:
             raise UsageError("--context, --chat-template and --loss-on concern tokens; give --model or --tokenizer too")
         else:
-            survey = survey_of(DataConfig.from_table(table), None)
+            survey, folder, context = survey_of(config := DataConfig.from_table(table), None), None, 1
+    epoch = checks.epoch_tokens(config, folder, context, survey.index) or 0
     if json:
-        print_json(_as_json(survey) | seen | {"warnings": survey_warnings(survey)})
+        rest = {"warnings": checks.survey_warnings(survey), "sources": checks.source_uses(epoch, epoch)}
+        print_json(_as_json(survey) | seen | rest)
         return 0
     files, skipped = survey.selection.files, survey.selection.skipped
     for file in files[:LISTED]:
@@ -140,6 +146,8 @@ def show(
     if more := max(len(files) - LISTED, 0) + max(len(skipped) - LISTED, 0):
         typer.echo(f"… and {several(more, 'more file')}, which --json lists")
     typer.echo("\n".join(totals(survey)))
+    if config.weights:
+        typer.echo("\n".join(["shares, and epochs until a source is used up:", *checks.source_lines(epoch, epoch)]))
     if seen:
         print_view(seen)
     elif survey.first is not None:

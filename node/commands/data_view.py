@@ -8,9 +8,8 @@ from typing import Any
 import typer
 
 from atoll.node.data.counting import first_documents
-from atoll.node.data.schedule import Schedule
 from atoll.node.data.sequences import Tally
-from atoll.node.data.shards import val_tokens_of
+from atoll.node.data.shards import schedule_for
 from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.packing import NO_LOSS, Packed
 from atoll.node.data.tokens.tokenizer import ByteTokenizer, Tokenizer
@@ -22,14 +21,15 @@ OPEN, CLOSE = "⟦", "⟧"
 
 
 def view(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, count: int) -> dict[str, Any]:
-    """Return the JSON fields that describe one epoch of the data and its first ``count`` examples."""
+    """Return the JSON fields that describe one epoch of the data and the first ``count`` examples of each source."""
     index, tally = survey.index, survey.tally or Tally()
-    schedule = Schedule(index, context, 0, val_tokens_of(config, is_bytes=isinstance(tokenizer, ByteTokenizer)))
+    schedule = schedule_for(config, index, context, is_bytes=isinstance(tokenizer, ByteTokenizer))
+    units = sum(source.units for source in schedule.sources)
     uncounted = [shard for shard in index.shards if not shard.is_validation and not shard.sequences]
     counted = sum(sum(shard.sequences) for shard in index.shards)
     # A sequence of plain text shares one token with the next, and all others are trained.
-    text = min((schedule.units - counted) * context, sum(shard.tokens for shard in uncounted))
-    tokens, room = text + tally.tokens, schedule.units * context + counted
+    text = min((units - counted) * context, sum(shard.tokens for shard in uncounted))
+    tokens, room = text + tally.tokens, units * context + counted
     counts = {
         "trained_tokens": text + tally.trained,
         "padding_tokens": room - tokens,
@@ -37,16 +37,17 @@ def view(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int,
         "truncated_examples": tally.truncated,
         "dropped_examples": tally.dropped + tally.rejected,
     }
-    first = first_documents(survey, config, tokenizer, context, max(count, 1))
-    has_examples = tally.has_examples or any(is_example for _, is_example in first)
+    starts = [part.first_shard for name, part in zip(index.sources, survey.parts, strict=False) if name] or [0]
+    first = [first_documents(survey, config, tokenizer, context, max(count, 1), shard) for shard in starts]
+    has_examples = tally.has_examples or any(is_example for own in first for _, is_example in own)
     return {
         "context": context,
         "packing": config.packing if has_examples else None,
         "is_estimated": bool(uncounted),
-        "sequences": schedule.units,
+        "sequences": units,
         "tokens": tokens,
         **(dict.fromkeys(counts) if has_examples and survey.tally is None else counts),
-        "examples": [_example(ids, tokenizer) for ids, _ in first[:count]],
+        "examples": [_example(ids, tokenizer) for own in first for ids, _ in own[:count]],
     }
 
 

@@ -15,6 +15,7 @@ import typer
 
 from atoll.node.data.apart import check_apart
 from atoll.node.data.pinning import absolute
+from atoll.node.data.sources import split_weights
 from atoll.node.hosting import HTTP_PORT, PORT, needs, service
 from atoll.node.hosting.folder import HostFolder, Settings
 from atoll.node.hosting.reachability import check_public, free_ports, public_address
@@ -38,7 +39,7 @@ from atoll.protocol.libp2p.streams.rate_options import read_caps, read_relay_rat
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
-from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.sync.file_list import SCHEME, split_paths
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.watch.options import WatchOptions, parse_endpoint
 from atoll.protocol.watch.recruiting import LIMITS, Recruiting, install_command
@@ -65,7 +66,12 @@ class Host:
         }
         """The options that the user has given, as JSON values with absolute paths."""
         if "data" in given:
-            given["data"] = [absolute([path])[0] if os.path.lexists(path) else path for path in given["data"]]
+            words = zip(given["data"], split_weights(given["data"])[0], strict=True)
+            given["data"] = [absolute([p])[0] + word[len(p) :] if os.path.lexists(p) else word for word, p in words]
+        if "val_data" in given:
+            given["val_data"] = absolute(given["val_data"])
+        if os.path.isdir(given.get("tokenizer", "")):
+            given["tokenizer"] = os.path.abspath(given["tokenizer"])
         if "invitation" in given:
             given["invitation"] = given["invitation"] and read_address(given["invitation"])
         self._planned = {name: value for name, value in given.items() if name in inherited.plan or name == "name"}
@@ -77,7 +83,9 @@ class Host:
     def run(self) -> int:
         """Carry out the command, and return its exit code."""
         folder = self._folder
-        for path in self._given.get("data", ()):
+        for path in _local_data(self._given):
+            check_apart(path, folder.path, "--state", folder=True)
+        for path in self._given.get("val_data", ()):
             check_apart(path, folder.path, "--state", folder=True)
         with StateFolder(folder.path):
             self._ctx.obj["state"] = folder.path
@@ -258,6 +266,7 @@ class Host:
     def _plan(self) -> int:
         from atoll.node.organiser.drafts.signing import sign_draft
         from atoll.node.planning import given_settings
+        from atoll.node.planning.models import planned_shape, resolved
         from atoll.node.planning.planner import PlanOptions, plan_for_host, write_plan
 
         folder, values = self._folder, dict(self._planned)
@@ -267,13 +276,15 @@ class Host:
         caps = read_caps(self._options.get("max_upload"), self._options.get("max_download"))
         values |= {"server": replace(caps, is_helper=self._options.get("helper", True))}
         given = PlanOptions.read(values).given
-        if (given.model.preset is None) == (given.model.model is None):
-            raise UsageError("choose the model with one of --model NAME and --preset 150m")
+        if len(named := list(filter(None, (given.model.preset, given.model.model, given.model.init_from)))) != 1:
+            raise UsageError("choose the model with one of --model NAME, --preset 150m and --init-from PATH")
         if given.values.get("access.admit") == "list" and folder.peer_id() not in given.values.get("access.peers", ()):
             raise UsageError(f"access.peers must list this server, which is {folder.peer_id()}; or use --admit ticket")
-        self._check_machine(given_settings.shape(given, None), given.model.stages or 1)
+        full = resolved(given)
+        shape = planned_shape(full, parameters=None) if full.model.model else given_settings.shape(full, None)
+        self._check_machine(shape, full.model.stages or 1)
         if name is None and "name" not in given.values:
-            name = Path(given.model.model or given.model.preset or "").name[:64] or "run"
+            name = Path(named[0]).name[:64] or "run"
         if name is not None:
             values["settings"] = [*values.get("settings", ()), f"name={name}"]
         self._settings.planned = self._planned
@@ -305,7 +316,7 @@ class Host:
         values |= {"manifest": folder.manifest, "state": folder.path, "archive": True, "relay": True}
         source = manifest.data.get("source")
         values["share_data"] = source in LOCAL_SOURCES or (manifest.access.steerable and source != "private")
-        paths = options.get("data", []) if source in LOCAL_SOURCES else []
+        paths = _local_data(options) if source in LOCAL_SOURCES else []
         observing = {name: value for name, value in options.items() if name in self._inherited.observe}
         observing |= {} if _can_validate(manifest) else {"every": 0}
         # The options that came from variables are among the words, and the others are not meant for these peers.
@@ -341,7 +352,7 @@ class Host:
             written = service.write_unit(folder, manifest.run_id.hex())
         else:
             named = [path for key in ("path", "val_path") for path in split_paths(str(manifest.data.get(key, "")))]
-            data = options.get("data", named) if manifest.data.get("source") in LOCAL_SOURCES else []
+            data = (_local_data(options) or named) if manifest.data.get("source") in LOCAL_SOURCES else []
             mounts = {Path(path): False for path in (*data, options.get("delegation")) if path and os.path.exists(path)}
             mounts |= {Path(options[n]).parent: True for n in ("address_file", "tensorboard") if n in options}
             written = service.write_compose(folder, manifest.run_id.hex(), mounts)
@@ -362,11 +373,15 @@ class Host:
         return 0
 
 
+def _local_data(options: dict[str, Any]) -> list[str]:
+    return [path for path in split_weights(options.get("data", ()))[0] if not path.startswith(SCHEME)]
+
+
 def _needs_copy(settings: Settings) -> bool:
     """Return whether ``--data`` names this server's copy, because the run is from elsewhere or its data has moved."""
     if settings.planned is None:
         return True
-    return any(os.path.isabs(path) and not os.path.exists(path) for path in settings.planned.get("data", ()))
+    return any(os.path.isabs(path) and not os.path.exists(path) for path in _local_data(settings.planned))
 
 
 def _can_validate(manifest: Manifest) -> bool:

@@ -15,7 +15,7 @@ from atoll.node.planning import MAX_TICKET_GROUP as MAX_TICKET_GROUP
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import ResourceError
 
-from .data import ChatTemplateOption, ColumnsOption, LossOnOption, reporting
+from .data import ChatTemplateOption, ColumnsOption, LossOnOption, ValDataOption, reporting
 from .manifest_output import print_draft, print_notes
 from .options.counts import parse_count
 from .options.model_options import (
@@ -24,9 +24,11 @@ from .options.model_options import (
     ContextOption,
     EpochsOption,
     FromScratchOption,
+    InitFromOption,
     LoraOption,
     ModelOption,
     PresetOption,
+    TokenizerOption,
 )
 from .options.setting_options import AdmitOption, ForceOption, SetOption, choice_enums, setting
 
@@ -97,6 +99,9 @@ def plan(
     ] = None,
     layers: Annotated[int | None, option("--layers", "With --parameters: the number of layers.", group=MODEL)] = None,
     width: Annotated[int | None, option("--width", "With --parameters: the hidden size.", group=MODEL)] = None,
+    init_from: InitFromOption = None,
+    tokenizer: TokenizerOption = None,
+    val_data: ValDataOption = None,
     helper_rate: Annotated[
         str | None, _machine("--helper-rate", "The rate of a helper on the relay's server.", "RATE", "no helper")
     ] = None,
@@ -118,6 +123,7 @@ def plan(
       atoll plan --model HuggingFaceTB/SmolLM2-135M --nodes 4 --gpu t4 --up 20Mbit --set round.quorum=3
     """
     arguments = dict(locals())
+    from atoll.node.organiser.drafts.data_checks import source_uses
     from atoll.node.planning import report
     from atoll.node.planning.planner import PlanOptions, make_plan, write_plan
 
@@ -129,5 +135,6 @@ def plan(
         print_draft(draft, output, partial(typer.echo, err=as_json))
     if as_json:
         epochs = planned.epoch and planned.found.job.tokens / planned.epoch
-        print(json.dumps(report.to_json(planned.found) | {"manifest": draft and str(output), "epochs": epochs}))
+        more = {"epochs": epochs, "sources": source_uses(planned.found.job.tokens, planned.epoch)}
+        print(json.dumps(report.to_json(planned.found) | {"manifest": draft and str(output)} | more))
     return 0 if planned.found.fits else ResourceError.exit_code

@@ -31,7 +31,7 @@ def settings_of(manifest: Manifest) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for name, value in manifest.model_dump(mode="json").items():
         found |= {f"{name}.{key}": item for key, item in value.items()} if isinstance(value, dict) else {name: value}
-    return {key: value for key, value in found.items() if key not in _HIDDEN}
+    return {key: value for key, value in found.items() if key not in (*_HIDDEN, "data.positions")}
 
 
 def differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> Changes:
@@ -70,7 +70,7 @@ def phase_row(phase: Phase) -> PhaseRow:
     assert transition is not None
     parts = [describe_action(transition.kind, phase.outer_step) + (" by the archive" if phase.delegate else "")]
     parts += filter(None, [transition.reason, "its settings need a newer atoll" if phase.error else ""])
-    skipped = _DERIVED + _OF_NEW_DATA * ("data.files" in changes)
+    skipped = _DERIVED + _OF_NEW_DATA * ("data.files" in changes) + ("data.epoch_units",)
     for key, pair in changes.items():
         if key == "data.files":
             parts.append("new data")

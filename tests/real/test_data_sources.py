@@ -113,3 +113,22 @@ def test_a_node_trains_on_its_private_files(here):
     node = start(here, "node", serve(here, "private"), "--data", os.fspath(put(here.folder / "mine", {"a.txt": TEXT})))
     trains(node)
     assert int((here.folder / "node/data/cursor").read_text()) >= 40
+
+
+@pytest.mark.long
+def test_a_mixture_of_shared_and_hub_data_is_scored_and_reweighted(here, monkeypatch):
+    files = {f"data/train-{n}.parquet": parquet([{"text": f"{n} {text}"} for text in DOCS]) for n in range(3)}
+    chats = put(here.folder / "chats", {"a.jsonl": jsonl([{"instruction": text, "output": "Yes."} for text in DOCS])})
+    with MockHub(files) as hub:
+        monkeypatch.setenv("HF_ENDPOINT", hub.endpoint)
+        monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+        settings = ("-r", "10000", "--data", f"hf://{NAME}:1")
+        address = serve(here, f"{chats}:3", "--share-data", "--archive", in_process=False, settings=settings)
+        observer, node = start(here, "observe", address), start(here, "node", address)
+        assert list(observer.wait_for("metrics", 2 * START)["values"]) == ["validation/chats", f"validation/{NAME}"]
+        node.wait_for("commit", START, averaged=True)
+        change = ["run", "set", address, "--key", str(here.folder / "key"), "--yes", "--wait", "0", "data.weights=1,3"]
+        assert Process(here, "set", change).ended(START) == 0
+        node.wait_for("commit", START, phase=1, averaged=True)
+        for process in (node, observer):
+            process.signal(signal.SIGTERM)

@@ -11,10 +11,10 @@ from typing import Any
 from atoll.node.data import load
 from atoll.node.data.formats.streams import Source
 from atoll.node.data.index import Index
+from atoll.node.data.mixture import Epoch, Mixture
 from atoll.node.data.pinning import old_faults, read_pinned, survey_of
-from atoll.node.data.schedule import Schedule
 from atoll.node.data.selection import local_candidates
-from atoll.node.data.shards import val_tokens_of
+from atoll.node.data.shards import schedule_for
 from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.templates import pin_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer
@@ -47,8 +47,8 @@ def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: 
         index: The index of sharded data.
     """
     if data.is_sharded:
-        held_out = val_tokens_of(data, is_bytes=tokenizer is None)
-        return None if index is None else Schedule(index, context, 0, held_out).units * context
+        schedule = schedule_for(data, index, context, is_bytes=tokenizer is None) if index else None
+        return schedule.epoch() if isinstance(schedule, Mixture) else schedule.units * context if schedule else None
     try:
         text = load(data, context).train
     except DataError:
@@ -90,7 +90,10 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
     if epoch is None:
         return [], []
     if rules.by == "time":
-        return [f"epochs: one for every {epoch:,} tokens that the nodes train in the run's time"], []
+        return [
+            f"epochs: one for every {epoch:,} tokens that the nodes train in the run's time",
+            *source_lines(epoch, epoch),
+        ], []
     if rules.by == "tokens":
         return describe_epochs(rules.every * manifest.budget.rounds, epoch)
     peers = peers or rules.quorum
@@ -99,15 +102,28 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
     return describe_epochs(step * rules.inner_steps * manifest.budget.rounds, epoch, condition)
 
 
+def source_uses(tokens: float, epoch: int | None) -> list[dict[str, Any]]:
+    """Return the JSON fields of each weighted source in a run of ``tokens``. Its own ``tokens`` are one epoch of it."""
+    sources = epoch.sources if isinstance(epoch, Epoch) else []
+    return [{"name": n, "share": s, "tokens": size, "epochs": tokens * s / size} for n, s, size in sources]
+
+
+def source_lines(tokens: float, epoch: int | None) -> list[str]:
+    """Return :func:`source_uses` as text."""
+    line = "{name}: {share:.1%}, {epochs:,.2f} epochs"
+    return ["  " + printable(line.format(**one)) for one in source_uses(tokens, epoch)]
+
+
 def describe_epochs(tokens: float, epoch: int, condition: str = "") -> tuple[list[str], list[str]]:
     """Return the line that states how often a budget of ``tokens`` passes over the data, and a warning if too often."""
     epochs = tokens / epoch
     count = f"{epochs:,.0f}" if epochs >= 100 else f"{epochs:.2g}" if epochs < 1 else f"{epochs:.3g}"
+    what = "a source" if isinstance(epoch, Epoch) else "its data"
     warning = (
-        f"the run passes over its data {count} times{condition}, and beyond {MANY_EPOCHS} epochs a model mostly "
+        f"the run passes over {what} {count} times{condition}, and beyond {MANY_EPOCHS} epochs a model mostly "
         f"memorises; give more data, or make a shorter run, as --epochs {MANY_EPOCHS} does"
     )
-    lines = [f"epochs: about {count}{condition}, of {epoch:,} tokens each"]
+    lines = [f"epochs: about {count}{condition}, of {epoch:,} tokens each", *source_lines(tokens, epoch)]
     return lines, [warning] if round(epochs, 1) > MANY_EPOCHS else []
 
 
@@ -133,11 +149,11 @@ def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:
             f"the examples were counted for a context of {index.context}, so the epochs at {context} are only "
             'estimated; write files = "auto" in [data], and sign again'
         ]
-    if data.examples or is_module(manifest.model):
+    if data.reader or is_module(manifest.model) or (data.examples and not data.is_sharded):
         return []
     tokenizer = load_tokenizer(spec_of(tables.model).tokenizer_folder())
     sources = _sources(data, index) if index and data.source == "files" else []
-    return [*old_faults(data, tokenizer, index, sources), *model_faults(manifest)]
+    return [*old_faults(data, tokenizer, index, sources), *(() if data.examples else model_faults(manifest))]
 
 
 def survey_for(

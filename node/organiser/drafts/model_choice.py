@@ -12,7 +12,7 @@ from typing import Any
 
 from atoll.node.models.config import AnyModelConfig, HFModelConfig
 from atoll.node.models.export import Checkpoint
-from atoll.node.models.files import cache_errors, read_settings
+from atoll.node.models.files import cache_errors, folder_of, read_settings
 from atoll.node.models.hub import REVISION, cache_home
 from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, ADAPTER_WEIGHTS
@@ -102,6 +102,11 @@ class ModelChoice:
             _refuse_module(table, path)
             if self.lora is not None and "lora_rank" not in table:
                 return {"source": "hf", "name": str(_as_base(found)), "context": found.model.context}
+            pins = found.model.pins()
+            for key, parts in (("tokenizer", ["tokenizer"]), ("name", ["config", "weights"])):
+                is_local = all(part in pins and pins[part].revision is None for part in parts)
+                if is_local and not os.path.isdir(table[key]):  # The old run was made on another machine.
+                    table[key] = str(folder_of(*map(pins.__getitem__, parts)))
             table.pop("initial_hash", None)
             table.pop("stage_hashes", None)
             if self.stages not in (None, str(table.get("cuts")).count(",") + 2):
@@ -150,6 +155,9 @@ def _adapter_table(folder: Path, old: Mapping[str, Any]) -> dict[str, Any]:
     # For fused experts, peft rewrites the targets and adds patterns. The run's own settings give the same result again.
     derived = ("rank_pattern", "alpha_pattern") if old else ()
     unsupported = [key for key in UNSUPPORTED_ADAPTER_SETTINGS if settings.get(key) and key not in derived]
+    rows = settings.get("trainable_token_indices") or []
+    rows, *others = rows.values() if isinstance(rows, dict) else [rows]
+    unsupported += ["trainable_token_indices"] * (not isinstance(rows, list) or any(one != rows for one in others))
     if settings.get("peft_type") != "LORA" or unsupported or not isinstance(targets, list) or not isinstance(base, str):
         feature = f" with {unsupported[0]}" if unsupported else ""
         raise ConfigError(
@@ -163,9 +171,10 @@ def _adapter_table(folder: Path, old: Mapping[str, Any]) -> dict[str, Any]:
         "lora_alpha": settings.get("lora_alpha"),
         "lora_targets": ",".join(sorted(map(str, targets))),
     }
+    table |= {"lora_tokens": ",".join(map(str, rows))} if rows else {}
     if old:
         del table["lora_targets"]
-        table |= {key: old[key] for key in ("lora_targets", "base_dtype", "multimodal") if key in old}
+        table |= {key: old[key] for key in ("lora_targets", "base_dtype", "multimodal", "added_rows") if key in old}
     if _adapts_only_language_model(folder / ADAPTER_WEIGHTS):
         table["multimodal"] = True
     if re.fullmatch(REVISION, str(settings.get("revision"))):

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from atoll.node.data.pinning import absolute
 from atoll.node.models.data_config import SHARDED
 from atoll.node.models.module_config import is_module
 from atoll.protocol.base.errors import DataError, ManifestError, UsageError
@@ -19,14 +20,14 @@ from atoll.protocol.wire.address import RunAddress, trim_address
 from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete, complete_rules, prepare, without
 from ..drafts.manifest_draft import reads_bytes
 from ..drafts.manifest_verify import data_here, setting_problems
-from ..drafts.run_settings import RunSettings
+from ..drafts.run_settings import EXAMPLES_PROTOCOL, RunSettings
 from ..drafts.settings import as_tables, read_settings
 from ..drafts.stage_drafts import stage_problems
 
 _BELONGS = marked(Manifest, BelongsTo)
 BELONGING = {one.choice: tuple(key for key, other in _BELONGS if other == one) for _, one in _BELONGS}
 """For each choice, the fields that return to their defaults when it changes."""
-_OF_THE_FILES = ("source", "path", "val_path", "text_field", "columns", "tokens_per_byte")
+_OF_THE_FILES = ("source", "path", "val_path", "text_field", "columns", "tokens_per_byte", "weights")
 """The fields of ``[data]`` that describe particular files."""
 _DATA_KEYS = {"data.path": "--data", "data.val_path": "--val-data", "data.text_field": "--text-field"}
 
@@ -75,6 +76,8 @@ class Change:
             values[key] = values[key] if key == "data.text_field" else split_paths(values[key])
             if flags.get(key, values[key]) != values[key]:
                 raise UsageError(f"{_DATA_KEYS[key]} and {key}= have different values; leave out one of them")
+        if "data.weights" in values.keys() & flags.keys():
+            raise UsageError("--data and data.weights= both give weights; leave out one of them")
         return values | dict(flags)
 
     def with_words(self, *words: str) -> Change:
@@ -163,7 +166,16 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, 
     if is_module(raw["model"]):
         raise UsageError("the nodes of this run bring their own training loop and data, so it has no data to change")
     table = raw["data"]
-    is_moved = "data.path" in values
+    is_moved, sources = "data.path" in values, split_paths(table.get("path"))
+    paths = absolute(values.get("data.path", sources))
+    if weights := table.get("weights"):
+        has_others = any(key.startswith("data.") and key not in ("data.path", "data.weights") for key in values)
+        if paths == sources and not has_others and (not is_moved or "data.weights" in values):
+            if len((weights := values["data.weights"]).split(",")) != len(paths):
+                raise UsageError(f"data.weights needs a number for each of {len(paths)} sources: {', '.join(paths)}")
+            return {**table, "weights": weights}  # The pins stay, so the data need not be on this machine.
+        if paths == sources or (len(paths) == 1 and paths[0] in sources):  # These continue where they were.
+            values = {"data.weights": weights if paths == sources else "1", **values}
     pins = {key for _, key in PINNED if f"data.{key}" not in values and (is_moved or key != "revision")}
     if table.get("packing") == "best-fit" and "data.packing" not in values:
         pins.add("packing")
@@ -177,6 +189,7 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, 
     if values.get("data.path") in (["stdlib"], ["private"]):
         del fields["data.val_path"]
     if table["source"] in SHARDED:
-        fields.setdefault("data.examples", False)
+        fields = {"data.examples": False, "data.reader": "data.weights" in values} | fields
+    fields["protocol"] = max(raw["protocol"], EXAMPLES_PROTOCOL)  # Nodes that have joined must be able to follow.
     fields |= {key: value for key, value in values.items() if key.startswith("data.")}
     return RunSettings(fields).data_table(is_bytes=reads_bytes(raw["model"]))

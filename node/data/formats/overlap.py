@@ -1,0 +1,38 @@
+"""Finds validation rows that also occur in the training data."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+import msgspec
+
+from .documents import Chunk, format_of
+
+MAX_ROWS = 1 << 23
+
+
+@dataclass
+class Overlap:
+    """The hashes of the first :data:`MAX_ROWS` rows of each split. In a text file, each long line is a row."""
+
+    train: array[int] = field(default_factory=lambda: array("q"))
+    validation: array[int] = field(default_factory=lambda: array("q"))
+
+    def watch(self, chunks: Iterable[Chunk], name: str, is_validation: bool) -> Iterator[Chunk]:
+        """Yield the chunks of the file ``name``, and record their rows."""
+        hashes, is_text = self.validation if is_validation else self.train, format_of(name) == "text"
+        for chunk in chunks:
+            if len(hashes) < MAX_ROWS and is_text:
+                hashes.extend(hash(line) for line in chunk.text.split("\n") if len(line) >= 60)
+            elif len(hashes) < MAX_ROWS and chunk.is_first and not chunk.ids:
+                hashes.append(hash(chunk.text or msgspec.json.encode(chunk)))
+            yield chunk
+
+    def warnings(self) -> Iterator[str]:
+        shared = set(self.validation).intersection(self.train)
+        if count := sum(row in shared for row in self.validation):
+            yield f"{count:,} of {len(self.validation):,} validation rows also occur in the training data; remove them"
+        elif self.validation and len(self.train) >= MAX_ROWS:
+            yield f"only the first {MAX_ROWS:,} training rows were compared with the validation rows"
