@@ -18,7 +18,8 @@ _ROLES = ROLES | {"chatbot": "assistant", "ai": "assistant", "prompter": "user",
 _ROLES |= dict.fromkeys(("tool_call", "function_call"), "function_call")
 _TEXT_KEYS = ("content", "value", "parts", "text", "message")
 _PAIRS = (("human", "assistant"), ("human", "bot"), ("user", "assistant"), ("query", "response"), ("input", "output"))
-_MARKS = {"loss": 1, "loss_mask": 1, "loss_scale": 1, "step_loss_mask": 1, "trainable": 1, "masked": 0}
+_MARKS = dict.fromkeys(("loss", "loss_mask", "loss_scale", "output_with_loss", "step_loss_mask", "trainable"), 1)
+_MARKS["masked"] = 0
 """Keys of a turn, each with the value with which the turn is trained."""
 _RENAMED = {"systeminstruction": "system", "system_instruction": "system", "toolconfig": "tools"}
 _NESTED = (
@@ -148,8 +149,7 @@ def _turns(cell: Any, role: str) -> Any:
         return cell
     pair = next((pair for pair in _PAIRS if any(set(pair) <= item.keys() for item in items)), None)
     if pair and role == "messages" and not is_turns(items):
-        opening = [{"role": "system", "content": items[0]["system"]}] if items[0].get("system") else []
-        items = opening + [{"role": ("user", "assistant")[n], "content": i.get(pair[n])} for i in items for n in (0, 1)]
+        items = [turn for at, item in enumerate(items) for turn in _pair(dict(item), *pair, is_first=not at)]
     if not any("role" in item for item in items) and not ("from" in items[0] and "value" in items[0]):
         return cell
     turns = [turn for item in items for turn in _turn(item)]
@@ -159,6 +159,13 @@ def _turns(cell: Any, role: str) -> Any:
         if is_blank and (is_answer or (turn.get("role") == "user" and turn.get("content", "") is None)):
             turn[IS_EMPTY] = True
     return turns
+
+
+def _pair(item: Turn, question: str, answer: str, *, is_first: bool) -> list[Turn]:
+    """Return the turns of a pair. Its other keys go to the answer, where they are obeyed or listed as unused."""
+    opening = [{"role": "system", "content": item.pop("system")}] if is_first and item.get("system") else []
+    asked, answered = item.pop(question, None), item.pop(answer, None)
+    return [*opening, {"role": "user", "content": asked}, item | {"role": "assistant", "content": answered}]
 
 
 def _turn(given: Turn) -> list[Turn]:

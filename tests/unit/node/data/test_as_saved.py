@@ -146,6 +146,13 @@ def test_pairs_and_other_roles(tmp_path, turns):
     assert chunks_of(tmp_path, [{"conversation": turns}], NEW)[0].example.messages == [user("q"), bot("a")]
 
 
+@pytest.mark.parametrize("key", ["loss", "output_with_loss"])
+def test_a_pair_keeps_its_other_keys(tmp_path, key):
+    pairs = [{"system": "s", "input": "q", "output": "no", key: False}, {"input": "r", "output": "a", "topic": "t"}]
+    (found,) = chunks_of(tmp_path, [{"conversation": pairs}], NEW)
+    assert found.example.messages == [system("s"), user("q"), bot("no", weight=0), user("r"), bot("a", topic="t")]
+
+
 def test_media_of_other_services_are_refused(tmp_path):
     with pytest.raises(DataError, match="fileData"):
         chunks_of(tmp_path, [{"contents": [{"role": "user", "parts": [{"fileData": {"fileUri": "a"}}]}]}], NEW)
