@@ -192,6 +192,10 @@ def _turn(given: Turn) -> list[Turn]:
     return [*results, turn | {"content": content}]
 
 
+def _first(body: Mapping[str, Any], *keys: str) -> Any:
+    return next((body[key] for key in keys if body.get(key) is not None), None)
+
+
 def _part(given: Any, turn: Turn, results: list[Turn]) -> Any:
     """Return a part of Anthropic's, Bedrock's or Gemini's content, or move it into ``turn`` or ``results``."""
     if not isinstance(given, dict) or given.get("text") == "":
@@ -204,11 +208,11 @@ def _part(given: Any, turn: Turn, results: list[Turn]) -> Any:
         return part | {"type": "thinking"} if part.pop("thought", False) else part
     call_id = body.get("toolUseId") or body.get("tool_use_id") or body.get("id")
     if word in ("tooluse", "functioncall"):
-        call = {"name": body.get("name"), "arguments": body.get("input", body.get("args"))}
+        call = {"name": body.get("name"), "arguments": _first(body, "input", "args", "arguments", "parameters")}
         key, call = ("tool_calls", {"id": call_id} | call) if call_id else ("function_call", call)
         turn[key] = [*(known if isinstance(known := turn.get(key), list) else ()), call]
     elif word in ("toolresult", "functionresponse"):
-        content = body.get("content", body.get("response"))
+        content = _first(body, "content", "response", "output", "result", kind)
         if "content" in body and isinstance(content, list):
             parts = (_part(piece, {}, []) for piece in content)
             content = [{"type": "text"} | piece if isinstance(piece, dict) else piece for piece in parts if piece]

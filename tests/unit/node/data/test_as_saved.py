@@ -153,6 +153,13 @@ def test_a_pair_keeps_its_other_keys(tmp_path, key):
     assert found.example.messages == [system("s"), user("q"), bot("no", weight=0), user("r"), bot("a", topic="t")]
 
 
+def test_parts_with_other_names_for_arguments_and_results(tmp_path):
+    asked = bot([{"type": "function_call", "name": "tide", "arguments": ARGUMENTS}])
+    turns = [user("q"), asked, user([{"type": "tool_result", "output": "six"}]), bot("a")]
+    found = chunks_of(tmp_path, [{"messages": turns}], NEW)[0].example.messages
+    assert (found[1]["tool_calls"][0]["function"]["arguments"], found[2]["content"]) == (ARGUMENTS, "six")
+
+
 def test_media_of_other_services_are_refused(tmp_path):
     with pytest.raises(DataError, match="fileData"):
         chunks_of(tmp_path, [{"contents": [{"role": "user", "parts": [{"fileData": {"fileUri": "a"}}]}]}], NEW)
