@@ -63,6 +63,7 @@ def normalised(row: Any, named: Mapping[str, str], report: Report) -> Any:
         if not isinstance(row, dict):
             return _turns(_without_nan(row), "messages")
         roles = _ROLE_OF | {key: role for role, key in named.items()} | _RENAMED
+        row = _unwrapped(row, roles)
         cells = cells_of({key: _parsed(cell, column_key(key), roles) for key, cell in row.items()})
         cells = {key: _cell(_without_nan(cell), key, roles.get(key, key), report) for key, cell in cells.items()}
     except RecursionError:
@@ -73,9 +74,22 @@ def normalised(row: Any, named: Mapping[str, str], report: Report) -> Any:
     return cells
 
 
+def _unwrapped(row: dict[Any, Any], roles: Mapping[str, str]) -> dict[Any, Any]:
+    """Return a row in which a cell such as ``{"messages": …, "tools": …}`` is its turns, beside its other keys."""
+    found = [roles.get(column_key(key)) for key in row]
+    for (key, cell), role in zip(row.items(), found, strict=True):
+        if role == "messages" or not any(found):
+            is_spelled = isinstance(cell, str) and cell[:1] == "{" and "messages" in cell
+            inner = _parsed(cell, "messages", {}) if is_spelled else cell
+            if isinstance(inner, dict) and is_turns(inner.get("messages")):
+                row = {name: inner[name] for name in inner if name != "messages"} | row | {key: inner["messages"]}
+    return row
+
+
 def has_one_turn_each(values: Mapping[str, list[Any]]) -> bool:
     """Return whether a table, given some values of each column, has a row for each turn of its conversations."""
-    return any({"user", "assistant"} <= set(map(_role, values.get(key, ()))) for key in ("role", "from", "speaker"))
+    keys = ("role", "from", "speaker", "sender", "author")
+    return any({"user", "assistant"} <= set(map(_role, values.get(key, ()))) for key in keys)
 
 
 def _role(name: Any) -> str:

@@ -85,6 +85,7 @@ def test_nan_and_empty_answers_are_not_trained(tmp_path):
     [
         ("messages\n\"[{'role': 'user', 'content': 'a'}, {'role': 'assis...\"\n", "cut off"),
         ("chat,role,content\n1,user,When is high water today?\n1,assistant,At six in the morning.\n", "one turn"),
+        ("sender,text\nuser,When is high water today?\nbot,At six in the morning.\n", "one turn"),
     ],
 )
 def test_what_cannot_be_read_is_refused_by_name(tmp_path, content, cause):
@@ -158,6 +159,13 @@ def test_parts_with_other_names_for_arguments_and_results(tmp_path):
     turns = [user("q"), asked, user([{"type": "tool_result", "output": "six"}]), bot("a")]
     found = chunks_of(tmp_path, [{"messages": turns}], NEW)[0].example.messages
     assert (found[1]["tool_calls"][0]["function"]["arguments"], found[2]["content"]) == (ARGUMENTS, "six")
+
+
+@pytest.mark.parametrize("spell", [dict, repr, json.dumps])
+def test_a_conversation_in_an_object_of_its_own(tmp_path, spell):
+    chat = {"messages": [user("q"), bot("a")], "tools": TOOLS}
+    (found,) = chunks_of(tmp_path, [{"plan": "Ask for the tide today.", "chat": spell(chat)}], NEW)
+    assert (found.example.messages, found.example.variables) == (chat["messages"], {"tools": TOOLS})
 
 
 def test_media_of_other_services_are_refused(tmp_path):
