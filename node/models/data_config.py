@@ -129,8 +129,10 @@ class DataConfig(Table):
         for name in ("weights", "positions"):
             if getattr(self, name) is not None and (not self.reader or self.source == "private"):
                 raise ValueError(f"{name} needs files or Hub data, reader = 2 and protocol = 5; set them, or remove it")
-        for number in range(0 if self.weights is None else len(parse_weights(self.weights)) + 1):
+        for number in range(most := 1 if self.weights is None else len(parse_weights(self.weights)) + 1):
             parse_columns(self.of_source(number).columns or "text=")
+        if self.weights and (self.columns or "").count("|") >= most:
+            raise ValueError("columns has too many entries; give one for each source, and one for the validation data")
         if self.columns is not None and self.text_field is not None:
             raise ValueError("columns and text_field both choose the columns; give only one of them")
         return self

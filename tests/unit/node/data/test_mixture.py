@@ -138,6 +138,8 @@ def test_a_path_that_exists_keeps_its_meaning(tmp_path):
         (mixed("x:0", "y:0"), "one is above 0"),
         (mixed("x:1", "x/3.jsonl:1"), "is in both"),
         (mixed("x:1", "stdlib:1"), "cannot be mixed"),
+        ([*mixed("x", "y"), "--columns", "|text=text"], "error: data: expected ROLE=COLUMN"),
+        ([*mixed("x:1", "y:1"), "--columns", "|||text=text"], "too many entries"),
         ([*mixed("x:1", "y:1"), "--protocol", "4"], "protocol 5"),
         ([*mixed("x", "y"), "--set", "data.weights=1,2,3"], "3 weights for 2 sources"),
     ],
