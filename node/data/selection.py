@@ -278,7 +278,10 @@ def _assign_splits(files: Sequence[Candidate], *, is_wide: bool = False) -> None
     stems = {_stem_words(file.name) for file in files}
     undecided = [(file, _split_words(file.name, is_wide=is_wide)) for file in files if file.split is None]
     has_train = any(split == "train" for _, words in undecided for split, _ in words)
+    has_only_train = any({split for split, _ in words} == {"train"} for _, words in undecided)
     for file, words in undecided:
+        if is_wide and has_only_train and not file.is_named:  # The last word decides in train_prepared_valid.jsonl.
+            words = _split_words(file.name.rpartition("/")[2], is_wide=True)[-1:] + words
         own = _stem_words(file.name)
         rest = tuple(word for word in own if word not in SPLITS)
         counts = has_train or (rest != own and rest in stems)

@@ -189,6 +189,7 @@ configs:
         ("trainset valset testset", "trainset", "valset"),
         ("corpus TestData evaluation", "corpus", "evaluation"),
         ("all train valid", "train", "valid"),
+        ("train_a_test train_a_train train_a_valid", "train_a_train", "train_a_valid"),
         ("chats sql_test", "chats", ""),
         ("latest contest", "contest latest", ""),
         ("README a1 a2 b/train c", "a1 a2", ""),
