@@ -26,6 +26,7 @@ from .columns import KNOWN, cells_of, choose_columns, is_examples, looks_like_pr
 from .columns import NoTextColumn as NoTextColumn
 from .conversations import is_empty, is_turns
 from .examples import Example, example_of
+from .literals import count_spelled
 from .report import LeftOut, Report, Unsupported
 from .rows import BROKEN, Rows, arrow_rows, column_key, csv_rows, json_rows
 from .shapes import has_one_turn_each, normalised, rows_of
@@ -372,6 +373,8 @@ class Reader:
                 with contextlib.suppress(ValueError, RecursionError):  # CSV can hold a conversation only as JSON.
                     value = json.loads(value)
             if isinstance(value, str) and not _is_undecodable(value):
+                if config and config.reader:
+                    count_spelled(value, column, self.report)
                 for start in range(0, len(value) if value.strip() else 0, CHUNK):
                     yield Chunk(value[start : start + CHUNK], is_last=start + CHUNK >= len(value))
             elif config is None and (messages := _conversation(value)):

@@ -6,10 +6,19 @@ import ast
 import re
 from typing import Any
 
+from .report import Report
+
 _TOKEN = re.compile(
     r"""'(?:[^'\\\n]|\\[\\'"nrtxuU])*+'|"(?:[^"\\\n]|\\[\\'"nrtxuU])*+"|dtype=[^()]*+|<NA>|[\w.+-]++\(?|[^\s,:]"""
 )
 _WORDS = {"None": None, "<NA>": None, "True": True, "False": False, "np.True_": True, "np.False_": False}
+_SPELLED = re.compile(r"""(\[|array\()*+(\{'[^']*+': |(?<=\[)').*[\]}]""", re.S)
+
+
+def count_spelled(cell: str, column: str, report: Report) -> None:
+    """Count a cell that is trained as text, although it looks like a list or an object in Python's spelling."""
+    if _SPELLED.fullmatch(cell):
+        report.count(f"the column {column} spells a list or an object, which is trained with its brackets and quotes")
 
 
 def read_literal(text: str) -> Any:

@@ -10,7 +10,7 @@ from typing import Any
 
 from .columns import NAMES, cells_of
 from .conversations import CHAT_ROLES, IS_EMPTY, ROLES, Turn, decoded, is_empty, is_turns
-from .literals import read_literal
+from .literals import count_spelled, read_literal
 from .report import LeftOut, Report
 from .rows import column_key
 
@@ -121,6 +121,8 @@ def _cell(cell: Any, key: str, role: str, report: Report) -> Any:
     if isinstance(cell, list | dict):
         return text if role == "system" and (text := _system_text(cell)) is not None else _turns(cell, role)
     text = str(cell)
+    if role in _TRAINED:
+        count_spelled(text, key, report)
     if role == "label" and text in ("0.0", "1.0"):
         return text[0]
     if role in _TRAINED and text in ("nan", "NaN", "<NA>"):

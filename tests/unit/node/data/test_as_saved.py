@@ -168,6 +168,14 @@ def test_a_conversation_in_an_object_of_its_own(tmp_path, spell):
     assert (found.example.messages, found.example.variables) == (chat["messages"], {"tools": TOOLS})
 
 
+@pytest.mark.parametrize("header", ["id,dialog", "question,answer"])
+def test_lists_that_are_trained_as_text_are_counted(tmp_path, header):
+    cells = ["['At six today', 'Thanks a lot']", "[{'human': 'When?'}]", "[1] Smith's tides [2]", "{a} or {b}"]
+    content = header + "".join(f'\n1,"{cell}"' for cell in cells)
+    assert len(chunks_of(tmp_path, content, NEW, report := Report(), name="train.csv")) == 4
+    assert list(report.counted.values()) == [2]
+
+
 def test_media_of_other_services_are_refused(tmp_path):
     with pytest.raises(DataError, match="fileData"):
         chunks_of(tmp_path, [{"contents": [{"role": "user", "parts": [{"fileData": {"fileUri": "a"}}]}]}], NEW)
