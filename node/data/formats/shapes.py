@@ -10,7 +10,7 @@ from typing import Any
 
 from .columns import NAMES, cells_of
 from .conversations import CHAT_ROLES, IS_EMPTY, ROLES, Turn, decoded, is_empty, is_turns
-from .literals import read_literal
+from .literals import count_spelled, read_literal
 from .report import LeftOut, Report
 from .rows import column_key
 
@@ -18,7 +18,8 @@ _ROLES = ROLES | {"chatbot": "assistant", "ai": "assistant", "prompter": "user",
 _ROLES |= dict.fromkeys(("tool_call", "function_call"), "function_call")
 _TEXT_KEYS = ("content", "value", "parts", "text", "message")
 _PAIRS = (("human", "assistant"), ("human", "bot"), ("user", "assistant"), ("query", "response"), ("input", "output"))
-_MARKS = {"loss": 1, "loss_mask": 1, "loss_scale": 1, "step_loss_mask": 1, "trainable": 1, "masked": 0}
+_MARKS = dict.fromkeys(("loss", "loss_mask", "loss_scale", "output_with_loss", "step_loss_mask", "trainable"), 1)
+_MARKS["masked"] = 0
 """Keys of a turn, each with the value with which the turn is trained."""
 _RENAMED = {"systeminstruction": "system", "system_instruction": "system", "toolconfig": "tools"}
 _NESTED = (
@@ -62,6 +63,7 @@ def normalised(row: Any, named: Mapping[str, str], report: Report) -> Any:
         if not isinstance(row, dict):
             return _turns(_without_nan(row), "messages")
         roles = _ROLE_OF | {key: role for role, key in named.items()} | _RENAMED
+        row = _unwrapped(row, roles)
         cells = cells_of({key: _parsed(cell, column_key(key), roles) for key, cell in row.items()})
         cells = {key: _cell(_without_nan(cell), key, roles.get(key, key), report) for key, cell in cells.items()}
     except RecursionError:
@@ -72,9 +74,22 @@ def normalised(row: Any, named: Mapping[str, str], report: Report) -> Any:
     return cells
 
 
+def _unwrapped(row: dict[Any, Any], roles: Mapping[str, str]) -> dict[Any, Any]:
+    """Return a row in which a cell such as ``{"messages": …, "tools": …}`` is its turns, beside its other keys."""
+    found = [roles.get(column_key(key)) for key in row]
+    for (key, cell), role in zip(row.items(), found, strict=True):
+        if role == "messages" or not any(found):
+            is_spelled = isinstance(cell, str) and cell[:1] == "{" and "messages" in cell
+            inner = _parsed(cell, "messages", {}) if is_spelled else cell
+            if isinstance(inner, dict) and is_turns(inner.get("messages")):
+                row = {name: inner[name] for name in inner if name != "messages"} | row | {key: inner["messages"]}
+    return row
+
+
 def has_one_turn_each(values: Mapping[str, list[Any]]) -> bool:
     """Return whether a table, given some values of each column, has a row for each turn of its conversations."""
-    return any({"user", "assistant"} <= set(map(_role, values.get(key, ()))) for key in ("role", "from", "speaker"))
+    keys = ("role", "from", "speaker", "sender", "author")
+    return any({"user", "assistant"} <= set(map(_role, values.get(key, ()))) for key in keys)
 
 
 def _role(name: Any) -> str:
@@ -106,6 +121,8 @@ def _cell(cell: Any, key: str, role: str, report: Report) -> Any:
     if isinstance(cell, list | dict):
         return text if role == "system" and (text := _system_text(cell)) is not None else _turns(cell, role)
     text = str(cell)
+    if role in _TRAINED:
+        count_spelled(text, key, report)
     if role == "label" and text in ("0.0", "1.0"):
         return text[0]
     if role in _TRAINED and text in ("nan", "NaN", "<NA>"):
@@ -148,8 +165,7 @@ def _turns(cell: Any, role: str) -> Any:
         return cell
     pair = next((pair for pair in _PAIRS if any(set(pair) <= item.keys() for item in items)), None)
     if pair and role == "messages" and not is_turns(items):
-        opening = [{"role": "system", "content": items[0]["system"]}] if items[0].get("system") else []
-        items = opening + [{"role": ("user", "assistant")[n], "content": i.get(pair[n])} for i in items for n in (0, 1)]
+        items = [turn for at, item in enumerate(items) for turn in _pair(dict(item), *pair, is_first=not at)]
     if not any("role" in item for item in items) and not ("from" in items[0] and "value" in items[0]):
         return cell
     turns = [turn for item in items for turn in _turn(item)]
@@ -159,6 +175,13 @@ def _turns(cell: Any, role: str) -> Any:
         if is_blank and (is_answer or (turn.get("role") == "user" and turn.get("content", "") is None)):
             turn[IS_EMPTY] = True
     return turns
+
+
+def _pair(item: Turn, question: str, answer: str, *, is_first: bool) -> list[Turn]:
+    """Return the turns of a pair. Its other keys go to the answer, where they are obeyed or listed as unused."""
+    opening = [{"role": "system", "content": item.pop("system")}] if is_first and item.get("system") else []
+    asked, answered = item.pop(question, None), item.pop(answer, None)
+    return [*opening, {"role": "user", "content": asked}, item | {"role": "assistant", "content": answered}]
 
 
 def _turn(given: Turn) -> list[Turn]:
@@ -185,6 +208,10 @@ def _turn(given: Turn) -> list[Turn]:
     return [*results, turn | {"content": content}]
 
 
+def _first(body: Mapping[str, Any], *keys: str) -> Any:
+    return next((body[key] for key in keys if body.get(key) is not None), None)
+
+
 def _part(given: Any, turn: Turn, results: list[Turn]) -> Any:
     """Return a part of Anthropic's, Bedrock's or Gemini's content, or move it into ``turn`` or ``results``."""
     if not isinstance(given, dict) or given.get("text") == "":
@@ -197,11 +224,11 @@ def _part(given: Any, turn: Turn, results: list[Turn]) -> Any:
         return part | {"type": "thinking"} if part.pop("thought", False) else part
     call_id = body.get("toolUseId") or body.get("tool_use_id") or body.get("id")
     if word in ("tooluse", "functioncall"):
-        call = {"name": body.get("name"), "arguments": body.get("input", body.get("args"))}
+        call = {"name": body.get("name"), "arguments": _first(body, "input", "args", "arguments", "parameters")}
         key, call = ("tool_calls", {"id": call_id} | call) if call_id else ("function_call", call)
         turn[key] = [*(known if isinstance(known := turn.get(key), list) else ()), call]
     elif word in ("toolresult", "functionresponse"):
-        content = body.get("content", body.get("response"))
+        content = _first(body, "content", "response", "output", "result", kind)
         if "content" in body and isinstance(content, list):
             parts = (_part(piece, {}, []) for piece in content)
             content = [{"type": "text"} | piece if isinstance(piece, dict) else piece for piece in parts if piece]

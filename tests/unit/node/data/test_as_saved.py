@@ -85,6 +85,7 @@ def test_nan_and_empty_answers_are_not_trained(tmp_path):
     [
         ("messages\n\"[{'role': 'user', 'content': 'a'}, {'role': 'assis...\"\n", "cut off"),
         ("chat,role,content\n1,user,When is high water today?\n1,assistant,At six in the morning.\n", "one turn"),
+        ("sender,text\nuser,When is high water today?\nbot,At six in the morning.\n", "one turn"),
     ],
 )
 def test_what_cannot_be_read_is_refused_by_name(tmp_path, content, cause):
@@ -146,6 +147,35 @@ def test_pairs_and_other_roles(tmp_path, turns):
     assert chunks_of(tmp_path, [{"conversation": turns}], NEW)[0].example.messages == [user("q"), bot("a")]
 
 
+@pytest.mark.parametrize("key", ["loss", "output_with_loss"])
+def test_a_pair_keeps_its_other_keys(tmp_path, key):
+    pairs = [{"system": "s", "input": "q", "output": "no", key: False}, {"input": "r", "output": "a", "topic": "t"}]
+    (found,) = chunks_of(tmp_path, [{"conversation": pairs}], NEW)
+    assert found.example.messages == [system("s"), user("q"), bot("no", weight=0), user("r"), bot("a", topic="t")]
+
+
+def test_parts_with_other_names_for_arguments_and_results(tmp_path):
+    asked = bot([{"type": "function_call", "name": "tide", "arguments": ARGUMENTS}])
+    turns = [user("q"), asked, user([{"type": "tool_result", "output": "six"}]), bot("a")]
+    found = chunks_of(tmp_path, [{"messages": turns}], NEW)[0].example.messages
+    assert (found[1]["tool_calls"][0]["function"]["arguments"], found[2]["content"]) == (ARGUMENTS, "six")
+
+
+@pytest.mark.parametrize("spell", [dict, repr, json.dumps])
+def test_a_conversation_in_an_object_of_its_own(tmp_path, spell):
+    chat = {"messages": [user("q"), bot("a")], "tools": TOOLS}
+    (found,) = chunks_of(tmp_path, [{"plan": "Ask for the tide today.", "chat": spell(chat)}], NEW)
+    assert (found.example.messages, found.example.variables) == (chat["messages"], {"tools": TOOLS})
+
+
+@pytest.mark.parametrize("header", ["id,dialog", "question,answer"])
+def test_lists_that_are_trained_as_text_are_counted(tmp_path, header):
+    cells = ["['At six today', 'Thanks a lot']", "[{'human': 'When?'}]", "[1] Smith's tides [2]", "{a} or {b}"]
+    content = header + "".join(f'\n1,"{cell}"' for cell in cells)
+    assert len(chunks_of(tmp_path, content, NEW, report := Report(), name="train.csv")) == 4
+    assert list(report.counted.values()) == [2]
+
+
 def test_media_of_other_services_are_refused(tmp_path):
     with pytest.raises(DataError, match="fileData"):
         chunks_of(tmp_path, [{"contents": [{"role": "user", "parts": [{"fileData": {"fileUri": "a"}}]}]}], NEW)
@@ -167,6 +197,7 @@ configs:
         ("trainset valset testset", "trainset", "valset"),
         ("corpus TestData evaluation", "corpus", "evaluation"),
         ("all train valid", "train", "valid"),
+        ("train_a_test train_a_train train_a_valid", "train_a_train", "train_a_valid"),
         ("chats sql_test", "chats", ""),
         ("latest contest", "contest latest", ""),
         ("README a1 a2 b/train c", "a1 a2", ""),
