@@ -286,11 +286,11 @@ def measure_outer(folder: Path, seed: int) -> Row:
         run = Run(folder / str(rounds), [*options, "--set", "data.val_tokens=4096"])
         evaluator = Evaluator(run.tables.model, run.tables.data, samples=run.samples)
         row[f"{rounds} rounds"] = {"initial": evaluator.loss(run.spec.initial())} | {
-            name: evaluator.loss(run.simulate(rounds, *settings))
-            for name, settings in {
-                "nesterov": (1.0, 0.6),
-                "averaging": (1.0, 0.0),
-                "synchronous": (1.0, 0.0, 1),
+            name: evaluator.loss(run.simulate(rounds, 1.0, momentum, peers))
+            for name, (momentum, peers) in {
+                "nesterov": (0.6, 2),
+                "averaging": (0.0, 2),
+                "synchronous": (0.0, 1),
             }.items()
         }
     return row

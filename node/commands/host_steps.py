@@ -282,7 +282,7 @@ class Host:
         shape = planned_shape(full, parameters=None) if full.model.model else given_settings.shape(full, None)
         self._check_machine(shape, full.model.stages or 1)
         if name is None and "name" not in given.values:
-            name = Path(named[0]).name[:64] or "run"
+            name = Path(str(named[0])).name[:64] or "run"
         if name is not None:
             values["settings"] = [*values.get("settings", ()), f"name={name}"]
         self._settings.planned = self._planned

@@ -167,7 +167,7 @@ def stored_quantization(folder: Path) -> dict[str, Any]:
     """Return how the ``config.json`` in ``folder`` says that the weights are quantized. It is empty if they are not."""
     settings = read_settings(folder / "config.json", "the model's config.json")
     parts = [part for part in (settings, settings.get("text_config")) if isinstance(part, dict)]
-    found = next(filter(None, (part.get("quantization_config") for part in parts)), {})
+    found: Any = next(filter(None, (part.get("quantization_config") for part in parts)), {})
     return found if isinstance(found, dict) else {"quant_method": found}
 
 

@@ -80,7 +80,8 @@ def try_step(spec: HFSpec) -> str | None:
     with warnings.catch_warnings(action="ignore"), torch.random.fork_rng(devices=[]):
         for model in _tiny_models(spec, config):
             try:
-                return _step(spec, model)
+                _step(spec, model)
+                return None
             except Exception as error:  # It may be of any type. With all its layers, the model may still work.
                 failure = failure or f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
     if failure is None:

@@ -102,10 +102,10 @@ class ModelChoice:
             _refuse_module(table, path)
             if self.lora is not None and "lora_rank" not in table:
                 return {"source": "hf", "name": str(_as_base(found)), "context": found.model.context}
-            pins = found.model.pins()
+            pins = {str(part): pin for part, pin in found.model.pins().items()}
             for key, parts in (("tokenizer", ["tokenizer"]), ("name", ["config", "weights"])):
                 is_local = all(part in pins and pins[part].revision is None for part in parts)
-                if is_local and not os.path.isdir(table[key]):  # The old run was made on another machine.
+                if is_local and not os.path.isdir(str(table[key])):  # The old run was made on another machine.
                     table[key] = str(folder_of(*map(pins.__getitem__, parts)))
             table.pop("initial_hash", None)
             table.pop("stage_hashes", None)
