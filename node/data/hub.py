@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from atoll.node.models.data_config import DataConfig
-from atoll.node.models.hub import REPOSITORY, REVISION, hub_errors
+from atoll.node.models.hub import REPOSITORY, REVISION, hub_errors, retried
 from atoll.protocol.base.errors import DataError, NetworkError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import SCHEME as SCHEME
@@ -82,7 +82,7 @@ def survey_hub(config: DataConfig, tokenizer: Tokenizer | None, adjust: Adjust =
     candidates: dict[str, Candidate] = {}
     with hub_errors(name, "data set", DataError):
         api = HfApi()
-        info = api.dataset_info(name, revision=config.revision or revision, timeout=30)
+        info = retried(lambda: api.dataset_info(name, revision=config.revision or revision, timeout=30))
         for folder in sorted({_folder_to_list(place.path) for place in train + validation}):
             for entry in api.list_repo_tree(
                 name, folder or None, recursive=True, revision=info.sha, repo_type="dataset"
@@ -185,8 +185,8 @@ def download(config: DataConfig, name: str, piece: Piece, target: Path) -> None:
     partial = target.with_name(f"{target.name}.part")
     with hub_errors(repository, "data set", DataError), partial.open("ab") as file:
         if file.tell() < piece.size:
-            headers = build_hf_headers()
-            http_get(_url(config, name), file, resume_size=file.tell(), headers=headers, expected_size=piece.size)
+            url, headers = _url(config, name), build_hf_headers()
+            retried(lambda: http_get(url, file, resume_size=file.tell(), headers=headers, expected_size=piece.size))
     # The Hub lists the SHA-256 of a large file, and the Git object id of a small one.
     hasher = hashlib.sha256() if len(piece.digest) == 64 else hashlib.sha1(b"blob %d\0" % piece.size)
     if hash_range(partial, hasher) != piece.digest:

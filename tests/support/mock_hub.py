@@ -24,7 +24,7 @@ def _hashes(data):
 
 
 class MockHub(ThreadingHTTPServer):
-    """Serves one data set. ``faults`` lists what happens to the next downloads: "429", "cut" or "corrupt"."""
+    """Serves one data set. ``faults`` lists what happens to the next downloads: a status, "cut" or "corrupt"."""
 
     def __init__(self, files):
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -105,8 +105,8 @@ class _Handler(BaseHTTPRequestHandler):
         fault = hub.faults.pop(0) if hub.faults else None
         start = int(self.headers.get("Range", "bytes=0-")[6:].partition("-")[0])
         hub.downloads.append(name)
-        if fault == "429":
-            return self.answer(429, headers={"Retry-After": 0})
+        if fault in ("429", "503"):
+            return self.answer(int(fault), headers={"Retry-After": 0})
         body = (bytes(len(data)) if fault == "corrupt" else data)[start:]
         headers = {"Content-Range": f"bytes {start}-{len(data) - 1}/{len(data)}"} if start else {}
         return self.answer(

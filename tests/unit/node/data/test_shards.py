@@ -135,7 +135,7 @@ def test_a_hub_data_set_is_pinned_without_a_download_and_fetched_shard_by_shard(
     assert pin_hub(f"datasets/{NAME}@main/data/train-1*").count == 3
     shutil.rmtree(tmp_path / "cache")
     samples = samples_of(pinned, tmp_path / "state")
-    hub.faults = ["429", "cut"]
+    hub.faults = ["429", "cut", "503"]
     assert b"sailor" in bytes(predicted(samples.batch(np.arange(20))))
     assert not hub.faults
     assert len(set(hub.downloads)) <= MIXED
