@@ -202,7 +202,7 @@ async def _observe(
 ) -> None:
     """Follow and evaluate the open chains of one phase."""
     if evaluator is None and options.every:
-        evaluator = await _start_evaluator(session, options)
+        evaluator = await _start_evaluator(session, options, is_first=False)
     rounds, every = session.manifest.outer_steps, options.every * session.manifest.round.fragments
     due: asyncio.Queue[WholeModel | None] = asyncio.Queue()
     divergence = await divergence_detector(session)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import sys
-import time
 from collections.abc import Callable, Sequence
 
 from .history import History
@@ -34,10 +33,10 @@ class RunQuota:
 
     Args:
         budget: The limit in bytes for checkpoints and averages. Checkpoints take at most half of it.
-        now: Returns the time in seconds.
+        now: Returns the transport's time. Without it, a :meth:`promise` never ends.
     """
 
-    def __init__(self, budget: int, now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, budget: int, now: Callable[[], float] = lambda: 0.0) -> None:
         self.budget, self._now = budget, now
         self._promised_until, self._deferred_since = -math.inf, math.inf
         self.histories: dict[bytes, History] = {}

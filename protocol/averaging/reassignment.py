@@ -85,9 +85,12 @@ class Reassignment(RoundState, ABC):
         orphaned = [i for i in missing if not any(p.first <= i < p.first + p.count for p in working)]
         if not orphaned:
             return
+        is_fruitless = 2 * sum(digest in self._empty for digest in self.chunks) > len(self.chunks)
         for part in parts:
             if part not in working and any(part.first <= i < part.first + part.count for i in orphaned):
                 self.failed_reducers[self.peers[part.reducer]] = None
+                if is_fruitless:  # The reducer may have been the first to abort the round.
+                    continue
                 self.faulty[self.peers[part.reducer]] = None
                 if part.reducer not in self._distrusted:  # A distrusted reducer has already been reported.
                     fault = Fault.SLOW if self._alive(part.reducer) else Fault.GONE

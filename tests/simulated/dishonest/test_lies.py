@@ -285,10 +285,9 @@ def test_a_coordinator_cannot_thin_out_the_chunks_by_calling_members_slow(monkey
         return msgspec.structs.replace(seal, parts=[Part(0, 0, run.layout.count)], limit=limit)
 
     monkeypatch.setattr(coordinator, "make_seal", rigged)
-    swarm = dishonest(7, {}, run).play(2)
-    rigged_bodies = [body for body in swarm.bodies() if body.seal.slow]
-    assert rigged_bodies
-    assert all(count == 0 or count >= 5 for body in rigged_bodies for count in contributors(body))
+    swarm = dishonest(7, {}, run).play(1, limit=15)
+    assert any("most averages were empty" in fields["reason"] for _, _, fields in swarm.named("void"))
+    assert not any(body.seal.slow for body in swarm.bodies())
 
 
 @pytest.fixture(scope="module")

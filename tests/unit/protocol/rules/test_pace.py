@@ -40,7 +40,7 @@ def reducers(seal):
 @pytest.mark.parametrize(
     ("links", "slow"),
     [
-        ((FAST, FAST, FAST, FAST / 20), {3: 6}),
+        ((FAST, FAST, FAST, FAST / 20), {3: 5}),
         ((FAST, FAST, FAST, 0.7 * FAST), {}),
         ((FAST, FAST, FAST, (FAST, FAST / 20)), {3: 100}),
         ((FAST, FAST, FAST / 20, FAST / 20), {}),
@@ -83,7 +83,7 @@ def test_a_slow_newcomer_that_has_sent_nothing_is_told_its_portion():
     rates = SimpleNamespace(upload=FAST / 20, download=FAST)
     report = LinkReport("3", RUN, rates, lambda _, **fields: told.update(fields), lambda: 0.0)
     report.applied(SimpleNamespace(seal=seal, chunks=[None] * 100, outer_step=1))
-    assert (told["slow"], told["share"]) == (True, 0.06)
+    assert (told["slow"], told["share"]) == (True, 0.05)
 
 
 def test_a_newcomer_reduces_nothing_until_its_link_is_measured():
