@@ -252,7 +252,7 @@ def test_an_observer_scores_the_whole_model_and_reports_the_slowest_chain(run, m
 
     async def work(session):
         async with open_chains(session, [], 30.0):
-            await daemon._observe(session, SimpleNamespace(device="cpu", every=2, name=None))
+            await daemon._observe(session, SimpleNamespace(device="cpu", every=2, name=""))
 
     async def main():
         run.train(slowest=0.12)
