@@ -89,7 +89,7 @@ class Run:
 
         async def program(transport):
             transport.bytes_sent = transport.bytes_received = 0
-            transport.listening, transport.seed_status = list, dict
+            transport.listening, transport.seed_status, transport.is_relay_full = list, dict, False
             manifest, folder = self.manifest, self.folder / "follower"
             with contextlib.closing(self.store(folder, manifest.chains[0])) as store:
                 return await work(

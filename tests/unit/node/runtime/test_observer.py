@@ -63,7 +63,7 @@ def test_an_observer_that_is_told_to_leave_after_the_run_scores_no_more(monkeypa
         assert go.wait(20)
         return 1.0
 
-    async def live(follower: Any, _: Any, *beside: Any, afterwards: Any) -> None:
+    async def live(follower: Any, _: Any, *beside: Any, afterwards: Any, name: str) -> None:
         for work in beside:
             work.close()
         for step in (1, 2):
