@@ -5,12 +5,15 @@ transformers 5 saves both in a new form. Under version 4, that tokenizer fails a
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
 from pathlib import Path
 from typing import Any
 
+from atoll.node.data.tokens.tokenizer import PretrainedTokenizer
 from atoll.node.models.files import read_settings
+from atoll.protocol.base.errors import ConfigError
 
 CONFIG, TOKENIZER_CONFIG = "config.json", "tokenizer_config.json"
 
@@ -36,17 +39,23 @@ def keep_configuration(base: Path, folder: Path, dtype: str) -> None:
     write_json(folder / CONFIG, settings if "dtype" in settings else settings | {"torch_dtype": dtype})
 
 
-def copy_tokenizer(source: Path, folder: Path, kind: str, template: str | None) -> None:
-    """Copy a tokenizer's files. ``kind`` is the name of its class, and ``template`` replaces its chat template."""
+def copy_tokenizer(source: Path, folder: Path, tokenizer: PretrainedTokenizer, template: str | None) -> None:
+    """Copy the files of ``tokenizer`` from ``source``. ``template`` replaces its chat template."""
     for file in source.iterdir():
         if file.is_file() and file.name != CONFIG:
             shutil.copyfile(file, folder / file.name)
-    path = folder / TOKENIZER_CONFIG
-    settings = {"tokenizer_class": kind} | (read_settings(path, path.name) if path.exists() else {})
+    path, kind = folder / TOKENIZER_CONFIG, type(tokenizer.backend)
+    settings = {"tokenizer_class": kind.__name__} | (read_settings(path, path.name) if path.exists() else {})
     if template is not None:
         (folder / "chat_template.jinja").write_text(template, "utf-8")
         settings |= {"chat_template": template} if "chat_template" in settings else {}
+        tokenizer.backend.chat_template = template
     write_json(path, settings)
+    with contextlib.suppress(ConfigError):
+        if type(PretrainedTokenizer(folder).backend) is kind:
+            return
+    # transformers overrules the class that some models name, such as Phi-4, but only beside their own config.json.
+    tokenizer.save(folder)
 
 
 def add_older_forms(folder: Path) -> None:

@@ -200,7 +200,7 @@ def _write_text_settings(checkpoint: Checkpoint, folders: Sequence[Path]) -> Non
     has_own_template = data.chat_template is not None or config.tokenizer != config.to_table().get("name")
     for folder in folders:
         if isinstance(tokenizer, PretrainedTokenizer):
-            copy_tokenizer(folder_of(pins["tokenizer"]), folder, type(tokenizer.backend).__name__, data.chat_template)
+            copy_tokenizer(folder_of(pins["tokenizer"]), folder, tokenizer, data.chat_template)
         else:
             tokenizer.save(folder)
         write_json(folder / GENERATION_CONFIG, generation)

@@ -63,6 +63,20 @@ def test_what_training_did_not_change_is_copied_with_the_usual_permissions(table
     assert {stat.S_IMODE(path.stat().st_mode) for path in out.rglob("*") if path.is_file()} == {0o640}
 
 
+def test_an_adapter_has_the_tokenizer_that_transformers_chose_for_its_base(tmp_path):
+    from transformers import AutoTokenizer
+
+    base = tiny_models.write_model(tmp_path / "base", "phi3")
+    edit(base, "tokenizer_config.json", tokenizer_class="GPT2Tokenizer")
+    edit(
+        base, "tokenizer.json", pre_tokenizer=read(base, "tokenizer.json")["pre_tokenizer"] | {"add_prefix_space": True}
+    )
+    config, data = pinned(base, lora_rank=2), {"examples": True, "chat_template": TEMPLATE}
+    export_model(checkpoint(config, spec_of(config).initial(), data=data), tmp_path / "out")
+    before, after = map(AutoTokenizer.from_pretrained, (base, tmp_path / "out"))
+    assert (after.encode("the reef"), after.chat_template) == (before.encode("the reef"), TEMPLATE)
+
+
 @pytest.mark.long
 def test_transformers_4_computes_the_same_logits(tmp_path):
     """The older libraries are installed beside the tested torch. ATOLL_TRANSFORMERS_4 names a folder that has them."""
