@@ -81,7 +81,7 @@ def with_markers(given: RunSettings, model: Mapping[str, Any]) -> dict[str, Any]
     markers = [one for one in dict.fromkeys(_MARKER.findall(_sample(tokenizer, data))) if one not in known]
     if not (markers and (source / "tokenizer.json").exists()):
         return table
-    base, folder = uncut(config).empty_base(), _with_tokens(source, markers)  # type: ignore[union-attr]
+    base, folder = uncut(config).empty_base(), _with_tokens(source, tokenizer, markers)  # type: ignore[union-attr]
     rows = len(base.get_input_embeddings().weight)
     if tokenizer.size <= rows < (size := PretrainedTokenizer(folder).size):
         if any("per_layer" in name for name in embedding_names(base)):  # peft could not load such further rows.
@@ -108,12 +108,15 @@ def _sample(tokenizer: PretrainedTokenizer, data: DataConfig | None) -> str:
     return ""
 
 
-def _with_tokens(source: Path, markers: list[str]) -> Path:
+def _with_tokens(source: Path, tokenizer: PretrainedTokenizer, markers: list[str]) -> Path:
     """Write a copy of a tokenizer with further tokens into the cache. Tags such as <think> stay visible in text."""
     from tokenizers import AddedToken, Tokenizer
 
     folder = cache_home() / "tokenizers" / hashlib.sha256(repr((source.name, markers)).encode()).hexdigest()[:32]
     backend = Tokenizer.from_file(str(source / "tokenizer.json"))
+    # Tokens that only tokenizer_config.json lists must keep their ids.
+    listed = sorted(tokenizer.backend.added_tokens_decoder.items())
+    backend.add_tokens([token for number, token in listed if backend.id_to_token(number) is None])
     for marker in markers:
         backend.add_tokens([AddedToken(marker, special="think" not in marker, normalized=False)])
     with files.cache_errors():

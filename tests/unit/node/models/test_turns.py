@@ -14,14 +14,14 @@ from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.organiser.drafts.manifest_defaults import Tables
 from atoll.node.organiser.drafts.manifest_verify import verify
-from atoll.node.organiser.drafts.model_turns import new_run
+from atoll.node.organiser.drafts.model_turns import new_run, with_markers
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.exports.model_export import export_model
 from atoll.node.training.learner import Learner
 from atoll.protocol.base.errors import ManifestError
 from tests.support import tiny_models
 
-from .hf_models import TOKENS, checkpoint, pinned
+from .hf_models import TOKENS, checkpoint, edit, pinned
 
 pytestmark = pytest.mark.slow
 
@@ -128,6 +128,15 @@ def test_missing_markers_become_tokens_and_every_export_computes_the_same(option
     whole = network.loss(tokens)
     network.logits_at_once = 1000
     torch.testing.assert_close(network.loss(tokens), whole)
+
+
+def test_markers_do_not_take_the_ids_of_tokens_that_only_the_settings_list(tmp_path):
+    base = tiny_models.write_model(tmp_path / "base")
+    listed = {"0": {"content": "<|endoftext|>", "special": True}, "290": {"content": "<think>", "special": False}}
+    edit(base, "tokenizer_config.json", added_tokens_decoder=listed)
+    given = RunSettings.read({"model": str(base), "chat_template": TEMPLATE})
+    tokenizer = transformers.AutoTokenizer.from_pretrained(with_markers(given, given.model_table())["tokenizer"])
+    assert tokenizer.encode("<think><|turn|><|done|>") == [290, 291, 292]
 
 
 @pytest.mark.parametrize("targets", ["q_proj,embed_tokens,lm_head", "lm_head", "embed_tokens"])
