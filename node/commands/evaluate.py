@@ -73,14 +73,13 @@ def _results(folder: Path, record: dict[str, Any], tasks: list[Any], limit: int 
     from lm_eval.tasks import TaskManager
     from transformers import AutoTokenizer
 
-    from atoll.node.models.huggingface.hf_saving import merged
     from atoll.node.organiser.exports.model_card import loader_of
     from atoll.node.training.device import choose_device
 
     loader = loader_of({"multimodal": False} | record)[1]
     model = getattr(importlib.import_module(record["format"]), loader).from_pretrained(folder)
-    if hasattr(model, "merge_and_unload"):  # The harness ties the weights again, which fails with trained rows.
-        model = merged(model)
+    # The harness ties the weights again, which fails with trained rows. Merging would round the training away.
+    model.tie_weights = lambda: None
     scorer = HFLM(model.to(choose_device(device)), tokenizer=AutoTokenizer.from_pretrained(folder), batch_size=8)
     manager = TaskManager(include_defaults=isinstance(tasks[0], str))
     options = {"limit": limit, "bootstrap_iters": 0, "log_samples": False}

@@ -7,6 +7,7 @@ import os
 import stat
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -118,3 +119,14 @@ def test_evaluate_names_what_is_missing(llama, tmp_path, monkeypatch, capsys):
     ):
         assert run(["evaluate", *map(str, words)]) == code
         assert advice in capsys.readouterr().err
+
+
+def test_evaluate_scores_an_adapter_without_rounding_it_into_a_16_bit_base(tmp_path, monkeypatch):
+    config = pinned(tiny_models.write_model(tmp_path / "base", dtype=torch.bfloat16), lora_rank=2, lora_tokens="3")
+    export_model(checkpoint(config, spec_of(config).initial()), tmp_path / "out")
+    harness = Mock(__spec__=Mock(), simple_evaluate=Mock(return_value={"results": {}}))
+    harness.HFLM.side_effect = lambda model, **_: model.tie_weights()
+    for name in ("lm_eval", "lm_eval.models.huggingface", "lm_eval.tasks"):
+        monkeypatch.setitem(sys.modules, name, harness)
+    assert run(["evaluate", str(tmp_path / "out"), "--tasks", "piqa"]) == 0
+    assert any("lora_B" in name for name in harness.HFLM.call_args.args[0].state_dict())
