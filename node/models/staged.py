@@ -192,7 +192,8 @@ class StagedSpec(ModelSpec):
         if self.config.lora_tokens and self.parts.is_tied:
             raise ManifestError(
                 "model.lora_tokens does not go with --stages if the embedding and the head are tied; leave out "
-                "--stages, or choose a model that knows the chat template's tokens, such as an instruction-tuned one"
+                "--stages, or choose a model that knows the chat template's tokens, such as an instruction-tuned one. "
+                "With --set model.lora_tokens= the rows stay frozen, and the model may not learn to end its turns"
             )
         found: dict[str, list[TensorSpec]] = {
             EMBEDDING: [],
