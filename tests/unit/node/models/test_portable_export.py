@@ -7,6 +7,7 @@ import os
 import stat
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -63,6 +64,20 @@ def test_what_training_did_not_change_is_copied_with_the_usual_permissions(table
     assert {stat.S_IMODE(path.stat().st_mode) for path in out.rglob("*") if path.is_file()} == {0o640}
 
 
+def test_an_adapter_has_the_tokenizer_that_transformers_chose_for_its_base(tmp_path):
+    from transformers import AutoTokenizer
+
+    base = tiny_models.write_model(tmp_path / "base", "phi3")
+    edit(base, "tokenizer_config.json", tokenizer_class="GPT2Tokenizer")
+    edit(
+        base, "tokenizer.json", pre_tokenizer=read(base, "tokenizer.json")["pre_tokenizer"] | {"add_prefix_space": True}
+    )
+    config, data = pinned(base, lora_rank=2), {"examples": True, "chat_template": TEMPLATE}
+    export_model(checkpoint(config, spec_of(config).initial(), data=data), tmp_path / "out")
+    before, after = map(AutoTokenizer.from_pretrained, (base, tmp_path / "out"))
+    assert (after.encode("the reef"), after.chat_template) == (before.encode("the reef"), TEMPLATE)
+
+
 @pytest.mark.long
 def test_transformers_4_computes_the_same_logits(tmp_path):
     """The older libraries are installed beside the tested torch. ATOLL_TRANSFORMERS_4 names a folder that has them."""
@@ -104,3 +119,14 @@ def test_evaluate_names_what_is_missing(llama, tmp_path, monkeypatch, capsys):
     ):
         assert run(["evaluate", *map(str, words)]) == code
         assert advice in capsys.readouterr().err
+
+
+def test_evaluate_scores_an_adapter_without_rounding_it_into_a_16_bit_base(tmp_path, monkeypatch):
+    config = pinned(tiny_models.write_model(tmp_path / "base", dtype=torch.bfloat16), lora_rank=2, lora_tokens="3")
+    export_model(checkpoint(config, spec_of(config).initial()), tmp_path / "out")
+    harness = Mock(__spec__=Mock(), simple_evaluate=Mock(return_value={"results": {}}))
+    harness.HFLM.side_effect = lambda model, **_: model.tie_weights()
+    for name in ("lm_eval", "lm_eval.models.huggingface", "lm_eval.tasks"):
+        monkeypatch.setitem(sys.modules, name, harness)
+    assert run(["evaluate", str(tmp_path / "out"), "--tasks", "piqa"]) == 0
+    assert any("lora_B" in name for name in harness.HFLM.call_args.args[0].state_dict())
