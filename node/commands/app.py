@@ -21,6 +21,7 @@ from .helper import helper
 from .manifest import manifest_app
 from .node import node
 from .observe import observe
+from .options.help import MORE
 from .options.lenient import LenientGroup
 from .plan import plan
 from .run import run_app
@@ -33,8 +34,8 @@ from .verify import verify
 def register(app: typer.Typer) -> None:
     """Add the node's commands to the application, and make the options of all its commands lenient."""
     app.info.cls = LenientGroup
-    take_part, try_it, organise = (
-        partial(app.command, rich_help_panel=group) for group in ("Take part", "Try it", "Organise a run")
+    take_part, try_it, organise, more = (
+        partial(app.command, rich_help_panel=group) for group in ("Take part", "Try it", "Organise a run", MORE)
     )
     take_part()(node)
     take_part(short_help="Show a run's peers and progress, or a node's health.")(status)
@@ -44,11 +45,11 @@ def register(app: typer.Typer) -> None:
     try_it(short_help="Train manifests side by side and compare their loss.")(compare)
     try_it()(generate)
     organise(short_help="Predict a run's speed, and choose its settings.")(plan)
-    organise(short_help="Follow a run and evaluate its weights.")(observe)
-    organise(short_help="Vouch for a commit, so that peers prefer its chain.")(anchor)
-    organise("anchor delegate", short_help="Let an archive anchor commits for a limited time.")(delegate)
-    organise(short_help="Check a run's history and list its contributors.")(verify)
+    more(short_help="Follow a run and evaluate its weights.")(observe)
+    more(short_help="Vouch for a commit, so that peers prefer its chain.")(anchor)
+    more("anchor delegate", short_help="Let an archive anchor commits for a limited time.")(delegate)
+    more(short_help="Check a run's history and list its contributors.")(verify)
     organise(short_help="Write a run's weights as a Hugging Face model.")(export)
-    organise(short_help="Score an exported model with lm-evaluation-harness.")(evaluate)
+    more(short_help="Score an exported model with lm-evaluation-harness.")(evaluate)
     for name, group in {"data": data_app, "manifest": manifest_app, "run": run_app, "ticket": ticket_app}.items():
         app.add_typer(group, name=name, rich_help_panel="Organise a run")

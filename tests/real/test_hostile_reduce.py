@@ -71,7 +71,7 @@ class RealSwarm(Swarm):
 
     def make_network(self) -> Any:
         """Of a simulated network the checks want the clock only."""
-        return SimpleNamespace(loop=asyncio.get_running_loop())
+        return SimpleNamespace(loop=asyncio.get_running_loop(), hosts={})
 
     def signer(self, transport: Transport) -> Signer:
         return load_or_create_identity(self.folder / next(n for n, t in self.hosts.items() if t is transport))

@@ -17,6 +17,8 @@ from .declarations import QUANTITIES, declaration
 from .setting_options import describe
 
 COMMON = 10
+MORE = "More commands"
+"""The group whose commands ``-h`` only names."""
 WIDEST = 100
 COLUMN = 26
 """The column at which descriptions start, unless all names are shorter."""
@@ -45,7 +47,7 @@ def render(ctx: Any, *, is_short: bool) -> str:
     for name, child in children.items():
         text = child.short_help or _first_sentence(child.help)
         groups.setdefault(child.rich_help_panel or "Commands", []).append((name, text))
-    groups |= {"Arguments": [], "Options": []}
+    groups |= {MORE: groups.pop(MORE, []), "Arguments": [], "Options": []}
     for parameter in (*arguments, *shown):
         group = "Arguments" if parameter in arguments else (not is_short and parameter.rich_help_panel) or "Options"
         groups.setdefault(group, []).append((usage_of(command, parameter), _description(parameter, is_short)))
@@ -54,6 +56,8 @@ def render(ctx: Any, *, is_short: bool) -> str:
     if is_short:
         more = f"all {len(options)} options" if 0 < len(shown) < len(options) else "details"
         last = [f"Use `{ctx.command_path} --help` for {more}{' and examples' if examples else ''}."]
+        if names := [name for name, _ in groups.pop(MORE, [])]:
+            last = [_fill(f"{MORE}: {', '.join(names)}.", width) + f"\n{last[0]}"]
     else:
         groups["Options"].append(("-h, --help", "Show the short help, or this one."))
         blocks += [_fill(text, width) for text in prose]

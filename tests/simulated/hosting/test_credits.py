@@ -219,6 +219,7 @@ def test_on_checkpoint_gets_a_credited_model_after_a_change_and_at_a_stop(make_r
 
     async def observe(session):
         session.transport.listening, session.transport.seed_status = list, dict
+        session.transport.is_relay_full = False
         address = RunAddress(run.manifest.run_id, [f"/ip4/127.0.0.1/tcp/9/p2p/{OWNER.peer_id}"])
         options = ObserverOptions(str(address), every=0)
         await daemon._fetch_and_observe(session, options, Command(session, CommandOptions([], 4), []))
