@@ -33,6 +33,7 @@ from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.drafts.scaling import default_quorum
 from atoll.protocol.averaging.aggregators import aggregator
 from atoll.protocol.averaging.replica import Applied, Replica
+from atoll.protocol.base.process_limits import keep_freed_memory
 from atoll.protocol.codecs import get_codec, kernels
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
@@ -220,10 +221,11 @@ def describe(run: Run, outcomes: list[Outcome]) -> str:
 def time_reducer(count: int, size: int = 1 << 20) -> None:
     """Print the CPU time of merging one int8 chunk from ``count`` members, with and without clipping."""
     codec, random = get_codec("int8"), np.random.default_rng(0)
-    payloads = [codec.encode(random.standard_normal(size, np.float32)) for _ in range(count)]
+    payloads = [bytes(codec.encode(random.standard_normal(size, np.float32))) for _ in range(count)]
+    poisoned = [bytes(codec.encode(3 * random.standard_normal(size, np.float32))) for _ in range(count // 4)]
     members = [Member(str(number), bytes(16), 1, 1, 0, 0.0, 0.0, True) for number in range(count)]
 
-    def seconds(robust: bool) -> float:
+    def seconds(robust: bool, payloads: list[bytes]) -> float:
         merger = aggregator(Merging("tokens", 1, 1, robust=robust), codec, ChunkLayout(size, size), members)
         began = time.process_time()
         for number, payload in enumerate(payloads):
@@ -231,9 +233,12 @@ def time_reducer(count: int, size: int = 1 << 20) -> None:
         merger.finish(0, range(count))
         return time.process_time() - began
 
-    plain, clipped = (min(seconds(robust) for _ in range(3)) for robust in (False, True))
+    cases = (False, payloads), (True, payloads), (True, poisoned + payloads[len(poisoned) :])
+    plain, clipped, attacked = np.median([[seconds(*case) for case in cases] for _ in range(9)], axis=0)
     print(
-        f"{count} members: {1000 * plain:.0f} ms for the mean, {1000 * clipped:.0f} ms robust ({clipped / plain:.1f}×)"
+        f"{count} members: {1000 * plain:.1f} ms for the mean, {1000 * clipped:.1f} ms robust ({clipped / plain:.1f}×, "
+        f"{8e-9 * sum(map(len, payloads)) / clipped:.1f} Gbit/s), {1000 * attacked:.1f} ms if a quarter are clipped "
+        f"({attacked / plain:.1f}×)"
     )
 
 
@@ -245,6 +250,7 @@ def main() -> None:
     args = parser.parse_args()
     if "reducer" in args.cases:
         torch.set_num_threads(1)
+        keep_freed_memory()  # As a node does.
         kernels.warm_up()
         for count in (16, 64):
             time_reducer(count)

@@ -123,7 +123,7 @@ class BenchPeer:
         )  # fmt: skip
         await self.messenger.start()
         await self.transport.serve(REDUCE, self._serve_reduce)
-        self.checks = Checks(self.transport, self._events)
+        self.checks = Checks(self.transport, self._events, folder, size)
         await self.transport.serve(EVIDENCE, self.checks.evidence.serve)
         self.pusher = Pusher(self.transport)
         await self.transport.serve(STREAMS, self.pusher.serve)
@@ -340,7 +340,7 @@ class BenchPeer:
 
         def one(index: int) -> None:
             into = params[self.layout.span(index)]
-            self.averages.decode(unpack(chunks[index]).payload, into.size, into)
+            self.averages.decode(unpack(chunks[index], robust=self.manifest.round.robust).payload, into.size, into)
 
         began = time.monotonic()
         await self.transport.offload(spread, one, range(self.layout.count), 4 * self.layout.chunk)  # As in apply.

@@ -10,10 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base.digest import BytesLike
-from atoll.protocol.codecs import Codec, Sparse
+from atoll.protocol.codecs import Codec, Int8, Sparse
 from atoll.protocol.diloco import robust
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging, Stated
+from atoll.protocol.diloco.products import MANY, LazyGram, is_compiled, products
 from atoll.protocol.diloco.radial import LEAST, Directions, normalise, split
 
 Floats = NDArray[np.float32]
@@ -52,6 +53,11 @@ class Aggregator(Protocol):
 
     def clear(self) -> None:
         """Free all buffers."""
+
+
+def for_keeping(data: BytesLike) -> BytesLike:
+    """Return a contribution for keeping. A writable buffer may be used again, so only that is copied."""
+    return data if memoryview(data).readonly else bytes(data)
 
 
 def aggregator(merging: Merging, codec: Codec, layout: ChunkLayout, members: Sequence[Stated]) -> Aggregator:
@@ -122,14 +128,14 @@ class ClippedNorms:
         self._layout = layout
         self._merging = merging
         self._members = members
-        self._held: dict[int, dict[int, bytes]] = {}
+        self._held: dict[int, dict[int, BytesLike]] = {}
         largest = max(layout.size(index) for index in range(layout.count))
         each = codec.encoded_size(largest) * max(sum(member.weight > 0 for member in members), 1)
         self.window = min(max(HELD_BYTES // each, 1), WINDOW)
 
     def add(self, member: int, index: int, data: BytesLike) -> None:
         self._validate(member, index, data)
-        self._held.setdefault(index, {})[member] = bytes(data)
+        self._held.setdefault(index, {})[member] = for_keeping(data)
 
     def finish(self, index: int, inside: Sequence[int]) -> Merged:
         held = self._held.pop(index, {})
@@ -146,15 +152,15 @@ class ClippedNorms:
     def _validate(self, member: int, index: int, data: BytesLike) -> None:
         self._codec.validate(data, self._layout.size(index))
 
-    def _merge(self, index: int, payloads: list[bytes], sizes: robust.Sizes) -> Merged:
+    def _merge(self, index: int, payloads: list[BytesLike], sizes: robust.Sizes) -> Merged:
         size = self._layout.size(index)
         clipping = self._clip(payloads, size, sizes)
         total = np.zeros(size, np.float32)
         for payload, coefficient in zip(payloads, clipping.coefficients, strict=True):
-            self._codec.accumulate(payload, float(coefficient), total)
+            self._codec.accumulate(payload, float(coefficient), total, is_valid=True)
         return Merged(total, clipped=robust.recorded(clipping.kept))
 
-    def _clip(self, payloads: list[bytes], size: int, sizes: robust.Sizes) -> robust.Clipping:
+    def _clip(self, payloads: list[BytesLike], size: int, sizes: robust.Sizes) -> robust.Clipping:
         values, norms = np.empty(size, np.float32), np.empty(len(payloads))
         for number, payload in enumerate(payloads):
             self._codec.decode(payload, size, values)
@@ -165,9 +171,9 @@ class ClippedNorms:
 class CenteredClipping(ClippedNorms):
     """Centered clipping (:func:`atoll.protocol.diloco.robust.clip_centered`)."""
 
-    def _clip(self, payloads: list[bytes], size: int, sizes: robust.Sizes) -> robust.Clipping:
-        gram = robust.gram_matrix(len(payloads), size, lambda i, out: self._codec.decode(payloads[i], size, out))
-        return robust.clip_centered(gram, sizes)
+    def _clip(self, payloads: list[BytesLike], size: int, sizes: robust.Sizes) -> robust.Clipping:
+        is_lazy = len(payloads) >= MANY and isinstance(self._codec, Int8) and is_compiled(self._codec)
+        return robust.clip_centered((LazyGram if is_lazy else products)(self._codec, payloads, size), sizes)
 
 
 class ClippedRadial(ClippedNorms):
@@ -188,7 +194,7 @@ class ClippedRadial(ClippedNorms):
     def _validate(self, member: int, index: int, data: BytesLike) -> None:
         self._directions.check(member, index, data, self._layout.size(index))
 
-    def _merge(self, index: int, payloads: list[bytes], sizes: robust.Sizes) -> Merged:
+    def _merge(self, index: int, payloads: list[BytesLike], sizes: robust.Sizes) -> Merged:
         size, pieces = self._layout.size(index), self._part.pieces(index)
         stated, encoded = zip(*(split(data, len(pieces)) for data in payloads), strict=True)
         is_plain = np.ones(size, np.bool_)

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from atoll.protocol.base.digest import BytesLike
 from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.base.host_limits import available_memory
@@ -73,14 +74,14 @@ class Shelf:
         self._lock = threading.Lock()
         self._size = 0
         self._descriptor: int | None = None
-        self._chunks: dict[bytes, list[tuple[bytes | _Stored, bytes]]] = {}
+        self._chunks: dict[bytes, list[tuple[BytesLike | _Stored, bytes]]] = {}
         self._requests: Counter[PeerId] = Counter()
         self.streams: dict[PeerId, Stream] = {}
         """The stream on which each member was last answered."""
         self.dropped = 0
         """The bytes for which there was no room."""
 
-    def put(self, digest: bytes, signed: Sequence[tuple[bytes, bytes]]) -> None:
+    def put(self, digest: bytes, signed: Sequence[tuple[BytesLike, bytes]]) -> None:
         """Keep the contributions and signatures of an averaged chunk, unless neither the disk nor RAM has room."""
         if len(self._peers) > 1:
             try:
@@ -89,7 +90,7 @@ class Shelf:
                 with self._lock:
                     self.dropped += sum(len(data) for data, _ in signed)
 
-    def _store(self, data: bytes) -> bytes | _Stored:
+    def _store(self, data: BytesLike) -> BytesLike | _Stored:
         with self._lock:
             offset, self._size = self._size - IN_MEMORY, self._size + len(data)
             if offset < 0 or self._folder is None:
@@ -106,7 +107,7 @@ class Shelf:
             raise MemoryError
         return data
 
-    def take(self, peer: PeerId, digest: bytes) -> list[tuple[bytes | _Stored, bytes]]:
+    def take(self, peer: PeerId, digest: bytes) -> list[tuple[BytesLike | _Stored, bytes]]:
         """Return the entries of an averaged chunk, or none if it is unknown or ``peer`` may not have it."""
         if peer not in self._peers:
             return []

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 
 import numpy as np
 from numpy.typing import NDArray
 
+from atoll.protocol.base.digest import BytesLike
 from atoll.protocol.base.errors import PeerMisbehaved
+from atoll.protocol.diloco.products import products
 from atoll.protocol.diloco.robust import FEWEST, gram_matrix
 from atoll.protocol.rules.attestation import Mark
 
@@ -21,7 +24,7 @@ APART = 0.05
 """Sameness proves nothing unless the median is this far from 1. Weight decay alone moves everybody in one direction."""
 
 
-def marks_of(gauge: Gauge, index: int, arrived: Mapping[int, bytes], previous: bytes | None) -> dict[int, Mark]:
+def marks_of(gauge: Gauge, index: int, arrived: Mapping[int, BytesLike], previous: bytes | None) -> dict[int, Mark]:
     """Judge the contributions to a chunk. The result is empty if they are too few, or mostly zero. CPU-heavy.
 
     Args:
@@ -33,15 +36,16 @@ def marks_of(gauge: Gauge, index: int, arrived: Mapping[int, bytes], previous: b
     members, count = list(arrived), len(arrived)
     if count < FEWEST:
         return {}
-    last = _as_contribution(gauge, index, previous)
+    size, last = gauge.layout.size(index), _as_contribution(gauge, index, previous)
 
     def decode(row: int, out: Floats) -> None:
         if row < count:
             gauge.decode_contribution(index, arrived[members[row]], out)
         else:
-            out[:] = last
+            gauge.codec.decode(last, size, out)
 
-    gram = gram_matrix(count + 1, gauge.layout.size(index), decode)
+    is_plain = gauge.merging.part is None
+    gram = products(gauge.codec, [*arrived.values(), last], size) if is_plain else gram_matrix(count + 1, size, decode)
     norms = np.sqrt(np.diag(gram))
     moved = np.flatnonzero(norms[:count])
     if 2 * len(moved) <= count:
@@ -63,13 +67,9 @@ def marks_of(gauge: Gauge, index: int, arrived: Mapping[int, bytes], previous: b
     return marks
 
 
-def _as_contribution(gauge: Gauge, index: int, previous: bytes | None) -> Floats:
+def _as_contribution(gauge: Gauge, index: int, previous: bytes | None) -> BytesLike:
     """Return what arrives if a member sends the previous average, or zeros if there is none."""
-    values = np.zeros(gauge.layout.size(index), np.float32)
     if previous is not None:
-        try:
-            average = gauge.decode_average(index, gauge.unpack(index, previous).payload)
-        except PeerMisbehaved:
-            return values  # It had no contributors, or factors of another rank.
-        gauge.codec.decode(gauge.codec.encode(average), len(values), values)
-    return values
+        with contextlib.suppress(PeerMisbehaved):  # It had no contributors, or factors of another rank.
+            return gauge.codec.encode(gauge.decode_average(index, gauge.unpack(index, previous).payload))
+    return gauge.codec.encode(np.zeros(gauge.layout.size(index), np.float32))

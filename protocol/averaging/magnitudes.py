@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from atoll.protocol.base.digest import BytesLike
 from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.diloco.global_state import spread
+from atoll.protocol.diloco.products import dot
 from atoll.protocol.diloco.radial import normalise, radius, split
 from atoll.protocol.diloco.robust import FEWEST, LENGTH_LIMIT, norm_of
 from atoll.protocol.rules.averaged_chunk import Averaged, unpack
@@ -73,7 +74,8 @@ class Gauge:
             return np.zeros(2)
         weights = self.merging.chunk_weights(self.members, inside)
         largest = max((radius(weights, list(map(float, norms))) for norms in averaged.norms), default=0.0)
-        return np.array([rms(self.decode_average(averaged.index, averaged.payload)), largest])
+        size = self.layout.size(averaged.index)
+        return np.array([math.sqrt(dot(self.averages, averaged.payload, size) / size), largest])
 
 
 class Screen:

@@ -24,6 +24,7 @@ from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Seal, hash_of
 from atoll.protocol.wire.transport import PeerId
 
+from .aggregators import for_keeping
 from .evidence import Shelf
 from .free_riding import marks_of
 from .magnitudes import Gauge
@@ -97,12 +98,12 @@ class Attester:
         self._shelf = shelf
         self._examined = examined
         self._previous = previous
-        self._held: dict[int, dict[int, tuple[bytes, bytes, bytes]]] = {}
+        self._held: dict[int, dict[int, tuple[BytesLike, bytes, bytes]]] = {}
         """Per chunk and member, in the order of arrival: the contribution, its hash and its signature."""
 
-    def take(self, member: int, index: int, payload: BytesLike, digest: bytes | None, signature: bytes) -> bytes:
+    def take(self, member: int, index: int, payload: BytesLike, digest: bytes | None, signature: bytes) -> BytesLike:
         """Keep a contribution and return its bytes. Raises :class:`PeerMisbehaved` if its signature is invalid."""
-        data = bytes(payload)
+        data = bytes(payload) if member == self._me else for_keeping(payload)  # Its own may be in shared memory.
         digest = digest or blake3(data).digest()
         if member == self._me:
             signature = self._notary.sign(index, digest)

@@ -400,7 +400,7 @@ class Reducer:
         async def receive() -> memoryview:
             frame = await stream.receive_view(limit)
             self._bursts[member].add(len(frame))
-            return frame
+            return frame.toreadonly()  # Whoever keeps it then makes no copy.
 
         if member in self._course.starts:
             # Its chunks come last and take the whole round to arrive, so they are read long before the window has room.

@@ -110,8 +110,10 @@ class Codec(ABC):
         subnormals_on()
         self._decode(data, out)
 
-    def accumulate(self, payload: BytesLike, weight: float, into: Floats) -> None:
+    def accumulate(self, payload: BytesLike, weight: float, into: Floats, *, is_valid: bool = False) -> None:
         """Compute ``into += weight * decoded`` in float32, rounding after the product and after the sum.
+
+        Pass ``is_valid`` only for a payload that :meth:`validate` has accepted. It is then read once, not twice.
 
         Raises:
             ValueError: ``weight`` is not between 0 and ``MAX_WEIGHT``.
@@ -120,16 +122,20 @@ class Codec(ABC):
         _check(into, writes=True)
         if not 0 <= weight <= MAX_WEIGHT:
             raise ValueError(f"expected a weight between 0 and {MAX_WEIGHT:.3g}, found {weight}")
-        data = self._validated(payload, into.size)
+        data = self.sized(payload, into.size) if is_valid and self.fixed else self._validated(payload, into.size)
         subnormals_on()
         self._add(data, np.float32(weight), into)
 
-    def _validated(self, payload: BytesLike, n: int, contributions: int | None = None) -> Bytes:
+    def sized(self, payload: BytesLike, n: int) -> Bytes:
+        """Return a payload as a read-only array. Raises :class:`PeerMisbehaved` unless it has the encoded size."""
         data = np.frombuffer(payload, np.uint8)
         size = self.encoded_size(n)
         if data.size != size:
             raise PeerMisbehaved(f"a chunk of {n} values in {self.name} takes {size} bytes, received {data.size}")
-        data = frozen(data)
+        return frozen(data)
+
+    def _validated(self, payload: BytesLike, n: int, contributions: int | None = None) -> Bytes:
+        data = self.sized(payload, n)
         if not self._valid(data, n):
             raise PeerMisbehaved(f"a chunk in {self.name} contains what no encoder writes: {self._invalid}")
         return data

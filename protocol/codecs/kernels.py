@@ -68,9 +68,12 @@ class Kernels:
     times_matrix: Kernel
     outer_add: Kernel
     orthonormal: Kernel
+    block_products: Kernel | None = None
+    int8_dot: Kernel | None = None
+    """These two are in :mod:`.kernels_blocks`. Without numba, callers decode and multiply, which rounds differently."""
 
 
-NAMES = tuple(field.name for field in fields(Kernels) if field.name != "name")
+NAMES = tuple(field.name for field in fields(Kernels) if field.name != "name" and field.default is not None)
 NUMPY = Kernels("numpy", **{name: getattr(kernels_numpy, name) for name in NAMES})
 
 _lock = threading.Lock()
@@ -168,19 +171,14 @@ def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
     from numba import types
     from numba.extending import register_jitable
 
+    from . import kernels_blocks
+
     register_jitable(kernels_numba.density_of)
     floats = types.Array(types.float32, 1, "C")
     frozen_floats = types.Array(types.float32, 1, "C", readonly=True)
     octets = types.Array(types.uint8, 1, "C")
     frozen_octets = types.Array(types.uint8, 1, "C", readonly=True)
-    f4, u4, i8, u8, yes, none = (
-        types.float32,
-        types.uint32,
-        types.int64,
-        types.uint64,
-        types.boolean,
-        types.void,
-    )
+    f4, u4, i8, u8, yes, none = types.float32, types.uint32, types.int64, types.uint64, types.boolean, types.void
     signatures = {
         "largest": u4(frozen_floats),
         "outer_nesterov": none(floats, floats, frozen_floats, f4, f4),
@@ -212,6 +210,8 @@ def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
         "times_matrix": none(frozen_floats, frozen_floats, i8, floats),
         "outer_add": none(frozen_floats, frozen_floats, i8, floats),
         "orthonormal": none(frozen_floats, frozen_floats, i8, floats),
+        "block_products": none(i8[::1], i8, yes, types.float64[:, ::1]),
+        "int8_dot": types.float64(frozen_octets, i8, frozen_floats),
     }
     logging.getLogger("numba").setLevel(logging.WARNING)  # Lower levels log every compiled instruction.
     before = numba.config.CACHE_DIR
@@ -222,11 +222,11 @@ def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
         return Kernels(
             "numba",
             **{
-                # fastmath would let LLVM reorder and fuse operations. The "numpy" error model omits the check for
-                # division by zero, which cannot happen here and whose check would prevent vectorisation.
-                name: numba.njit(signature, nogil=True, cache=cache, fastmath=False, error_model="numpy")(
-                    getattr(kernels_numba, name)
-                )
+                # Only inner products, whose bits may differ between peers, may be reordered. The "numpy" error model
+                # omits the check for division by zero, which cannot happen here and would prevent vectorisation.
+                name: numba.njit(
+                    signature, nogil=True, cache=cache, fastmath=name not in NAMES and {"reassoc"}, error_model="numpy"
+                )(getattr(kernels_numba if name in NAMES else kernels_blocks, name))
                 for name, signature in signatures.items()
             },
         )
@@ -320,6 +320,12 @@ def results(kernels: Kernels) -> dict[str, bytes]:
         getattr(kernels, f"{codec}_decode")(frozen(payload), out)
         getattr(kernels, f"{codec}_add")(frozen(payload), f4(12345), into)
         found[f"{codec}_decode"], found[f"{codec}_add"] = out.tobytes(), into.tobytes()
+        if codec.startswith("int"):
+            gram = np.full((1, 4), out.astype(np.float64) @ out)
+            if kernels.block_products is not None:
+                gram[:] = 0
+                kernels.block_products(np.array([payload.ctypes.data], np.int64), n, codec == "int4", gram)
+            found[f"{codec} block_products"] = np.float32(np.sqrt(gram[0, 0])).tobytes()
 
     few = values.copy()
     few[np.arange(n) % 16 > 0] = 0

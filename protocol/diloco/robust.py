@@ -12,9 +12,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from statistics import median_high
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
+
+if TYPE_CHECKING:
+    from .products import LazyGram
 
 Floats = NDArray[np.float32]
 Doubles = NDArray[np.float64]
@@ -128,7 +132,7 @@ def clip_norms(norms: Doubles, sizes: Sizes) -> Clipping:
     return Clipping(trim * kept * sizes.shares, kept)
 
 
-def clip_centered(gram: Doubles, sizes: Sizes) -> Clipping:
+def clip_centered(gram: Doubles | LazyGram, sizes: Sizes) -> Clipping:
     """Return the weighted mean of the contributions after each has been pulled to within τ of their centre.
 
     The centre is found for the contributions divided by their lengths. The iteration starts at the result of
@@ -140,16 +144,16 @@ def clip_centered(gram: Doubles, sizes: Sizes) -> Clipping:
         sizes: Their weights and lengths.
     """
     shares, lengths = sizes.shares, sizes.lengths
-    norms = np.sqrt(np.diag(gram))
+    norms = np.sqrt(gram.diagonal())
     start, trim = clip_norms(norms, sizes), sizes.trim(norms)
     if len(shares) < FEWEST:
         return start
-    gram = gram * np.outer(trim, trim) / np.outer(lengths, lengths)
-    squares = np.diag(gram)
+    scale = trim / lengths
+    squares = scale * scale * gram.diagonal()
     least = LEAST_RADIUS * float(np.median(np.sqrt(squares)))
 
     def factors(centre: Doubles) -> Doubles:
-        products = gram @ centre
+        products = scale * (gram @ (scale * centre))
         distances = np.sqrt(np.maximum(squares - 2 * products + centre @ products, 0))
         radius = max(RADIUS * float(np.median(distances)), least)
         kept = _shortened(distances, radius)
