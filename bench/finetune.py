@@ -65,6 +65,8 @@ from .support.common import Row, end_on_sigterm, machine
 LORA = ["--model", "HuggingFaceTB/SmolLM2-135M", "--lora", "8", "--batch", "2"]
 CHAT = ["--model", "HuggingFaceTB/SmolLM2-135M-Instruct", "--lora", "8", "--peers", "2", "--tokens", "16000"]
 FULL = ["--model", "distilbert/distilgpt2", "--batch", "2"]
+OUTER = ["--model", "EleutherAI/pythia-14m", "--lora", "8", "--context", "32"]
+OUTER_ROUNDS = 6, 40
 SCORED_SEQUENCES = 24
 QUESTIONS = 40
 
@@ -280,8 +282,8 @@ def measure_turns(folder: Path, *more: str) -> Row:
 
 def measure_outer(folder: Path, seed: int) -> Row:
     row: Row = {}
-    for rounds in (6, 40):
-        options = ["--model", "EleutherAI/pythia-14m", "--lora", "8", "--context", "32", "--seed", str(seed)]
+    for rounds in OUTER_ROUNDS:
+        options = [*OUTER, "--seed", str(seed)]
         options += ["--peers", "2", "--batch", "1", "--inner-steps", "10", "--tokens", str(rounds * 2 * 10 * 32)]
         run = Run(folder / str(rounds), [*options, "--set", "data.val_tokens=4096"])
         evaluator = Evaluator(run.tables.model, run.tables.data, samples=run.samples)

@@ -1,6 +1,8 @@
 """Memory, disk space and round time of two real nodes, against the prediction of ``atoll doctor``.
 
-    python -m bench.offload [--preset 400m] [--offload disk] [--rounds 3]
+    python -m bench.offload [--preset 400m] [--layers N] [--offload disk] [--rounds 3]
+
+The run has the features of a new one.
 
 The nodes train on the CPU with AdamW, a short context and two inner steps, so that the rounds dominate. Memory is the
 peak resident size of each process, including mapped file pages. The weights that a node shares with its trainer count
@@ -26,6 +28,8 @@ from typing import Any
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.sizing.host import FIXED, LIMIT
 from atoll.protocol.wire.identity import Ed25519Signer
+
+from .support.options import new_run
 
 ATOLL = (sys.executable, "-m", "atoll")
 LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")
@@ -73,9 +77,11 @@ def resident(pid: int) -> dict[str, int]:
 
 def measure(folder: Path, arguments: argparse.Namespace) -> tuple[int, dict[str, Any], list[Meter]]:
     """Run the nodes to the end. Return the number of parameters, the doctor's prediction and the meters."""
+    model = {"preset": arguments.preset, "context": 32} | ({"layers": arguments.layers} if arguments.layers else {})
     manifest = new_manifest(
-        "offload", model={"preset": arguments.preset, "context": 32}, budget={"rounds": arguments.rounds},
-        inner={"optimizer": "adamw", "lr": 1e-4, "batch": 1}, round={"inner_steps": 2, "quorum": 2, "silence": 30},
+        "offload", model=model, budget={"rounds": arguments.rounds}, outer=new_run("outer"),
+        inner={"optimizer": "adamw", "lr": 1e-4, "batch": 1},
+        round=new_run("round") | {"inner_steps": 2, "quorum": 2, "silence": 30},
     ).sign(Ed25519Signer.from_seed(bytes(32)))  # fmt: skip
     (folder / "run.toml").write_text(manifest.to_toml())
     with contextlib.ExitStack() as stack:
@@ -106,6 +112,7 @@ def measure(folder: Path, arguments: argparse.Namespace) -> tuple[int, dict[str,
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--preset", default="400m")
+    parser.add_argument("--layers", type=int, help="another number of layers than the preset's")
     parser.add_argument("--offload", choices=["disk", "none"], default="disk")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--folder", help="a folder on a disk for the state (default: the temporary folder)")

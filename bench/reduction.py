@@ -5,8 +5,10 @@ affects them equally:
 
 - ``libp2p`` and ``streams``: all pairs only transfer as many bytes as a round does, over raw p2p daemon streams and
   over atoll's streams, which limit the bytes in flight.
-- atoll: the time from the final roster until every peer has all averaged chunks, and until the commit. Then the time to
-  decode the chunks and to apply the commit.
+- atoll, by default with the settings of a new run: the time from the final roster until every peer has all averaged
+  chunks, and until the commit. Then the time to decode the chunks and to apply the commit.
+- ``atoll mean``: the same peers with the plain mean, which is what hivemind computes. ``x mean`` is the median over the
+  turns of atoll's time divided by this one, both including decoding.
 - hivemind's DecentralizedAverager with the closest codec: the time from the assembled group to the end of the
   all-reduce, without matchmaking. This includes adding the decoded averages to its tensors.
 
@@ -61,13 +63,15 @@ from .support.common import (
     write_rows,
 )
 from .support.gloo import GLOO, measure_gloo
-from .support.options import above_zero, at_least, chunk, output, rows_file
+from .support.options import above_zero, at_least, chunk, new_run, output, rows_file
 from .support.push import BARE, STREAMS
 
 LOOPBACK = "127.0.0.1"
 CLOSEST = {"float32": ["none"], "float16": ["float16"], "int8": ["uniform8", "blockwise"]}
 """Which of hivemind's codecs a codec is compared with; the closest that it has for those not named."""
-MERGING = {"mean": {}, "robust": {"robust": True}, "checked": {"robust": True, "check": True}}
+MERGING = {
+    "default": new_run("round"), "mean": {}, "robust": {"robust": True}, "checked": {"robust": True, "check": True}
+}  # fmt: skip
 """The manifest's ``[round]`` fields for each choice of ``--merging``."""
 COLUMNS = [
     ("system", "system", "s"), ("codec", "codec", "s"), ("peers", "peers", "d"), ("millions", "M params", ".0f"),
@@ -75,7 +79,8 @@ COLUMNS = [
     ("apply_seconds", "apply", ".2f"),
     ("mb_per_s", "MB/s", ".0f"), ("bytes_ratio", "bytes/ideal", ".4f"), ("memory_mb", "extra MB", ".0f"),
     ("memory_ratio", "of encoded", ".2f"), ("apply_memory_mb", "in apply", ".0f"), ("error", "rel. error", ".2e"),
-    ("identical", "identical", ""), ("times_libp2p", "x libp2p", ".2f"), ("speedup", "faster", ".2f"),
+    ("identical", "identical", ""), ("times_libp2p", "x libp2p", ".2f"), ("times_mean", "x mean", ".2f"),
+    ("speedup", "faster", ".2f"),
     ("speedup_least", "least", ".2f"), ("speedup_most", "most", ".2f"),
     ("speedup_chunks", "to chunks", ".2f"), ("turns", "turns", "s"),
     ("memory_share", "memory", ".2f"), ("cpu", "CPU s", ".2f"), ("loop_cpu", "of it loop", ".2f"),
@@ -113,6 +118,9 @@ class Atoll:
         self.alone: dict[str, list[float]] = {BARE: [], STREAMS: []}
         """Seconds of as many bytes alone."""
         self.rounds: list[Row] = []
+        self.means: list[Row] = []
+        """The rounds with the plain mean, one before each of the others unless those take it too."""
+        self._has_means = bool(MERGING[options.merging])
         self.memory: list[int] = []
 
     def __enter__(self) -> Atoll:
@@ -138,24 +146,30 @@ class Atoll:
             seconds.append(max(end for _, end in spans) - min(begin for begin, _ in spans))
 
     def round(self) -> float:
-        """One round; its seconds."""
+        """One round, after one with the plain mean for comparison; its seconds."""
+        if self._has_means:
+            self.means.append(self._round(is_mean=True))
+        self.rounds.append(self._round(is_mean=False))
+        return float(self.rounds[-1]["seconds"])
+
+    def _round(self, *, is_mean: bool) -> Row:
         self._crew.ask("let_go")
         with Memory(self._trees, self._before) as watch:
-            answers = self._crew.ask("round", len(self.rounds) + 1)
-            self.memory.append(max(watch.extra))
+            answers = self._crew.ask("round", len(self.rounds) + len(self.means) + 1, None, False, is_mean)
+            if not is_mean:
+                self.memory.append(max(watch.extra))
         began = min(answer["began"] for answer in answers)
-        self.rounds.append({
+        row = {
             "seconds": max(answer["whole"] for answer in answers) - began,
             "commit_seconds": max(answer["committed"] for answer in answers) - began,
             "sent": sum(self._crew.ask("sent")), "cpu": sum(answer["cpu"] for answer in answers),
             "daemon_cpu": sum(answer["daemon_cpu"] for answer in answers),
             "loop_cpu": sum(answer["loop_cpu"] for answer in answers),
             "identical": len({answer["commit"] for answer in answers}) == 1,
-        })  # fmt: skip
+        }  # fmt: skip
         spans = self._crew.ask("decode")
         self._crew.ask("reset")
-        self.rounds[-1]["decode_seconds"] = max(end for _, end in spans) - min(begin for begin, _ in spans)
-        return float(self.rounds[-1]["seconds"])
+        return row | {"decode_seconds": max(end for _, end in spans) - min(begin for begin, _ in spans)}
 
     def judge(self) -> list[Row]:
         """Apply the last round; the rows."""
@@ -185,7 +199,17 @@ class Atoll:
             "times_libp2p": median["seconds"] / alone[BARE], "cpu": median["cpu"],
             "daemon_cpu": median["daemon_cpu"], "loop_cpu": median["loop_cpu"],
         })  # fmt: skip
+        if self.means:
+            pairs = zip(self.rounds, self.means, strict=True)
+            rows[-1]["times_mean"] = statistics.median(_whole(own) / _whole(mean) for own, mean in pairs)
+            mean = sorted(self.means, key=lambda r: r["seconds"])[(len(self.means) - 1) // 2]
+            rows.append(mean | {"system": "atoll mean", "identical": None, "all": [r["seconds"] for r in self.means]})
         return rows
+
+
+def _whole(row: Row) -> float:
+    """Return the seconds of a round including decoding."""
+    return float(row["seconds"] + row["decode_seconds"])
 
 
 # hivemind
@@ -353,7 +377,7 @@ def measure(peers: int, params: int, codec: str, options: argparse.Namespace, do
     assert mine is not None
 
     def add_compared(row: Row) -> None:
-        add(row | {"turns": "no", "speedup": row["seconds"] / (mine["seconds"] + mine["decode_seconds"]),
+        add(row | {"turns": "no", "speedup": row["seconds"] / _whole(mine),
                    "speedup_chunks": row["seconds"] / mine["seconds"]})  # fmt: skip
 
     for compression in missing:
@@ -402,10 +426,7 @@ def _in_turns(
                 continue
             beside = ours.rounds[first:]
             to_chunks = [their / own["seconds"] for their, own in zip(theirs.seconds, beside, strict=True)]
-            ratios = [
-                their / (own["seconds"] + own["decode_seconds"])
-                for their, own in zip(theirs.seconds, beside, strict=True)
-            ]
+            ratios = [their / _whole(own) for their, own in zip(theirs.seconds, beside, strict=True)]
             rows.append(row | {
                 "turns": "yes", "atoll_beside": [own["seconds"] for own in beside], "ratios": ratios,
                 "speedup": statistics.median(ratios), "speedup_least": min(ratios), "speedup_most": max(ratios),
@@ -424,7 +445,7 @@ def main() -> None:
     from atoll.protocol.codecs import CODECS
 
     # What is averaged here is a vector, without matrices in it.
-    codecs = [name for name in CODECS if name != "lowrank"]
+    codecs = sorted((name for name in CODECS if name != "lowrank"), key=lambda name: name != "int8")
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--peers", type=at_least(2), nargs="+", default=[2, 4, 8], help="number of peers")
     parser.add_argument(
@@ -432,7 +453,10 @@ def main() -> None:
     )
     parser.add_argument("--codec", nargs="+", default=codecs, choices=codecs, help="codec for contributions")
     parser.add_argument(
-        "--merging", default="mean", choices=MERGING, help="robust adds round.robust, and checked also round.check"
+        "--merging",
+        default="default",
+        choices=MERGING,
+        help="default is as in a new run; robust is only round.robust, and checked adds round.check",
     )
     parser.add_argument("--chunk", type=chunk, default=0, help="elements per chunk (default: as in a new manifest)")
     parser.add_argument(

@@ -8,6 +8,7 @@ import re
 from argparse import ArgumentTypeError
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 
 def at_least(least: float, kind: Callable[[str], float] = int) -> Callable[[str], float]:
@@ -69,3 +70,10 @@ def rows_file(text: str) -> Path:
         if not isinstance(rows, list) or not all(isinstance(row, dict) for row in rows):
             raise ArgumentTypeError(f"{text} holds no rows of a benchmark")
     return path
+
+
+def new_run(table: str) -> dict[str, Any]:
+    """Return the fields of a manifest's table that ``atoll manifest new`` turns on."""
+    from atoll.node.organiser.drafts.settings import NEW_RUN
+
+    return {key.partition(".")[2]: value for key, value in NEW_RUN.items() if key.startswith(f"{table}.")}

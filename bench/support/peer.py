@@ -56,6 +56,8 @@ class BenchPeer:
         self.early: list[tuple[Any, Any]] = []
         self.book: list[tuple[str, list[str]]] = []
         self.commit: Any = None
+        self.is_robust = False
+        """Whether the last round was merged robustly."""
         self.sent_before = 0
         self.quiet = True
         """Whether no round is in flight: then links may be measured."""
@@ -78,7 +80,6 @@ class BenchPeer:
         from atoll.protocol.membership.messenger import Messenger, message_limit
         from atoll.protocol.rules.manifest import Manifest, suggested_chunk
         from atoll.protocol.storage.store import Store
-        from atoll.protocol.sync.fetcher import Fetcher
         from atoll.protocol.sync.server import Donor
         from atoll.protocol.wire.identity import load_or_create_identity
         from atoll.protocol.wire.transport import PeerId
@@ -102,12 +103,14 @@ class BenchPeer:
         state = GlobalState(layout, params, momentum)
         gaussian(self.index, 0, self.theta)
         np.negative(self.theta, out=self.theta)
-        self.manifest = Manifest.make(
-            "benchmark", parameters=size, theta0=state.digest().hex(),
-            codec={"name": self.codec.name, "error_feedback": 1.0}, outer={"optimizer": "nesterov", "lr": 1.0,
-            "momentum": 0.0}, state={"chunk": layout.chunk},
-            round={"silence": options.get("silence", 5.0), "max_group": max(count, 2), "quorum": count,
-            **options.get("round", {})},
+        rules = {"silence": options.get("silence", 5.0), "max_group": max(count, 2), "quorum": count}
+        self.manifest, self.plain = (
+            Manifest.make(
+                "benchmark", parameters=size, theta0=state.digest().hex(), round=rules | more,
+                codec={"name": self.codec.name, "error_feedback": 1.0}, state={"chunk": layout.chunk},
+                outer={"optimizer": "nesterov", "lr": 1.0, "momentum": 0.0},
+            )
+            for more in (options.get("round", {}), {})
         )  # fmt: skip
         self.replica = Replica(self.manifest, layout, self.codec, state, residual=residual)
         self.transport = await bare_transport().create(
@@ -128,7 +131,6 @@ class BenchPeer:
         self.pusher = Pusher(self.transport)
         await self.transport.serve(STREAMS, self.pusher.serve)
         await self.transport.serve(BARE, self.pusher.serve)
-        self.fetcher = Fetcher(self.transport, self.manifest, layout, self.signer, report=self._refused)
         donor = Donor(self.transport, Store(MemoryDisk(), self.manifest.run_id, layout), recent=self._recent)
         await donor.start()
         self.rates = Rates(self.transport.now())
@@ -243,15 +245,17 @@ class BenchPeer:
         return self.rates.upload, self.rates.download
 
     async def round(
-        self, number: int, rates: list[tuple[float, float]] | None = None, learn: bool = False
+        self, number: int, rates: list[tuple[float, float]] | None = None, learn: bool = False, is_mean: bool = False
     ) -> dict[str, Any]:
         """One round with everyone, to its commit. The roster of a number is the same at every peer.
 
         rates: bytes per second of each peer's link, up and down, as the roster states them; unknown, and equal parts,
-        without. learn: whether the peer takes what it sees of this round into account in what it states."""
+        without. learn: whether the peer takes what it sees of this round into account in what it states. is_mean:
+        whether to take the plain mean, whatever the options say."""
         from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
         from atoll.protocol.averaging.round import Round
         from atoll.protocol.averaging.round_state import Surroundings
+        from atoll.protocol.sync.fetcher import Fetcher
         from atoll.protocol.wire.messages import GENESIS, Member, hash_of
         from atoll.protocol.wire.transport import PeerId
 
@@ -260,16 +264,17 @@ class BenchPeer:
             Member(peer, bytes([number] * 16), 1000, 50, 100, up, down, True)
             for (peer, _), (up, down) in zip(self.book, rates, strict=True)
         ]
-        calling = Calling(
-            bytes([number] * 16), number, GENESIS, set(), seen=Shown(self.manifest, self.layout, self.signer)
-        )
+        manifest = self.plain if is_mean else self.manifest
+        self.is_robust = manifest.round.robust
+        fetcher = Fetcher(self.transport, manifest, self.layout, self.signer, report=self._refused)
+        calling = Calling(bytes([number] * 16), number, GENESIS, set(), seen=Shown(manifest, self.layout, self.signer))
         calling.entered = {PeerId(member.peer): member for member in members[1:]}
         seal = make_seal(
-            calling, members[0], coordinator=PeerId(members[0].peer), manifest=self.manifest, layout=self.layout
+            calling, members[0], coordinator=PeerId(members[0].peer), manifest=manifest, layout=self.layout
         )
         around = Surroundings(
-            self.transport, self.messenger, self.signer, self.manifest, self.layout, self.replica, self._events,
-            fetch=self.fetcher.chunks, everyone=lambda: [PeerId(m.peer) for m in members], obsolete=lambda: False,
+            self.transport, self.messenger, self.signer, manifest, self.layout, self.replica, self._events,
+            fetch=fetcher.chunks, everyone=lambda: [PeerId(m.peer) for m in members], obsolete=lambda: False,
             checks=self.checks,
         )  # fmt: skip
 
@@ -340,7 +345,8 @@ class BenchPeer:
 
         def one(index: int) -> None:
             into = params[self.layout.span(index)]
-            self.averages.decode(unpack(chunks[index], robust=self.manifest.round.robust).payload, into.size, into)
+            payload = unpack(chunks[index], robust=self.is_robust).payload
+            self.averages.decode(payload, into.size, into, is_valid=True)  # It was validated on arrival.
 
         began = time.monotonic()
         await self.transport.offload(spread, one, range(self.layout.count), 4 * self.layout.chunk)  # As in apply.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import astuple, dataclass, replace
 
+from atoll.protocol.averaging.aggregators import HELD_BYTES, WINDOW
 from atoll.protocol.base.vectors import ROLES, SMALL, Role
 from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.rules.manifest import Manifest
@@ -52,6 +53,9 @@ class HostSettings:
     """The number of trainer processes on this machine."""
     on_disk: frozenset[Role] = frozenset()
     """The permanent vectors that are memory-mapped. :func:`offloaded` and :func:`within_limit` choose them."""
+    is_robust: bool = True
+    is_checked: bool = True
+    """Whether reducers keep the contributions as evidence (``round.check``)."""
 
     @classmethod
     def from_manifest(
@@ -62,6 +66,7 @@ class HostSettings:
         return cls(
             manifest.codec.format, manifest.codec.error_feedback > 0, rules.max_group, rules.fragments, rules.in_flight,
             rules.overlap > 0, manifest.state.checkpoint_every, on_gpu, encodes_on_device, processes,
+            is_robust=rules.robust, is_checked=rules.is_checked,
         )  # fmt: skip
 
     @property
@@ -98,6 +103,8 @@ class HostMemory:
     fixed: int
     trainer: int
     """The trainer's processes. On a CPU this includes the weights, gradients, optimizer state and activations."""
+    reducer: int = 0
+    """The contributions of a full group to a reducer's window of chunks, each about 1/128 of a fragment."""
 
     @property
     def node(self) -> int:
@@ -126,6 +133,8 @@ class DiskSpace:
     offloaded: int
     model: int
     """The pretrained weights in half precision and the initial weights, which are in the cache."""
+    evidence: int = 0
+    """The contributions of a full group to the rounds in flight, which a node keeps if it is the only reducer."""
 
     @property
     def state_folder(self) -> int:
@@ -173,6 +182,7 @@ def host_memory(
         rounds=settings.in_flight * commit_bytes(shape, settings),
         fixed=FIXED,
         trainer=trainer,
+        reducer=settings.is_robust * min(WINDOW * _group_bytes(shape, settings) // 128, HELD_BYTES),
     )
 
 
@@ -191,6 +201,7 @@ def disk_space(shape: ModelShape, settings: HostSettings, *, is_pretrained: bool
         temporary=2 * vector if shape.trained > SMALL else 0,
         offloaded=offloaded,
         model=2 * shape.total + vector * (not shape.frozen) if is_pretrained else 0,
+        evidence=settings.is_checked * settings.in_flight * _group_bytes(shape, settings),
     )
 
 
@@ -208,7 +219,7 @@ def offloaded(settings: HostSettings) -> HostSettings:
 def within_limit(shape: ModelShape, settings: HostSettings) -> HostSettings:
     """Return the settings with the fewest vectors on disk under which the node stays within :data:`LIMIT`.
 
-    Only a GPU node that encodes on the host in a run with overlap exceeds it with everything in RAM.
+    Only a GPU node that encodes on the host, with overlap or ``float16``, exceeds it with everything in RAM.
     """
     role: Role
     for role in ("residual", "momentum"):
@@ -233,6 +244,11 @@ def choose_offload(
 def _shared_bytes(shape: ModelShape, settings: HostSettings) -> int:
     """Return the bytes that the node shares with its trainer."""
     if settings.encodes_on_device:
-        encoded = get_codec(settings.codec).encoded_size(_SAMPLE) / _SAMPLE / settings.fragments
-        return int((4 + encoded) * shape.trained)
+        return 4 * shape.trained + _group_bytes(shape, replace(settings, group=1))
     return 4 * shape.trained * (1 + settings.overlap)
+
+
+def _group_bytes(shape: ModelShape, settings: HostSettings) -> int:
+    """Return the bytes of a full group's contributions to one round."""
+    per_value = get_codec(settings.codec).encoded_size(_SAMPLE) / _SAMPLE
+    return int(settings.group * per_value * shape.trained / settings.fragments)

@@ -10,11 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base.digest import BytesLike
-from atoll.protocol.codecs import Codec, Int8, Sparse
+from atoll.protocol.codecs import Codec, Int8, Sparse, kernels
 from atoll.protocol.diloco import robust
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging, Stated
-from atoll.protocol.diloco.products import MANY, LazyGram, is_compiled, products
+from atoll.protocol.diloco.products import MANY, LazyGram, dot, products
 from atoll.protocol.diloco.radial import LEAST, Directions, normalise, split
 
 Floats = NDArray[np.float32]
@@ -43,7 +43,7 @@ class Aggregator(Protocol):
     """The number of unfinished chunks that it may be given."""
 
     def add(self, member: int, index: int, data: BytesLike) -> None:
-        """Take a member's contribution to a chunk. An invalid one raises :class:`PeerMisbehaved` and is ignored."""
+        """Take a contribution, and keep it if it is read-only. If invalid, it only raises :class:`PeerMisbehaved`."""
 
     def finish(self, index: int, inside: Sequence[int]) -> Merged:
         """Merge and forget a chunk. ``inside`` lists, in roster order, the members whose contributions were taken."""
@@ -53,11 +53,6 @@ class Aggregator(Protocol):
 
     def clear(self) -> None:
         """Free all buffers."""
-
-
-def for_keeping(data: BytesLike) -> BytesLike:
-    """Return a contribution for keeping. A writable buffer may be used again, so only that is copied."""
-    return data if memoryview(data).readonly else bytes(data)
 
 
 def aggregator(merging: Merging, codec: Codec, layout: ChunkLayout, members: Sequence[Stated]) -> Aggregator:
@@ -135,7 +130,7 @@ class ClippedNorms:
 
     def add(self, member: int, index: int, data: BytesLike) -> None:
         self._validate(member, index, data)
-        self._held.setdefault(index, {})[member] = for_keeping(data)
+        self._held.setdefault(index, {})[member] = data if memoryview(data).readonly else bytes(data)
 
     def finish(self, index: int, inside: Sequence[int]) -> Merged:
         held = self._held.pop(index, {})
@@ -161,18 +156,14 @@ class ClippedNorms:
         return Merged(total, clipped=robust.recorded(clipping.kept))
 
     def _clip(self, payloads: list[BytesLike], size: int, sizes: robust.Sizes) -> robust.Clipping:
-        values, norms = np.empty(size, np.float32), np.empty(len(payloads))
-        for number, payload in enumerate(payloads):
-            self._codec.decode(payload, size, values)
-            norms[number] = robust.norm_of(values)
-        return robust.clip_norms(norms, sizes)
+        return robust.clip_norms(np.sqrt([dot(self._codec, payload, size) for payload in payloads]), sizes)
 
 
 class CenteredClipping(ClippedNorms):
     """Centered clipping (:func:`atoll.protocol.diloco.robust.clip_centered`)."""
 
     def _clip(self, payloads: list[BytesLike], size: int, sizes: robust.Sizes) -> robust.Clipping:
-        is_lazy = len(payloads) >= MANY and isinstance(self._codec, Int8) and is_compiled(self._codec)
+        is_lazy = len(payloads) >= MANY and isinstance(self._codec, Int8) and kernels.backend() == "numba"
         return robust.clip_centered((LazyGram if is_lazy else products)(self._codec, payloads, size), sizes)
 
 

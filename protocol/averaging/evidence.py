@@ -27,8 +27,10 @@ from atoll.protocol.base.vectors import scratch_file
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
 PROTOCOL = "evidence/1"
-IN_MEMORY = 64 << 20
-"""The bytes of a round's evidence that stay in RAM. The rest goes into a scratch file."""
+IN_MEMORY = 4 << 20
+"""The bytes of a round's evidence that stay in RAM, less those of earlier rounds. The rest goes into a scratch file."""
+SPARE_MEMORY = 256 << 20
+"""The bytes of RAM that must stay available if evidence has no room on the disk."""
 SUFFIX = 65
 """The most bytes that a signature adds to a contribution."""
 REQUEST_SECONDS = 10.0
@@ -73,6 +75,9 @@ class Shelf:
         self._reserve = reserve
         self._lock = threading.Lock()
         self._size = 0
+        self.room = IN_MEMORY
+        """The bytes that it may keep in RAM."""
+        self.in_memory = 0
         self._descriptor: int | None = None
         self._chunks: dict[bytes, list[tuple[BytesLike | _Stored, bytes]]] = {}
         self._requests: Counter[PeerId] = Counter()
@@ -92,9 +97,10 @@ class Shelf:
 
     def _store(self, data: BytesLike) -> BytesLike | _Stored:
         with self._lock:
-            offset, self._size = self._size - IN_MEMORY, self._size + len(data)
-            if offset < 0 or self._folder is None:
+            if self.in_memory + len(data) <= self.room or self._folder is None:
+                self.in_memory += len(data)
                 return data
+            offset, self._size = self._size, self._size + len(data)
             with contextlib.suppress(OSError, *REFUSED):
                 if self._descriptor is None:
                     self._descriptor = scratch_file(self._folder, 1)
@@ -103,7 +109,7 @@ class Shelf:
                 has_room = disk.f_bavail * disk.f_frsize >= self._reserve + len(data)
                 if has_room and os.pwrite(self._descriptor, data, offset) == len(data):
                     return _Stored(self._descriptor, offset, len(data))
-        if available_memory() < 4 * IN_MEMORY:
+        if available_memory() < SPARE_MEMORY:
             raise MemoryError
         return data
 
@@ -131,11 +137,13 @@ class Evidence:
 
     def shelf(self, roster_id: bytes, peers: Sequence[PeerId]) -> Shelf:
         """Return a round's shelf, and serve it until :meth:`retire` says otherwise."""
-        return self._shelves.setdefault(roster_id, Shelf(peers, self._folder, self._reserve))
+        shelf = Shelf(peers, self._folder, self._reserve)
+        shelf.room -= sum(other.in_memory for other in self._shelves.values())  # Short rounds leave many shelves.
+        return self._shelves.setdefault(roster_id, shelf)
 
     def has_room(self, size: int) -> bool:
         """Return whether the disk or RAM could hold a shelf of ``size`` bytes."""
-        if size <= IN_MEMORY or size + 4 * IN_MEMORY <= available_memory():
+        if size <= IN_MEMORY or size + SPARE_MEMORY <= available_memory():
             return True
         with contextlib.suppress(OSError):
             return self._folder is not None and shutil.disk_usage(self._folder).free >= self._reserve + size

@@ -24,7 +24,6 @@ from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Seal, hash_of
 from atoll.protocol.wire.transport import PeerId
 
-from .aggregators import for_keeping
 from .evidence import Shelf
 from .free_riding import marks_of
 from .magnitudes import Gauge
@@ -103,7 +102,7 @@ class Attester:
 
     def take(self, member: int, index: int, payload: BytesLike, digest: bytes | None, signature: bytes) -> BytesLike:
         """Keep a contribution and return its bytes. Raises :class:`PeerMisbehaved` if its signature is invalid."""
-        data = bytes(payload) if member == self._me else for_keeping(payload)  # Its own may be in shared memory.
+        data = bytes(payload) if member == self._me else payload  # Only its own is in a buffer that is used again.
         digest = digest or blake3(data).digest()
         if member == self._me:
             signature = self._notary.sign(index, digest)

@@ -139,13 +139,14 @@ def _difference(gauge: Gauge, averaged: Averaged, contributions: list[memoryview
         return "has an invalid contribution"
     merged = merger.finish(index, inside)
     assert merged.values is not None
-    exact = np.clip(merged.values, -MAX_MAGNITUDE, MAX_MAGNITUDE)
-    distance = rms(gauge.decode_average(index, averaged.payload) - exact)
-    allowed = CODEC_LEEWAY * rms(gauge.decode_average(index, gauge.averages.encode(exact)) - exact)
-    if (excess := distance - allowed) > ROUNDING * rms(exact):
-        sizes = [gauge.of_contribution(index, data)[0] for data in contributions]
-        if excess > ROUNDING * np.median(sizes):
-            return "is not the merge of its contributions"
+    exact = np.clip(merged.values, -MAX_MAGNITUDE, MAX_MAGNITUDE, out=merged.values)
+    if (encoded := gauge.averages.encode(exact)) != averaged.payload:  # Equal kernels give equal bytes.
+        distance = rms(gauge.decode_average(index, averaged.payload) - exact)
+        allowed = CODEC_LEEWAY * rms(gauge.decode_average(index, encoded) - exact)
+        if (excess := distance - allowed) > ROUNDING * rms(exact):
+            sizes = [gauge.of_contribution(index, data)[0] for data in contributions]
+            if excess > ROUNDING * np.median(sizes):
+                return "is not the merge of its contributions"
     norms = np.frombuffer(merged.norms or b"", "<f4")
     if not np.allclose(averaged.norms.ravel(), norms, rtol=ROUNDING, atol=0):
         return "states other norms than its contributions"

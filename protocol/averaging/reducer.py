@@ -138,6 +138,8 @@ class Reducer:
         """The left-out members that violated the protocol. Their later streams are closed without a reply."""
         self._averages: dict[int, tuple[bytes, bytes]] = {}
         """The finished averages by chunk index, each with its hash."""
+        self._unserved = set(range(len(members))) - {me}
+        """The members that have not been sent all averages."""
         self._connected: dict[int, Stream] = {}
         self._adding: dict[asyncio.Task[None], int | None] = {}
         self._closed = False
@@ -224,6 +226,12 @@ class Reducer:
             self._adding[task] = None
             task.add_done_callback(self._added)
         self._averaged.pulse()
+
+    def release(self) -> None:
+        """Free the averages of a finished round before :meth:`close`, if every member has been sent them."""
+        if not self._unserved:
+            self._closed = True
+            self._averages.clear()
 
     @property
     def serves_slow(self) -> bool:
@@ -493,6 +501,7 @@ class Reducer:
             sent.add(start, digest)
             await stream.send(start, average)
         await stream.send(FRAME_HEADER.pack(END, self._end - have) + sent.digest())
+        self._unserved.discard(member)
         written.set()
 
 

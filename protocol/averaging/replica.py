@@ -146,7 +146,7 @@ class Replica:
     def _unpacked(self, codec: Codec, fragment: int, index: int, rank: int, payload: BytesLike, out: Floats) -> None:
         """Decode a validated payload into the chunk's elements, in ``out``."""
         if self._factors is None:
-            codec.decode(payload, len(out), out)
+            codec.decode(payload, len(out), out, is_valid=True)
             return
         place = self.layout.place(fragment, index)
         values = np.empty(self.layout.wire(fragment, rank).size(index), np.float32)

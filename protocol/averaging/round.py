@@ -158,6 +158,8 @@ class Round(Reassignment, Voting):
         full garbage collection.
         """
         self.held.clear()
+        for reducer in self._serving.values():
+            reducer.release()
         self.theta = self._sends = None
         self._work.clear()
         self._exchanges.clear()

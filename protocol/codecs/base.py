@@ -99,14 +99,14 @@ class Codec(ABC):
         """
         self._validated(payload, n, contributions)
 
-    def decode(self, payload: BytesLike, n: int, out: Floats) -> None:
-        """Decode ``n`` values into ``out``.
+    def decode(self, payload: BytesLike, n: int, out: Floats, *, is_valid: bool = False) -> None:
+        """Decode ``n`` values into ``out``. ``is_valid`` is as in :meth:`accumulate`.
 
         Raises:
             PeerMisbehaved: The payload has the wrong length or invalid content. ``out`` is unchanged.
         """
         _check(out, n, writes=True)
-        data = self._validated(payload, n)
+        data = self.sized(payload, n) if is_valid and self.fixed else self._validated(payload, n)
         subnormals_on()
         self._decode(data, out)
 

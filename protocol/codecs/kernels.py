@@ -321,11 +321,12 @@ def results(kernels: Kernels) -> dict[str, bytes]:
         getattr(kernels, f"{codec}_add")(frozen(payload), f4(12345), into)
         found[f"{codec}_decode"], found[f"{codec}_add"] = out.tobytes(), into.tobytes()
         if codec.startswith("int"):
-            gram = np.full((1, 4), out.astype(np.float64) @ out)
-            if kernels.block_products is not None:
+            gram = np.full((4, 4), square := float(np.square(out, dtype=np.float64).sum()))
+            if kernels.block_products is not None and kernels.int8_dot is not None:
                 gram[:] = 0
-                kernels.block_products(np.array([payload.ctypes.data], np.int64), n, codec == "int4", gram)
-            found[f"{codec} block_products"] = np.float32(np.sqrt(gram[0, 0])).tobytes()
+                kernels.block_products(np.full(4, payload.ctypes.data, np.int64), n, codec == "int4", gram)
+                square = kernels.int8_dot(frozen(payload), n, values[:0]) if codec == "int8" else square
+            found[f"{codec}_products"] = np.sqrt([square, *gram.flat]).astype(f4).tobytes()
 
     few = values.copy()
     few[np.arange(n) % 16 > 0] = 0

@@ -26,10 +26,6 @@ def _widen_ir(typing: Any, source: Any, target: Any) -> Any:
         narrow, wide = ir.VectorType(_INT8, BLOCK), ir.VectorType(_INT16, BLOCK)
         levels = code.sext(code.load(code.inttoptr(given[0], narrow.as_pointer()), align=1), wide)
         code.store(levels, code.inttoptr(given[1], wide.as_pointer()), align=2)
-        # The CPU cannot foresee so many streams, so ask for the same block of the next group.
-        ahead = code.inttoptr(code.add(given[0], _INT64(_GROUP * BLOCK)), _INT8.as_pointer())
-        kind = ir.FunctionType(ir.VoidType(), [ahead.type, _INT32, _INT32, _INT32])
-        code.call(code.module.declare_intrinsic("llvm.prefetch", [ahead.type], kind), [ahead, *map(_INT32, (0, 2, 1))])
 
     return numba.void(source, target), generate
 
@@ -116,15 +112,8 @@ def int8_dot(payload: Any, n: int, values: Any) -> float:
         bits = np.uint32(payload[2 * block]) | (np.uint32(payload[2 * block + 1]) << np.uint32(8))
         scale = np.float64(np.uint32(bits << np.uint32(16)).view(np.float32))
         start, part = block * BLOCK, np.float32(0)
-        if start + BLOCK > n:
-            for i in range(start, n):
-                total += scale * levels[i] * (values[i] if values.size else scale * levels[i])
-        elif values.size:
-            for j in range(BLOCK):
-                part += np.float32(levels[start + j]) * values[start + j]
-            total += scale * part
-        else:
-            for j in range(BLOCK):
-                part += np.float32(levels[start + j]) * np.float32(levels[start + j])
-            total += scale * scale * part
+        for j in range(min(BLOCK, n - start)):
+            level = np.float32(levels[np.uint64(start + j)])
+            part += level * (values[np.uint64(start + j)] if values.size else level)
+        total += scale * part * (1.0 if values.size else scale)
     return total

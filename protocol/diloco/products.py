@@ -10,23 +10,17 @@ from atoll.protocol.base.digest import BytesLike
 from atoll.protocol.codecs import Codec, Int4, Int8
 from atoll.protocol.codecs.kernels import frozen, subnormals_on, table
 
-from . import robust
-from .robust import Doubles, Floats
+from .robust import Doubles, Floats, gram_matrix
 
 MANY = 40
 """From this many contributions on, :class:`LazyGram` is faster than the whole matrix."""
 
 
-def is_compiled(codec: Codec) -> bool:
-    """Return whether :func:`products` works on this codec's blocks, instead of decoding them."""
-    return isinstance(codec, Int8 | Int4) and table().block_products is not None
-
-
 def products(codec: Codec, payloads: Sequence[BytesLike], size: int, columns: int | None = None) -> Doubles:
     """Return the inner products of valid payloads of ``size`` values with the first ``columns`` of them, or all."""
     count, columns, kernel = len(payloads), columns or len(payloads), table().block_products
-    if kernel is None or not is_compiled(codec):
-        return robust.gram_matrix(count, size, lambda i, out: codec.decode(payloads[i], size, out))[:, :columns]
+    if kernel is None or not isinstance(codec, Int8 | Int4):
+        return gram_matrix(count, size, lambda i, out: codec.decode(payloads[i], size, out))[:, :columns]
     arrays, gram = [codec.sized(payload, size) for payload in payloads], np.zeros((count, -(-columns // 4) * 4))
     subnormals_on()
     kernel(np.array([array.ctypes.data for array in arrays], np.int64), size, isinstance(codec, Int4), gram)
@@ -45,21 +39,18 @@ def dot(codec: Codec, payload: BytesLike, size: int, values: Floats | None = Non
 
 
 class LazyGram:
-    """Stands in for the Gram matrix of ``int8`` payloads in centered clipping, at a cost linear in their number.
+    """Stands in for the Gram matrix of ``int8`` payloads in centered clipping. It needs the compiled kernels.
 
-    Every centre is a multiple of the first, except in the coefficients of clipped contributions. So this computes the
-    products with the first centre, and the columns of those contributions when they are needed.
+    Every centre is a multiple of the first, except in the coefficients of clipped contributions. So this computes only
+    the products with the first centre and those contributions' columns, which is linear in the size of the group.
     """
 
     def __init__(self, codec: Codec, payloads: Sequence[BytesLike], size: int) -> None:
         self._codec, self._payloads, self._size = codec, payloads, size
         self._gram = np.diag([dot(codec, payload, size) for payload in payloads])
-        self._is_known = np.zeros(len(payloads), np.bool_)
+        self._is_known, self._passes = np.zeros(len(payloads), np.bool_), 0
         self._first: tuple[Doubles, Doubles] | None = None
-        self._passes = 0
-
-    def diagonal(self) -> Doubles:
-        return self._gram.diagonal()
+        self.diagonal = self._gram.diagonal
 
     def __matmul__(self, centre: Doubles) -> Doubles:
         first, of_first = self._first = self._first or self._measure(centre)
@@ -76,9 +67,9 @@ class LazyGram:
 
     def _measure(self, centre: Doubles) -> tuple[Doubles, Doubles]:
         """Return the centre and its products, or zeros if float32 cannot hold it precisely."""
-        values = np.zeros(self._size, np.float32)
-        if not centre @ np.sqrt(self.diagonal()) > 2.0**-60:
+        if centre @ np.sqrt(self.diagonal()) < 2.0**-60:
             return 0 * centre, 0 * centre
+        values = np.zeros(self._size, np.float32)
         for payload, coefficient in zip(self._payloads, centre, strict=True):
             self._codec.accumulate(payload, float(coefficient), values, is_valid=True)
         return centre, np.array([dot(self._codec, payload, self._size, values) for payload in self._payloads])

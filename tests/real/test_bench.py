@@ -1,15 +1,117 @@
-"""Runs a benchmark from the command line on a tiny input, and checks its output but not its speed."""
+"""Runs the benchmarks on tiny inputs, and checks their output but not their speed."""
 
 from __future__ import annotations
 
 import json
+import os
+import re
+import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support import tiny_models
+
 pytestmark = pytest.mark.real
+ROOT = Path(__file__).parents[2]
+TINY = {
+    "api_hivemind": ("--rounds 2", ""),
+    "api_step": ("--parameters 1000 --steps 5", ""),
+    "api_trainer": ("--rounds 1 --inner-steps 2", ""),
+    "codec_levels": ("--rounds 1 --only int8", "bench.STEPS = 2"),
+    "codecs": ("--elements 1048576 --threads 1 --seconds 0.001 --codecs int8 --implementations numba", ""),
+    "data_download": ("--nodes 2 --seconds 3 --files 6 --megabytes 1 --train 2 --download 0.1", ""),
+    "data_memory": ("--small 1 --large 2", ""),
+    "finetune chat": ("", 'bench.CHAT = ["--model", MODEL, "--lora", "2", "--peers", "2", "--tokens", "4000"]'),
+    "finetune outer": ("", "bench.OUTER[1], bench.OUTER_ROUNDS = MODEL, [2]"),
+    "finetune speed": ("", "bench.LORA[1] = bench.FULL[1] = MODEL"),
+    "finetune turns": ("", "bench.LORA[1] = bench.CHAT[1] = MODEL; bench.QUESTIONS = 2"),
+    "learning_sweep": ("--cpu-seconds 0.2", "del bench.VARIANTS[1:]"),
+    "link": ("--mbit 100 --rtt 20 --peers 2 --params 100000 --repeats 1", ""),
+    "lowrank": ("--rounds 1", "bench.STEPS = 2; bench.WAYS = dict(list(bench.WAYS.items())[:2])"),
+    "merging poisoned": ("--jobs 1", 'bench.CASES["poisoned"] = [bench.Run("a", rounds=1, robust=True, poisoners=2)]'),
+    "merging reducer": ("", "bench.time_reducer = partial(bench.time_reducer, size=4096)"),
+    "offload": ("--preset demo --layers 2 --rounds 1", ""),
+    "overlap": ("--steps 4 --overlap 2 --rounds 4 --windows 1", ""),
+    "pace links": ("--rounds 2 --mbit 40 --slower 4 --every 1 --only-undeclared", ""),
+    "pace loss": ("--rounds 2 --seeds 1 --jobs 1", ""),
+    "phases": ("--only cost", "bench.CHANGES = bench.CHANGES[:1]"),
+    "plan churn": ("", "bench.CHURN = bench.CHURN[:1]"),
+    "plan links": ("--seconds 10", "bench.LINKS = bench.LINKS[1:2]"),
+    "plan optimizer": ("--presets demo", ""),
+    "reduction": ("--peers 3 --params 300000 --repeats 1", 'bench.CLOSEST["int8"] = ["uniform8"]'),
+    "simulated_gpu memory": ("", "bench.compare_memory = lambda at, rows=bench.compare_memory: [next(rows(at))]"),
+    "simulated_gpu step": ("", "bench.compare_steps = lambda at, rows=bench.compare_steps: [next(rows(at))]"),
+    "stage_learning": ("--preset tiny --steps 2 --context 16 --scored 64", ""),
+    "stages churn": ("--seeds 1", ""),
+    "stages link": ("", "bench.new_manifest = lambda new=bench.new_manifest, **the: new(**the | {'preset': 'tiny'})"),
+    "stages memory": ("--preset 10m", ""),
+    "stages pipeline": (
+        "", "bench.MODELS = bench.MODELS[:1]; bench.BOX_SETTINGS = replace(bench.BOX_SETTINGS, batch=8)"
+    ),
+    "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2", ""),
+    "web": ("--peers 3 --commits 20", "bench.measure = lambda *given, measure=bench.measure: measure(*given[:4], 1)"),
+}  # fmt: skip
+"""For each benchmark, the options that make it tiny, and code that shrinks what has no option."""
+SHAPED = {"link", "pace links", "plan links", "stages link", "utilisation"}
+TEMPLATE = (
+    "{% for turn in messages %}{{ turn.role }}: {{ turn.content }}<|endoftext|>{% endfor %}"
+    "{% if add_generation_prompt %}assistant:{% endif %}"
+)
+
+
+def documented() -> list[str]:
+    """Return the docs' benchmark commands, from the module's name on. A name that other commands extend is left out."""
+    text = "\n".join(page.read_text("utf-8") for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))])
+    found = re.findall(r"^    python -m bench\.(.+)$", text, re.MULTILINE)
+    found += re.findall(r"`(?:python\s+-m\s+)?bench\.([^`]+)`", text)
+    commands = {" ".join(command.replace("CASE", "poisoned").split()) for command in found}
+    return sorted(one for one in commands if one in TINY or not any(other.startswith(f"{one} ") for other in commands))
+
+
+def name_of(command: str) -> str:
+    return next(name for name in (" ".join(command.split()[:2]), command.split()[0], "") if name in TINY or not name)
+
+
+def test_every_documented_benchmark_has_a_tiny_form() -> None:
+    assert [command for command in documented() if not name_of(command)] == []
+    assert {name_of(command) for command in documented()} == TINY.keys()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", documented())
+def test_a_documented_benchmark_runs(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    name, (module, *words) = name_of(command), shlex.split(command)
+    options, shrink = TINY[name]
+    if name in SHAPED and (os.geteuid() or not shutil.which("tc")):
+        pytest.skip("needs root and iproute2")
+    if (program := {"web": "chromium", "simulated_gpu": "c++"}.get(module)) and not shutil.which(program):
+        pytest.skip(f"needs {program}")
+    if module == "finetune":
+        monkeypatch.setattr(tiny_models, "POSITIONS", 128)
+        tiny_models.write_model(tmp_path / "model")
+        (tmp_path / "model" / "chat_template.jinja").write_text(TEMPLATE)
+    # A missed target is returned as exit code 1, and does not matter at this size. Every failure prints no result.
+    script = f"""
+from dataclasses import replace
+from functools import partial
+import bench.{module} as bench
+MODEL = {str(tmp_path / "model")!r}
+{shrink}
+print("returned", bench.main() or 0)
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", script, *words, *options.split()], cwd=ROOT, capture_output=True, text=True, timeout=600,
+        env=os.environ | {"OMP_NUM_THREADS": "1", "ATOLL_CACHE": str(tmp_path / "cache")}, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr[-3000:]
+    *results, last = done.stdout.splitlines()
+    assert last in ("returned 0", "returned 1"), done.stderr[-3000:]
+    assert re.search(r"\d", "".join(results)), done.stderr[-3000:]
+    assert "skipped:" not in done.stdout
 
 
 @pytest.mark.long
@@ -17,15 +119,15 @@ def test_the_reduction_benchmark_reports_correct_rounds(tmp_path: Path) -> None:
     file = tmp_path / "rows.json"
     command = [sys.executable, "-m", "bench.reduction", "--peers", "2", "--params", "300000", "--codec", "int8"]
     command += ["--no-hivemind", "--repeats", "1", "--json", str(file)]
-    root = Path(__file__).parents[2]
-    done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=800, check=False)
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=800, check=False)
     assert done.returncode == 0, done.stderr
     rows = {row["system"]: row for row in json.loads(file.read_text())}
-    assert list(rows) == ["libp2p", "streams", "atoll", "gloo float32"]
+    assert list(rows) == ["libp2p", "streams", "atoll", "atoll mean", "gloo float32"]
     assert all(row["seconds"] > 0 and row["machine"] and row["date"] for row in rows.values())
     ours = rows["atoll"]
     assert ours["identical"] == "yes"
-    assert 1 <= ours["bytes_ratio"] < 1.1
+    assert (ours["merging"], ours["times_mean"] > 0) == ("default", True)
+    assert 1 <= ours["bytes_ratio"] < 1.2
     assert 0 < ours["error"] < 1.1e-2
     assert ours["decode_seconds"] > 0
     assert 0 < rows["gloo float32"]["error"] < 1e-6

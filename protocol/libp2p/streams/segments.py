@@ -203,6 +203,9 @@ class Segments:
                 if found:
                     filled += found
                     on_progress(found)
+                    if self._left and filled < len(into):  # A short read has emptied the socket.
+                        self._found_nothing()
+                        return None
             return True if filled == len(into) else None
 
         return await self._pull(step)

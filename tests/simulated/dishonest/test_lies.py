@@ -125,13 +125,13 @@ def test_evidence_leaves_room_for_the_checkpoint_and_says_if_it_is_dropped(monke
 @pytest.mark.parametrize("codec", ["float32", "int8", "int4"])
 def test_a_reducer_whose_matrix_products_round_differently_is_no_liar(codec, thorough, monkeypatch):
     """Nearly equal contributions magnify the rounding, here that of a dot product of a million values."""
-    exact, rng = aggregators.robust.gram_matrix, np.random.default_rng(0)
+    exact, rng = aggregators.products, np.random.default_rng(0)
 
-    def rounded(count, size, decode):
-        error = rng.uniform(-5e-7, 5e-7, (count, count))
-        return exact(count, size, decode) * (1 + error + error.T)
+    def rounded(codec, payloads, size):
+        error = rng.uniform(-5e-7, 5e-7, (len(payloads), len(payloads)))
+        return exact(codec, payloads, size) * (1 + error + error.T)
 
-    monkeypatch.setattr(aggregators.robust, "gram_matrix", rounded)
+    monkeypatch.setattr(aggregators, "products", rounded)
     swarm = Swarm(
         checked(codec={"name": codec}, budget={"rounds": 2}), targets={"p0": 30.0, "p1": 30.1, "p2": 30.2, "p3": 30.6}
     )

@@ -9,7 +9,9 @@ from atoll.node.sizing import host
 from atoll.node.sizing.device import Settings, device_memory
 from atoll.node.sizing.host import FIXED, HostSettings, choose_offload, disk_space, host_memory, offloaded
 from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.averaging.aggregators import HELD_BYTES
 from atoll.protocol.codecs import CODECS
+from atoll.protocol.rules.manifest import Manifest
 
 LLAMA_8B = {
     "hidden_size": 4096, "num_hidden_layers": 32, "intermediate_size": 14336, "num_attention_heads": 32,
@@ -51,7 +53,18 @@ def test_every_kind_of_node_stays_within_the_limits(codec):
         chosen = choose_offload(BILLION, settings, float("inf"))
         assert not chosen.is_offloaded
         assert host_memory(BILLION, chosen).node <= 18 * 10**9 + FIXED
-        assert host_memory(BILLION, offloaded(settings)).node <= 4 * 10**9 + FIXED
+        assert host_memory(BILLION, offloaded(settings)).node <= 4 * 10**9 + FIXED + HELD_BYTES
+
+
+def test_a_reducers_contributions_count_in_ram_and_its_evidence_on_disk():
+    shape = ModelShape.from_parameters(64 * 10**6)
+    mean, robust, checked = (
+        HostSettings.from_manifest(Manifest.make("a", parameters=shape.trained, theta0="00" * 32, round=rules))
+        for rules in ({}, {"robust": True}, {"robust": True, "check": True})
+    )
+    assert host_memory(shape, robust).node - host_memory(shape, mean).node == 66 * 10**6
+    assert disk_space(shape, robust) == disk_space(shape, mean)
+    assert disk_space(shape, checked).state_folder - disk_space(shape, mean).state_folder == 16 * 66 * 10**6
 
 
 def test_the_disk_is_used_only_when_it_is_needed():
