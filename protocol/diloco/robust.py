@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from statistics import median_high
+from statistics import median, median_high
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -155,15 +155,15 @@ def clip_centered(gram: Doubles | LazyGram, sizes: Sizes) -> Clipping:
     def factors(centre: Doubles) -> Doubles:
         products = scale * (gram @ (scale * centre))
         distances = np.sqrt(np.maximum(squares - 2 * products + centre @ products, 0))
-        radius = max(RADIUS * float(np.median(distances)), least)
+        radius = max(RADIUS * median(distances.tolist()), least)
         kept = _shortened(distances, radius)
         return kept * _unopposed(products) if sizes.is_guarded else kept
 
     centre = shares * start.kept
-    for _ in range(ITERATIONS):
-        kept = factors(centre)
-        centre = centre * (shares @ (1 - kept)) + shares * kept
     kept = factors(centre)
+    for _ in range(ITERATIONS):
+        before, centre = centre, centre * (shares @ (1 - kept)) + shares * kept
+        kept = kept if (centre == before).all() else factors(centre)
     along = (shares * lengths) @ (1 - kept) + sizes.shortfall
     return Clipping(trim * (centre / lengths * along + shares * kept), kept)
 
@@ -218,8 +218,8 @@ def _unopposed(products: Doubles) -> Doubles:
 
     Distances alone hardly show a reversed contribution, because most of every distance is noise in other directions.
     """
-    usual = float(np.median(products))
-    floor = min(usual - SPREAD * float(np.median(np.abs(products - usual))), 0.0)
+    usual = median(products.tolist())
+    floor = min(usual - SPREAD * median(np.abs(products - usual).tolist()), 0.0)
     if usual <= floor:
         return np.ones(len(products))
     factors: Doubles = np.clip(1 - 2 * (floor - products) / (usual - floor), 0, 1)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -223,6 +224,23 @@ def test_a_pending_chunk_can_be_sent_again_on_a_new_stream(after: float, monkeyp
     assert group.refused == [(2, Fault.SLOW)]
     assert group.averages["fast"] == group.averages["reducer"]
     assert all(1 in members_in(unpack(data).contributors, 3) for data in group.averages["reducer"])
+
+
+@pytest.mark.parametrize("is_served", [False, True])
+def test_averages_are_freed_after_the_round_unless_a_member_lacks_some(
+    is_served: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group = Group("int8", monkeypatch)
+    if not is_served:
+        monkeypatch.setattr(group, "_exchange", partial(only_fast, group._exchange))
+    group.run()
+    assert group.reducer is not None
+    group.reducer.release()
+    assert len(group.reducer._averages) == (0 if is_served else COUNT)
+
+
+async def only_fast(exchange: Any, transport: SimTransport, name: str, progress: Progress) -> None:
+    await (exchange(transport, name, progress) if name == "fast" else asyncio.sleep(1e9))
 
 
 def test_a_closed_reducer_refuses_new_streams(monkeypatch: pytest.MonkeyPatch) -> None:
