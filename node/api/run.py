@@ -305,6 +305,14 @@ class Run:
         return dict(self._status.peers)
 
     @property
+    def batch_size(self) -> int:
+        """The samples that each rank should take in the next step: its share of the run's batch, by this peer's speed.
+
+        It changes after a commit. A loop that ignores it still works, but if it is fast, less of its work counts.
+        """
+        return max(round(self._status.batch / self._world.size), 1)
+
+    @property
     def manifest(self) -> Manifest:
         """The manifest of the run's current phase."""
         return self._manifest

@@ -125,6 +125,8 @@ class Proceed(Reply):
     """Whether the run has been rewound since the last :class:`Proceed`."""
     warnings: tuple[str, ...] = ()
     """What the loop has to warn its user of."""
+    batch: int = 1
+    """The samples that the loop should take in a step."""
 
 
 class Drawn(Reply):

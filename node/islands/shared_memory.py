@@ -51,6 +51,8 @@ class Counters:
     drawn: int = 0
     """The sample units drawn in this generation. They are counted before their step starts and are never drawn again.
     """
+    batch: int = 0
+    """The sample units of the last step that was begun."""
     micro_batch: int = 0
     trying: int = 0
     """Whether ``micro_batch`` is on trial, being larger than any size known to fit."""

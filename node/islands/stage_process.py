@@ -33,8 +33,12 @@ def step_shape(manifest: StageManifest) -> StepShape:
     spec = spec_of(read_model_table(manifest.model))
     assert isinstance(spec, StagedSpec)
     batch, micro_batch = int(manifest.inner["batch"]), manifest.whole.stages.micro_batch
+    if manifest.batch:
+        batch = -(-manifest.batch // micro_batch) * micro_batch
     sizes = batch, micro_batch, spec.config.context, spec.width, spec.vocabulary
-    return StepShape(*sizes, allows_positions=manifest.whole.protocol >= 4, sums=spec.sums)
+    return StepShape(
+        *sizes, allows_positions=manifest.whole.protocol >= 4, sums=spec.sums, is_divided=manifest.batch > 0
+    )
 
 
 class StageProcess(Compute):
@@ -137,7 +141,7 @@ class StageProcess(Compute):
         if self._feed is None:
             return True
         self._feed.on_ready = on_ready
-        return self._feed.ready(spans, 3 * self.shape.batch) >= self.shape.batch
+        return self._feed.ready(spans, 3 * self.shape.batch) >= min(self.shape.batch, sum(count for _, count in spans))
 
     async def read(self, units: Sequence[int]) -> list[bytes]:
         return await self._call("read", units)

@@ -112,6 +112,7 @@ class LoopIsland(Island):
         self._manifest = manifest
         self.frozen = np.zeros(len(self.local), np.float32) if manifest.round.overlap else None
         self._batch = max(int(manifest.inner.get("batch", 1)), 1)
+        self._advised = self._batch
         self._patience = manifest.round.silence / 2
 
     async def change(self, manifest: Manifest, phase: int, *, is_rewind: bool) -> None:
@@ -154,6 +155,9 @@ class LoopIsland(Island):
             self._steps + steps, self._tokens + tokens, self._units + used, self._leased - used,
             min(totals.step_time, LONGEST_STEP), totals.loss if np.isfinite(totals.loss) else None, fields,
         )  # fmt: skip
+
+    def set_batch(self, batch: float) -> None:
+        self._advised = round(batch)
 
     def lease(self, spans: list[Span]) -> None:
         self._spans.extend(span for span in spans if span.count)
@@ -318,6 +322,8 @@ class LoopIsland(Island):
                     )
             elif await asyncio.to_thread(self._add_change):
                 self._count_idle(steps)
+                if self._manifest.batch:
+                    self._batch = max(samples // steps, 1)
                 self._steps += steps
                 self._tokens += samples
                 if self._drawn is None:
@@ -404,7 +410,7 @@ class LoopIsland(Island):
             load=load, steps=max(self._allowance(), 1) if self._is_training and not self._is_finished else 1,
             outer_step=self._head_step, finished=self._is_finished, generation=self._generation, peers=self._peers,
             rejected=self._has_rejected, phase=self._phase, is_rewound=self._is_rewound, warnings=tuple(self._warnings),
-            manifest=self._manifest.to_toml() if self._phase != self._seen_phase else None,
+            manifest=self._manifest.to_toml() if self._phase != self._seen_phase else None, batch=self._advised,
         )  # fmt: skip
         self._warnings.clear()
         self._is_stale = self._is_asked = self._has_rejected = self._is_rewound = False

@@ -180,6 +180,8 @@ class Learner(DeviceModel):
             ResourceError: Not even one sequence fits into the device's memory.
         """
         batch = self.samples.batch(units)
+        self.tokens_per_step = len(batch.tokens) * self._spec.config.context
+        self._at_once.allow(len(batch.tokens))
         while True:
             loss, norm = self._frugally(lambda: self._whole_gradient(batch, between))
             progress, scale = self.progress(outer_step, steps), self.loss_scale

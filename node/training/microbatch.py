@@ -40,6 +40,7 @@ class MicroBatch:
 
     def __init__(self, size: int, most: int, patience: float = FIRST_TRY) -> None:
         self.size, self._most, self._patience = min(size, most), most, patience
+        self._cap = math.inf
         self._since: float | None = None
         """The time of the first step at the current size."""
         self._left = 0
@@ -52,7 +53,11 @@ class MicroBatch:
 
     def cap(self) -> None:
         """Never grow beyond the current size, because the device would not report that memory runs out."""
-        self._most = self.size
+        self._most = self._cap = self.size
+
+    def allow(self, batch: int) -> None:
+        """Let the size grow up to a batch that is larger than any before."""
+        self._most = int(min(max(self._most, batch), self._cap))
 
     def shrink(self) -> bool:
         """Halve the size after memory has run out. Return False if it is already 1."""

@@ -89,6 +89,9 @@ class Island(ABC):
         """
         return ""
 
+    def set_batch(self, batch: float) -> None:  # noqa: B027
+        """Take so many sample units in a step, on average. An island that ignores this only counts for less."""
+
     @abstractmethod
     def progress(self) -> Progress: ...
 

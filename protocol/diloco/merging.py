@@ -42,6 +42,7 @@ class Merging:
         speed_of: Returns a member's allowance, as a multiple of the median member's work. It is None in a run without
             allowances.
         checked: Whether reducers attest their averages (:mod:`atoll.protocol.rules.attestation`).
+        weight_limit: The largest weight that an allowance gives, as a multiple of the median.
     """
 
     weights: Weights
@@ -52,6 +53,7 @@ class Merging:
     robust: bool = False
     speed_of: Callable[[Any], int] | None = None
     checked: bool = False
+    weight_limit: int = WEIGHT_LIMIT
 
     def of(self, fragment: int) -> Merging:
         """Return the same rules for the chunks of ``fragment``."""
@@ -106,7 +108,7 @@ class Merging:
         if self.speed_of is None:
             weights = self.roster_weights(members)
             return [weights[i] for i in inside]
-        limits = [min(self.speed_of(members[i]), WEIGHT_LIMIT) for i in inside]
+        limits = [min(self.speed_of(members[i]), self.weight_limit) for i in inside]
         return counted_within([self.weight(members[i]) for i in inside], limits)
 
     def total(self, members: Sequence[Stated], inside: Sequence[int]) -> int:

@@ -88,10 +88,10 @@ class Schedule:
         """Return for how many of the ``running`` peers a round waits."""
         return min(max(self.quorum, min(running // 2 + 1, self.majority)), running)
 
-    def own(self, done: Done, wanting: int, *, outer_step: int, elapsed: float, peers: int) -> tuple[bool, float]:
+    def own(self, done: Done, wanting: int, *, outer_step: int, elapsed: float, peers: float) -> tuple[bool, float]:
         """Return whether this peer is ready for a round and, if it is not, the estimated seconds until it is.
 
-        By steps, a peer is ready when it has done the round's steps. By tokens, it is ready when it has its equal
+        By steps, a peer is ready when it has done the round's steps. By tokens, it is ready when it has its
         share. In both cases a peer with progress but no samples left is ready too. By time, it is ready when it has
         progress and the interval has passed. In the closing rounds any progress is enough.
 
@@ -100,7 +100,7 @@ class Schedule:
             wanting: The inner steps that it still has to do for the round.
             outer_step: The number of outer steps so far.
             elapsed: The seconds since it saw the last outer step.
-            peers: The number of peers that it knows, including itself.
+            peers: The number of peers that it knows, including itself, or the inverse of its share of the batch.
         """
         winding_up = self.regular <= outer_step < self.regular + self.fragments - 1
         if self.by == "steps":

@@ -22,6 +22,7 @@ from atoll.protocol.rules.deadline import ASSUMED, encoded_size, transfer_second
 from atoll.protocol.rules.group_share import group_share
 from atoll.protocol.rules.leader_order import rank
 from atoll.protocol.rules.offenders import clipped_of
+from atoll.protocol.rules.shares import counted_of
 from atoll.protocol.sync.download import RETRIES
 from atoll.protocol.sync.forks import averages, place_in
 from atoll.protocol.sync.server import Declined
@@ -156,6 +157,7 @@ class CommitApplier:
         """Update the records of the commit's members, and pass this peer's new leases to the island."""
         self._succession.committed(PeerId(body.seal.coordinator))
         self._succession.note_slow(body.seal)
+        self._succession.rosters.divide(body)
         for member in body.seal.members:
             if member.weight:
                 self._timing.contributed(PeerId(member.peer))
@@ -194,6 +196,10 @@ class CommitApplier:
         shares = contributed(body.seal, body.chunks, self._layout)
         if self._manifest.round.robust:
             more = more | {"clipped": clipped_of(body)}
+        if self._manifest.protocol >= 5 and (counted := counted_of(body, self._manifest).get(self._me)):
+            more = more | {"counted": counted.share, "limit": counted.limit}
+        if self._manifest.batch and self._island is not None:
+            more = more | {"batch": round(self._succession.rosters.batch, 2)}
         if body.seal.slow:
             more = more | {"slow": [names[member] for member in body.seal.slow]}
         if body.seal.helpers:

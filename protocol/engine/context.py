@@ -34,6 +34,7 @@ from atoll.protocol.wire.peer_records import State
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .link_report import LinkReport
+from .past_rosters import PastRosters
 
 CROWD = 16
 """If a peer knows more others than this, and than fit in a group, it no longer sends anything to all of them."""
@@ -88,6 +89,7 @@ class Context:
         """The head before the chain's first commit."""
         self.silence = self.manifest.round.silence
         self.link = LinkReport(self.me, self.manifest, self.rates, self.events, self.transport.now, self.relay_of)
+        self.rosters = PastRosters(self)
         self._outer_steps = self.manifest.outer_steps
         self._reasoned = False, False
         """Whether the last ``state`` event had a reason, and whether that reason was a missing quorum."""

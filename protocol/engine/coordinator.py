@@ -151,9 +151,9 @@ class Coordinator:
         """Return the live peers whose turn it is, as many as fit in a group with us."""
         max_group = self._manifest.round.max_group
         chosen = self._succession.rosters.in_turn(live, self._core.fragment)
-        if due is Due.LEASES:
+        if due is Due.LEASES and not self._manifest.has_seats:
             chosen.sort(key=lambda peer: (live[peer].leased > 0, not self._timing.may_call_for(peer, now)))
-        elif len(chosen) >= max_group:
+        elif len(chosen) >= max_group and not self._manifest.has_seats:
             chosen = self._with_newcomers(chosen, live, now)
         chosen = chosen[: max_group - 1]
         if due is Due.LEASES:

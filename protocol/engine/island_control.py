@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 import numpy as np
@@ -137,6 +138,10 @@ class IslandControl:
         brought = self.accounts.snapshot(snapshot, call.fragment)
         target = rules.first_lease if not brought.units and not brought.leased else 2 * brought.units
         target = min(max(target, rules.first_lease // 2), rules.max_lease)
+        if rules.nodes:  # Samples beyond those that count would be trained in vain.
+            rosters = self._core.rosters
+            most = rosters.most_units(brought.tokens / max(brought.units, 1))
+            target = min(math.ceil(max(min(target, most), 2 * rosters.batch)), rules.max_lease)
         if call.leases and brought.leased:
             target = 0  # A peer that still has samples asks for more in the next regular round.
         want = max(target - brought.leased - self._flights.wanted(), 0)

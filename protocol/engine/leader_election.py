@@ -13,7 +13,6 @@ from atoll.protocol.wire.transport import PeerId
 
 from .context import Context
 from .head_tracker import HeadTracker
-from .past_rosters import PastRosters
 
 UNFAIR_FOR = 64
 """The outer steps for which a coordinator that sealed an early or narrow roster may lead only in its turn."""
@@ -57,7 +56,7 @@ class LeaderElection:
         """The time since which this peer has reported that it is ready."""
         self.slow: set[PeerId] = set()
         """The peers that were slow members in the last round that averaged with them."""
-        self.rosters = PastRosters(core)
+        self.rosters = core.rosters
         self._unfair: dict[PeerId, int] = {}
         """Per coordinator, the outer step until which it may lead only in its turn."""
         self._shunned: dict[PeerId, tuple[int, int]] = {}

@@ -6,12 +6,14 @@ See docs/spec/protocol.md, Call and seal.
 from __future__ import annotations
 
 import asyncio
+import math
 
 from atoll.protocol.averaging.in_flight import CALLS, Answer
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.base.errors import PeerMisbehaved, ResourceError
 from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.rules.round_slots import place, reach
+from atoll.protocol.rules.shares import token_speed
 from atoll.protocol.wire.control_messages import Busy, Call, Enter, Refuse, Relayed, Sealed, Voided
 from atoll.protocol.wire.messages import MAX_ROUND_GAP, Member, Seal, hash_of
 from atoll.protocol.wire.transport import PeerId
@@ -29,6 +31,8 @@ GIVEN_UP = 2
 GIVES_UP = 2.5
 """Failure timeouts after which an abandoned invitation counts against its coordinator. An honest one needs at most two
 for the answers, unless its inner steps take longer, and half of one to check better heads."""
+OBJECTS = 4
+"""The failure timeouts for which a member leaves narrow rosters on a base. Another coordinator takes over in three."""
 WASTEFUL = 4
 """A member leaves a roster that has less than the inverse of this share of a round's work."""
 
@@ -69,6 +73,7 @@ class RoundMember:
         self._entered: dict[tuple[PeerId, bytes], bytes] = {}
         """Maps the coordinator and nonce of recently accepted invitations to their bases. None is accepted twice, or we
         could sign one roster twice. The key includes the coordinator because any invited peer can reuse the nonce."""
+        self._objects_until = math.inf
 
     def called(self, peer: PeerId, call: Call) -> None:
         """Handle an invitation: decline it, defer it, or queue it for the main loop to accept."""
@@ -169,7 +174,10 @@ class RoundMember:
                 if mine != entered[0] or sealed.seal.base != call.base:
                     self._refuse(coordinator, "it sealed a roster that misstates this peer's entry")
                 elif self._is_wasteful(sealed.seal):
-                    self._leave(sealed.seal)
+                    self._leave(sealed.seal, "it was called far too early")
+                elif self._omits_most(sealed.seal):
+                    self._succession.void(coordinator)
+                    self._leave(sealed.seal, "it leaves out most of the nodes that train")
                 else:
                     is_early = self._too_early(sealed.seal)
                     self._succession.sealed(coordinator, due=not is_early)
@@ -236,8 +244,22 @@ class RoundMember:
         is_patient = self._manifest.round.contributors > 1 and self._succession.ready_since is None
         return is_patient and self._too_early(seal, WASTEFUL)
 
-    def _leave(self, seal: Seal) -> None:
-        coordinator, roster_id, reason = PeerId(seal.coordinator), hash_of(seal), "it was called far too early"
+    def _omits_most(self, seal: Seal) -> bool:
+        """Return whether a roster lacks half of the last one's contributors, not counting those known to be gone.
+
+        Such a roster could have a dishonest majority. Departures are noticed late, so the objection ends after a while.
+        """
+        if not (self._manifest.round.nodes and self._manifest.round.contributors > 1 and seal.parts):
+            return False
+        present = {self._me, *self._core.directory.recent(self._messenger.unreachable())}
+        last = {one.peer for one in self._core.rosters.members if one.weight} & present
+        if 2 * len(last & {one.peer for one in seal.members if one.weight}) > len(last) or not last:
+            return False
+        self._objects_until = min(self._objects_until, self._transport.now() + OBJECTS * self._silence)
+        return self._transport.now() < self._objects_until
+
+    def _leave(self, seal: Seal, reason: str) -> None:
+        coordinator, roster_id = PeerId(seal.coordinator), hash_of(seal)
         self._messenger.post_all(map(PeerId, seal.peers), Voided(roster_id, reason))
         self._succession.shun(coordinator)
         self._events("void", round=seal.round, roster=roster_id.hex(), reason=reason)
@@ -255,14 +277,15 @@ class RoundMember:
         # A new peer's first contribution may hold only ``inner_steps / fragments`` steps. A member that asks for half a
         # first lease or more has almost no samples left.
         steps, want = self._training.accounts.inner_steps // self._layout.fragments, max(rules.first_lease // 2, 1)
-        schedule, speed_of = self._manifest.schedule, self._manifest.merging.speed_of
+        schedule = self._manifest.schedule
         if rules.by == "steps":
             done = sum(parts * member.steps >= steps or member.want >= want for member in bringing)
             return done < schedule.needed(len(bringing))
         done = sum(member.want >= want or member.weight >= rules.weight_cap for member in bringing)
-        if rules.by == "time" or speed_of is None or 2 * done > len(bringing):
+        if rules.by == "time" or not rules.is_guarded or 2 * done > len(bringing):
             return False
-        tokens = sum(counted_within([member.weight for member in bringing], list(map(speed_of, bringing))))
+        speeds = [token_speed(member, self._manifest) for member in bringing]
+        tokens = sum(counted_within([member.weight for member in bringing], speeds))
         peers = max(len(self._core.directory.candidates()) + 1, len(bringing))
         return parts * tokens * peers < schedule.tokens(seal.base.outer_step) * len(bringing)
 
@@ -273,6 +296,7 @@ class RoundMember:
 
     def new_head(self) -> None:
         """Forget the invitations of the previous base."""
+        self._objects_until = math.inf
         if not self._flights.several:
             self._entered.clear()
             invitation = self._engagement.take_invitation()

@@ -1,22 +1,32 @@
-"""What a peer remembers of the committed rosters of a run with allowances (docs/spec/dishonest-members.md)."""
+"""What a peer concludes from committed rosters: allowances, turns, its share of the batch and the next round's size."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
+from dataclasses import replace
+from operator import attrgetter
 from statistics import median_high
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from atoll.protocol.diloco.robust import counted_within
+from atoll.protocol.rules.commits import averaged_of
+from atoll.protocol.rules.shares import OPEN_SPEED, believed_tokens, share_of, suspects_of, token_speed
 from atoll.protocol.wire.control_messages import Report
-from atoll.protocol.wire.messages import Seal
-from atoll.protocol.wire.ticket import MAX_SPEED
+from atoll.protocol.wire.messages import Body, Member, Seal
 from atoll.protocol.wire.transport import PeerId
 
-from .context import Context
+if TYPE_CHECKING:
+    from .context import Context
 
 SURPLUS, SURPLUS_ROUNDS = 1.5, 3
 """A node tells its user once it has trained this multiple of its allowance in so many rounds in a row."""
+STRETCH = 0.6, 1.25
+"""The least and the most of its usual tokens that a round has in order to bring the run back to its budget."""
+GROWTH = 4
+"""The largest factor by which one commit raises a node's batch. Its trainer must not seem to hang."""
 
 
 class PastRosters:
@@ -24,33 +34,91 @@ class PastRosters:
 
     def __init__(self, core: Context) -> None:
         self._core = core
+        self._manifest = core.manifest
         self._rules = core.manifest.round
         self._speeds: dict[PeerId, int] = {}
         self._turns: dict[PeerId, dict[int, float]] = {}
         """Per peer and fragment, when it last contributed or was invited by us."""
         self._surplus_rounds = 0
+        self.schedule = core.manifest.schedule
+        """The run's schedule, with the tokens that the next round needs."""
+        self.members: list[Member] = []
+        """The last committed roster."""
+        self.batch = core.manifest.batch / max(self._rules.nodes, 1)
+        """This peer's sample units in a step, or 0 if the run does not divide its batch."""
+        self.share = 0.0
+        """This peer's expected share of a round's tokens, or 0 if it is unknown."""
+        self._work: dict[str, int] = {}
+        """The believed tokens of the peers that train, from the last commit that averaged."""
+        self._suspects: set[str] = set()
+        self._disbelieved = 0.0
+        """The chain's tokens that do not count towards the budget, as far as this process has seen them."""
 
     def note(self, seal: Seal) -> None:
         """Take note of a committed roster."""
-        speed_of = self._core.manifest.merging.speed_of
+        self.members, speed_of = seal.members, self._manifest.merging.speed_of
         if speed_of is None:
             return
         for member in seal.members:
-            self._speeds[PeerId(member.peer)] = speed_of(member)
+            self._speeds[PeerId(member.peer)] = token_speed(member, self._manifest)
             if member.weight:
                 self.had_turn(PeerId(member.peer), seal.fragment)
                 if member.peer == self._core.me:
-                    usual = median_high(other.weight for other in seal.members if other.weight)
-                    self._warn_of_surplus(member.weight / usual, speed_of(member))
+                    size = attrgetter("steps" if self._rules.nodes else "weight")
+                    usual = median_high(size(other) for other in seal.members if other.weight)
+                    self._warn_of_surplus(size(member) / max(usual, 1), speed_of(member))
+
+    def divide(self, body: Body) -> None:
+        """Size the next round, and this peer's part of it, by a commit. Older runs keep their sizes."""
+        manifest, members, me = self._manifest, body.seal.members, self._core.me
+        if manifest.protocol < 5 or not manifest.round_tokens:
+            return
+        if body.chunks:
+            believed, self._suspects = believed_tokens(body, manifest), suspects_of(body, manifest)
+            counts = list(zip(members, believed, averaged_of(body.seal, body.chunks, manifest.layout), strict=True))
+            self._disbelieved += sum(done * (1 - count / one.weight) for one, count, done in counts if one.weight)
+            # A peer that has only just started has trained for a part of the round, which says little of its speed.
+            is_known = {peer for peer, tokens in self._work.items() if tokens} or {one.peer for one in members}
+            work = {one.peer: count * (one.peer in is_known) for one, count, _ in counts if one.weight or one.want}
+            self._work = {one.peer: count for one, count, _ in counts}
+        else:
+            work = {one.peer: self._work.get(one.peer, 0) for one in members}
+        stretch = self._stretch(body)
+        if self._rules.by == "tokens":
+            self.schedule, stretch = replace(manifest.schedule, every=self._rules.every * stretch), 1.0
+        if manifest.batch and self._core.island is not None:
+            self.share = share_of(me, {peer: tokens for peer, tokens in work.items() if peer not in self._suspects})
+            self.batch = min(max(self.share * stretch * manifest.batch, 1), GROWTH * self.batch, manifest.batch)
+            self._core.island.set_batch(self.batch)
+
+    def _stretch(self, body: Body) -> float:
+        """Return the factor on the next round's tokens that makes up for those that earlier rounds lacked or added."""
+        start, fragments = self._manifest.start, self._rules.fragments
+        steps = body.outer_step - start.head.outer_step
+        if steps < fragments:
+            return 1.0
+        rounds = (steps - (fragments - 1) / 2) / fragments  # The first round of all fragments but one is shorter.
+        done = (body.tokens - start.tokens - self._disbelieved) / self._manifest.round_tokens
+        return min(max(1 + rounds - done, STRETCH[0]), STRETCH[1])
+
+    def most_units(self, tokens_per_unit: float) -> float:
+        """Return the sample units that can count for this peer in a round, including its overlap, or infinity."""
+        tokens = [count for count in self._work.values() if count]
+        if not (self._rules.nodes and tokens and tokens_per_unit and (speed := self._speeds.get(self._core.me))):
+            return math.inf
+        return speed * median_high(tokens) / tokens_per_unit * (1 + self._rules.overlap / self._rules.inner_steps)
 
     def had_turn(self, peer: PeerId, fragment: int) -> None:
         self._turns.setdefault(peer, {})[fragment] = self._core.transport.now()
 
     def in_turn(self, live: Mapping[PeerId, Report], fragment: int) -> list[PeerId]:
         """Return the live peers in the order in which they get seats: those with tokens first, the longest waiting
-        first among them. A run without allowances goes by tokens alone."""
+        first among them. A run without allowances goes by tokens alone. Where the others stand by, seats are kept."""
+        seated = {member.peer for member in self.members}
 
         def place(peer: PeerId) -> tuple[bool, float, int]:
+            if self._manifest.has_seats:
+                return peer not in seated, 0.0, -live[peer].tokens
             turn = self._turns.get(peer, {}).get(fragment, float("-inf")) if self._rules.is_guarded else 0.0
             return not live[peer].tokens, turn, -live[peer].tokens
 
@@ -60,8 +128,10 @@ class PastRosters:
         """Return the reports with only the tokens that count. A peer beyond its allowance cannot add to them."""
         if not self._rules.is_guarded or self._rules.by != "tokens":
             return list(reports.values())
-        speeds = [self._speeds.get(peer, self._rules.allowance) for peer in reports]
-        counts = counted_within([report.tokens for report in reports.values()], speeds)
+        usual = max(self._rules.allowance, OPEN_SPEED if self._rules.nodes else 1)
+        speeds = [self._speeds.get(peer, usual) for peer in reports]
+        tokens = [min(one.tokens, 1) if peer in self._suspects else one.tokens for peer, one in reports.items()]
+        counts = counted_within(tokens, speeds)
         return [
             report if tokens == report.tokens else msgspec.structs.replace(report, tokens=tokens, leased=0)
             for report, tokens in zip(reports.values(), counts, strict=True)
@@ -77,8 +147,10 @@ class PastRosters:
         self._surplus_rounds = self._surplus_rounds + 1 if times >= SURPLUS * speed else 0
         if self._surplus_rounds < SURPLUS_ROUNDS:
             return
-        wanted = min(round(times), MAX_SPEED)
-        if speed == MAX_SPEED:
+        wanted = min(round(times), self._manifest.most_speed)
+        if self._rules.nodes:
+            remedy = "In a loop of your own, take `run.batch_size` samples in each step"
+        elif speed == self._manifest.most_speed:
             remedy = "No run allows more; with several GPUs, run one node on each"
         elif self._core.manifest.access.admit == "ticket":
             remedy = f"Ask the organiser for an invitation from `atoll ticket issue --speed {wanted}`"
@@ -86,6 +158,6 @@ class PastRosters:
             remedy = f"An organiser who trusts all peers can raise it with `atoll run set round.allowance={wanted}`"
         self._core.events(
             "warning",
-            message=f"this node trains {times:.1f} times as much as the median member, but its allowance is {speed}, "
-            f"so its updates are scaled down. {remedy}",
+            message=f"this node trains {times:.1f} times as much as the median member, but its allowance is "
+            f"{speed}, so its updates are scaled down. {remedy}",
         )

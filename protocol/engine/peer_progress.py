@@ -37,9 +37,9 @@ class PeerProgress:
         fragment = self._layout.due(outer_step if at is None else at)
         progress = accounts.progress(self._island.progress(), fragment)
         steps = progress.steps
-        ready, eta = self._core.manifest.schedule.own(
+        ready, eta = core.rosters.schedule.own(
             progress, accounts.wanting(steps, fragment), outer_step=outer_step, elapsed=core.elapsed(),
-            peers=len(self._core.directory.candidates()) + 1,
+            peers=1 / core.rosters.share if core.rosters.share else len(core.directory.candidates()) + 1,
         )  # fmt: skip
         if at is None:
             # No more rounds may be in flight.

@@ -181,17 +181,28 @@ class RoundTrigger:
         if len(live) < rules.quorum:
             self.quorum_since = None
             return None
-        trainers = self._succession.rosters.counted({peer: r for peer, r in live.items() if r.leased or r.tokens})
+        rosters, manifest = self._succession.rosters, self._core.manifest
+        if len(live) > rules.max_group and manifest.protocol >= 5:
+            seated = {peer: live[peer] for peer in rosters.in_turn(live, self._core.fragment)[: rules.max_group]}
+            if not (manifest.has_seats or flights) and self._are_newcomers_many(live, now):
+                return Due.LEASES
+            # Only the tokens that the round will average make it due.
+            live, working = seated if manifest.has_seats else live, seated
+        else:
+            working = live
+        working = {peer: report for peer, report in working.items() if report.leased or report.tokens}
+        trainers = rosters.counted(working)
         wait, elapsed = 0.0, self._core.elapsed()
         if trainers:
-            wait = self._schedule.wait(trainers, outer_step=head.outer_step, elapsed=elapsed)
+            wait = rosters.schedule.wait(trainers, outer_step=head.outer_step, elapsed=elapsed)
         if wait > 0:
             self.quorum_since = None
             if rules.by != "steps":  # With steps, a report announces readiness, so no timer is needed.
                 self._reached(now + max(wait, self._silence / 50))
+            beyond = {peer for peer, one in zip(working, trainers, strict=True) if one.tokens < live[peer].tokens}
             without = [
                 peer for peer, report in live.items()
-                if not report.leased and self.may_call_for(peer, now)
+                if not report.leased and self.may_call_for(peer, now) and not (rules.nodes and peer in beyond)
             ]  # fmt: skip
             # Lease rounds are cheap, but a peer that claims to have no samples must not trigger them back to back.
             near = wait <= 2 * self._silence or not self._reached(self._core.base_since + self._silence / 2)
@@ -217,6 +228,11 @@ class RoundTrigger:
             if peer in self._reports.heard:  # Our own report is not in ``heard``, and never expires.
                 self._reached(self._reports.gone_at(peer, self._reports.heard[peer][1]))
         return Due.ROUND if self._reached(over) or not late else None
+
+    def _are_newcomers_many(self, live: dict[PeerId, Report], now: float) -> bool:
+        """Return whether more peers wait for their first samples than a regular round has room for."""
+        idle = sum(not (one.leased or one.tokens) and self.may_call_for(peer, now) for peer, one in live.items())
+        return idle > max(self._rules.max_group // 8, 1)
 
     async def stand_back(self, error: ResourceError) -> None:
         """Let other peers coordinate while our dead or hung island restarts."""

@@ -6,9 +6,10 @@ import asyncio
 import logging
 import statistics
 from collections import Counter, deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.errors import PeerMisbehaved
@@ -212,14 +213,14 @@ class Directory:
             most: Stop counting at this number.
             away: Peers that we recently failed to reach. They count only if they cannot be dialled anyway.
         """
+        return sum(1 for _ in islice(self.recent(away), max(most, 0)))
+
+    def recent(self, away: Collection[PeerId] = ()) -> Iterator[PeerId]:
+        """Yield the peers that :meth:`present` counts."""
         since = self._transport.now() - 2 * PUBLISH_EVERY - max(READ_EVERY[1], READ_SHARE * len(self.known))
-        count = 0
         for peer in self.candidates():
-            if count >= most:
-                break
-            known = self.known[peer]
-            count += known.seen > since and (self.hidden(peer) or peer not in away)
-        return count
+            if self.known[peer].seen > since and (self.hidden(peer) or peer not in away):
+                yield peer
 
     async def publish(self) -> None:
         """Keep our record published in the DHT. Runs until cancelled."""

@@ -35,6 +35,8 @@ class StepShape:
     sums: int = 0
     """The float32 values that follow the activations and the gradient of a micro-batch: two for each expert of a
     mixture with a balancing loss."""
+    is_divided: bool = False
+    """Whether ``batch`` is only a limit, a multiple of ``micro_batch``, and each step states its micro-batches."""
 
     @property
     def count(self) -> int:

@@ -64,6 +64,12 @@ class Beat(_Frame, tag="beat", frozen=True):
     mates: Annotated[list[Mate], msgspec.Meta(min_length=1, max_length=MAX_STAGES)]
 
 
+class Size(_Frame, tag="size", frozen=True):
+    """The number of micro-batches in the next step. Only runs with ``round.nodes`` have this frame."""
+
+    count: Annotated[int, msgspec.Meta(ge=1, le=1 << 24)]
+
+
 class Forward(_Frame, tag="forward", frozen=True):
     """A micro-batch on its way to the last stage."""
 
@@ -115,7 +121,7 @@ class Cancel(_Frame, tag="cancel", frozen=True):
 
 
 Greeting = Hello | Decline
-Frame = Beat | Forward | PackedForward | Backward | Apply | Cancel
+Frame = Beat | Size | Forward | PackedForward | Backward | Apply | Cancel
 
 
 def payload_size(activations: Activations, values: int) -> int:
@@ -147,7 +153,7 @@ def check_values(frame: Forward | Backward, activations: Activations, shape: Ste
     elif (np.frombuffer(payload, "<u2") & 0x7FFF).max() > 0x5F80:  # 2^64, the limit of the other codecs
         raise PeerMisbehaved("a micro-batch with a value that is NaN, infinite or too large")
     if isinstance(frame, Backward):
-        is_last = frame.index == shape.count - 1
+        is_last = bool(frame.norms) if shape.is_divided else frame.index == shape.count - 1
         if len(frame.norms) % 4 or bool(frame.norms) != is_last or not are_norms(frame.norms):
             raise PeerMisbehaved("gradient norms that are missing, misplaced, negative or not finite")
         return

@@ -67,6 +67,9 @@ class LaneMember(Island):
         """Called after each step that counts."""
         self._transport, self._manifest, self._activations = transport, manifest, stages.activations
         self._batch = compute.shape.batch
+        """In the first stage, the sequences of the next step."""
+        if compute.shape.is_divided:
+            self.set_batch(int(manifest.inner["batch"]))
         self._is_first = manifest.index == 0
         self._steps = Steps(self.lane, compute, stages.in_flight, transport.now, self._on_decided)
         self._counters = _Counters()
@@ -140,7 +143,7 @@ class LaneMember(Island):
             if all(mate.target >= lane.own.target for mate in lane.members):
                 return False
             if self._leased < self._batch:  # A finished stage gets no leases, so the others see early samples again.
-                self.lease([Span(0, self._manifest.round.first_lease)])
+                self.lease([Span(0, max(self._manifest.round.first_lease, self._batch))])
         return self._leased >= self._batch and self.compute.has_data(self._counters.spans, self._wake.set)
 
     async def _begin(self) -> None:
@@ -150,7 +153,7 @@ class LaneMember(Island):
     def _on_decided(self) -> None:
         """Remove a step's units from the lease. Those of a step that is given up stay there, and are used again."""
         if self._is_first:
-            self._counters.spans = _without_first(self._counters.spans, self._batch)
+            self._counters.spans = _without_first(self._counters.spans, self._steps.batch)
         self._wake.set()
 
     async def _apply(self) -> None:
@@ -159,9 +162,9 @@ class LaneMember(Island):
         if not self._is_finished:
             if decision.norm is not None:
                 await self.compute.update(decision.norm, self._outer_step, counters.steps)
-                counters.tokens += self._batch * self.compute.shape.context
+                counters.tokens += self._steps.batch * self.compute.shape.context
             counters.steps += 1
-            counters.units += self._batch
+            counters.units += self._steps.batch
         self._steps.decision, self._has_stepped = None, True
         self._skipped += decision.norm is None
         self._durations.append(decision.seconds)
@@ -202,7 +205,7 @@ class LaneMember(Island):
     def progress(self) -> Progress:
         counters = self._counters
         step_time = statistics.median_low(self._durations) if self._durations and not self.is_paused else 0.0
-        speed = self._batch * self.compute.shape.context / step_time if step_time else 0.0
+        speed = self._steps.batch * self.compute.shape.context / step_time if step_time else 0.0
         # A peer with tokens but no samples is ready for a round, which is how a member that is behind asks for one.
         leased = 0 if self._is_due else self._snapshot().leased
         fields = {"tokens_per_s": speed, "skipped": self._skipped}
@@ -212,6 +215,10 @@ class LaneMember(Island):
         # Later stages get their samples from the lane. They claim a full lease, so that they never ask for one.
         leased = self._leased if self._is_first else 0 if self._is_due else self._manifest.round.max_lease
         return Snapshot(self._counters.steps, self._counters.tokens, self._counters.units, leased, stopped)
+
+    def set_batch(self, batch: float) -> None:
+        shape = self.compute.shape
+        self._batch = min(max(round(batch / shape.micro_batch), 1) * shape.micro_batch, shape.batch)
 
     def lease(self, spans: list[Span]) -> None:
         if self._is_first and (granted := [(span.start, span.count) for span in spans if span.count]):

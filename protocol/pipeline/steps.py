@@ -18,7 +18,7 @@ import numpy as np
 from atoll.protocol.base.errors import NonFinite, Overflow, PeerMisbehaved
 
 from .compute import Compute, StepShape
-from .frames import IGNORED, Apply, Backward, Cancel, Forward, PackedForward, are_norms
+from .frames import IGNORED, Apply, Backward, Cancel, Forward, PackedForward, Size, are_norms
 from .lane import Lane, Side
 from .link import Link
 
@@ -47,6 +47,8 @@ class _Step:
     earlier: Link | None
     later: Link | None
     """The links on which the step began. A neighbour that is linked afterwards knows nothing of it."""
+    count: int
+    """The number of its micro-batches."""
     began: float = 0.0
     inputs: deque[Forward] = field(default_factory=deque)
     gradients: deque[Backward] = field(default_factory=deque)
@@ -75,9 +77,10 @@ class Steps:
         self._lane, self._compute, self._in_flight = lane, compute, in_flight
         self._now, self._on_decided = now, on_decided
         self._count = compute.shape.count
+        """The micro-batches of the next step."""
         self._is_last = lane.stage == lane.count - 1
         self._step: _Step | None = None
-        self._begun = 0
+        self._begun = self._decided = 0
         self.decision: Apply | None = None
         """The step that counts, but has not been applied here yet."""
 
@@ -86,10 +89,16 @@ class Steps:
         """Whether a step has begun and is neither decided nor dropped."""
         return self._step is not None and not self._step.is_dropped
 
+    @property
+    def batch(self) -> int:
+        """The sequences of the step that was decided last."""
+        return min(self._decided * self._compute.shape.micro_batch, self._compute.shape.batch)
+
     async def begin(self, units: list[int]) -> None:
         """In the first stage, begin a step on these sample units."""
         self._begun += 1
-        step = self._step = _Step(self._begun, None, self._lane.links[Side.LATER], self._now())
+        count = -(-len(units) // self._compute.shape.micro_batch)
+        step = self._step = _Step(self._begun, None, self._lane.links[Side.LATER], count, self._now())
         step.inputs.extend(first_frames(step.number, await self._compute.read(units), self._compute.shape))
 
     def next_work(self, *, may_begin: bool) -> Work | None:
@@ -106,7 +115,7 @@ class Steps:
     def on_new_weights(self) -> None:
         """Cancel a step whose remaining passes would use other weights than its first ones."""
         step = self._step
-        if step is not None and step.forwarded and step.finished < self._count:
+        if step is not None and step.forwarded and step.finished < step.count:
             self._cancel(step)
 
     def on_lane_changed(self) -> None:
@@ -116,7 +125,7 @@ class Steps:
             return
         if step.earlier is not links.get(Side.EARLIER):
             step.is_dropped, self._step = True, None
-        elif step.later is not links.get(Side.LATER) and step.finished < self._count:
+        elif step.later is not links.get(Side.LATER) and step.finished < step.count:
             self._cancel(step)
 
     def abandon(self) -> None:
@@ -126,12 +135,16 @@ class Steps:
 
     # --- incoming frames
 
-    def receive(self, side: Side, frame: Forward | Backward | Apply | Cancel) -> None:
+    def receive(self, side: Side, frame: Size | Forward | Backward | Apply | Cancel) -> None:
         """Queue a frame whose values have been checked. Raises :class:`PeerMisbehaved` if it is out of order."""
-        if isinstance(frame, Forward | Apply) != (side is Side.EARLIER):
+        if isinstance(frame, Size | Forward | Apply) != (side is Side.EARLIER):
             raise PeerMisbehaved(f"a {type(frame).__name__} frame that travels in the wrong direction")
         step = self._step
-        if isinstance(frame, Forward):
+        if isinstance(frame, Size):
+            if not self._compute.shape.is_divided or frame.count > self._compute.shape.count:
+                raise PeerMisbehaved(f"a step of {frame.count} micro-batches, which the run does not allow")
+            self._count = frame.count
+        elif isinstance(frame, Forward):
             self._on_forward(frame)
         elif isinstance(frame, Apply):
             self._on_apply(frame)
@@ -139,7 +152,7 @@ class Steps:
             return  # The step was given up while the frame was under way.
         elif isinstance(frame, Cancel):
             self._cancel(step, is_non_finite=frame.is_non_finite)
-        elif frame.index == step.returned < step.forwarded:
+        elif frame.index == step.returned < step.forwarded and bool(frame.norms) == (frame.index == step.count - 1):
             step.returned += 1
             step.gradients.append(frame)
         else:
@@ -150,10 +163,10 @@ class Steps:
         if step is None or frame.step > step.number:
             if step is not None:
                 step.is_dropped = True
-            step = self._step = _Step(frame.step, links[Side.EARLIER], links.get(Side.LATER))
+            step = self._step = _Step(frame.step, links[Side.EARLIER], links.get(Side.LATER), self._count)
             if step.later is None and not self._is_last:
                 self._cancel(step)
-        if (frame.step, frame.index) != (step.number, step.received):
+        if (frame.step, frame.index) != (step.number, step.received) or frame.index >= step.count:
             raise PeerMisbehaved(f"micro-batch {frame.index} of step {frame.step} out of turn")
         step.received += 1
         if step.is_dropped:
@@ -165,10 +178,10 @@ class Steps:
     def _on_apply(self, frame: Apply) -> None:
         step = self._step
         if step is None or frame.step > step.number:  # A step that was skipped early never got this far.
-            step = _Step(frame.step, self._lane.links[Side.EARLIER], self._lane.links.get(Side.LATER))
+            step = _Step(frame.step, self._lane.links[Side.EARLIER], self._lane.links.get(Side.LATER), self._count)
         elif step.is_dropped and step.received < 0:
             raise PeerMisbehaved(f"a second decision on step {frame.step}")
-        if frame.step != step.number or (frame.norm is not None and step.finished < self._count):
+        if frame.step != step.number or (frame.norm is not None and step.finished < step.count):
             raise PeerMisbehaved(f"a decision on step {frame.step}, whose gradient is not complete")
         self._decide(step, frame)
 
@@ -180,7 +193,7 @@ class Steps:
         if step.later is not None:
             step.later.send(decision)
         if self.decision is None:  # Otherwise this step was skipped before it reached the device.
-            self.decision = decision
+            self.decision, self._decided = decision, step.count
             self._on_decided()
 
     def _cancel(self, step: _Step, *, is_non_finite: bool = False) -> None:
@@ -207,6 +220,8 @@ class Steps:
         output = await self._compute.forward(frame.index, frame.activations, *_positions(frame))
         step.forwarded += 1
         if step.later is not None and not step.is_dropped:
+            if not frame.index and self._compute.shape.is_divided:
+                step.later.send(Size(step.count))
             step.later.send(msgspec.structs.replace(frame, activations=output))
 
     async def _score(self, step: _Step) -> None:
@@ -224,7 +239,7 @@ class Steps:
 
     async def _pass_back(self, step: _Step, frame: Backward) -> None:
         """Send a gradient on. The last one collects the norms, and with it the first stage decides the step."""
-        is_final, norm = frame.index == self._count - 1, 0.0
+        is_final, norm = frame.index == step.count - 1, 0.0
         if is_final:
             norms, loss = await self._compute.summarise()
             frame = Backward(step.number, frame.index, frame.gradient, norms + frame.norms, loss or frame.loss)

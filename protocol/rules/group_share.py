@@ -31,6 +31,8 @@ MAX_TAGS = 4096
 def capacity(manifest: Manifest) -> int:
     """Return the number of nodes up to which a run's outer steps have the right size."""
     rules = manifest.round
+    if manifest.has_seats:
+        return MAX_TAGS
     if not _is_scaled(manifest):
         return rules.max_group * manifest.outer.period
     turns = min(TURNS, MAX_GROUPS // rules.fragments)
@@ -108,7 +110,7 @@ def group_share(body: Body, manifest: Manifest) -> Fraction:
 
 def _is_scaled(manifest: Manifest) -> bool:
     # Delayed Nesterov divides its steps by its period already.
-    return manifest.outer.group_scaling and manifest.outer.optimizer != "delayed-nesterov"
+    return manifest.outer.group_scaling and manifest.outer.optimizer != "delayed-nesterov" and not manifest.has_seats
 
 
 def _counted(seal: Seal, manifest: Manifest) -> list[int]:

@@ -36,13 +36,14 @@ from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.diloco.radial import Radial
+from atoll.protocol.diloco.robust import WEIGHT_LIMIT
 from atoll.protocol.diloco.round_schedule import Schedule
 from atoll.protocol.diloco.staleness import Stale
 from atoll.protocol.wire.box import open_pass, split_pass
 from atoll.protocol.wire.identity import Signer, verify
 from atoll.protocol.wire.messages import MAX_MEMBERS, NO_DIGEST, Head, Member
 from atoll.protocol.wire.passes import Passes
-from atoll.protocol.wire.ticket import is_seat_of, member_speed
+from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED, is_seat_of, member_speed
 from atoll.protocol.wire.transition import Base
 from atoll.protocol.wire.transport import PeerId
 
@@ -240,6 +241,10 @@ class Manifest(Section):
                 'round.merge = "eager" previews the outer step of "nesterov" or "sgd", which outer.optimizer = '
                 '"delayed-nesterov" does not take; use round.merge = "carry"'
             )
+        if self.round.allowance > self.most_speed:
+            raise ValueError(f"round.allowance = {self.round.allowance} needs protocol 5; the maximum is {MAX_SPEED}")
+        if self.round.nodes and not (type(batch := self.inner.get("batch")) is int and batch > 0):
+            raise ValueError("round.nodes needs inner.batch, a whole number above 0")
         check_version(self.model_dump(), self.protocol)
         check_rank(self)
         check_fragments(self)
@@ -350,7 +355,31 @@ class Manifest(Section):
             robust=rules.robust,
             speed_of=speed_of,
             checked=rules.is_checked,
+            weight_limit=MAX_GRANT if rules.nodes else WEIGHT_LIMIT,
         )
+
+    @property
+    def most_speed(self) -> int:
+        """The largest allowance that all nodes of the run can read."""
+        return MAX_GRANT if self.protocol >= 5 else MAX_SPEED
+
+    @property
+    def batch(self) -> int:
+        """The sample units in one step of all nodes together, or 0 if the run does not fix that."""
+        return self.round.nodes and self.round.nodes * int(self.inner["batch"])
+
+    @property
+    def has_seats(self) -> bool:
+        """Whether the nodes that do not fit into a round stand by. Otherwise groups take turns."""
+        return self.round.nodes > 0 and self.whole.stages.count == 1
+
+    @property
+    def round_tokens(self) -> float:
+        """The tokens between two rounds of a fragment, or 0 if they depend on the nodes. A loop counts samples."""
+        if self.round.by == "tokens":
+            return self.round.every
+        context = self.model.get("context")
+        return self.batch * self.round.inner_steps * (context if type(context) is int else 1)
 
     @property
     def stale(self) -> Stale:

@@ -31,6 +31,7 @@ from atoll.protocol.diloco.round_schedule import By
 from atoll.protocol.diloco.staleness import Rule
 from atoll.protocol.wire.identity import public_key_of
 from atoll.protocol.wire.messages import MAX_CHUNKS, MAX_MEMBERS
+from atoll.protocol.wire.ticket import MAX_GRANT
 
 from .field_marks import BelongsTo, Fixed, NewRuns, Since, Written
 
@@ -170,10 +171,16 @@ class RoundSection(Section):
         default=0, ge=0, le=10**6,
         description="minimum inner steps as they shrink with the estimated rank (codec.window); 0 keeps them fixed",
     )  # fmt: skip
+    nodes: Annotated[int, Since(5)] = Field(
+        default=0, ge=0, le=MAX_MEMBERS,
+        description="planned nodes or lanes; those present divide a batch of nodes * inner.batch by their speed. With "
+        "0, each has inner.batch",
+    )  # fmt: skip
     quorum: int = Field(ge=1, le=MAX_MEMBERS, description="number of peers that must be ready before a round starts")
     max_group: int = Field(
         ge=1, le=MAX_MEMBERS,
-        description="maximum peers in a round; more nodes take turns, which needs outer.group_scaling",
+        description="maximum peers in a round; more stand by, or without round.nodes take turns, which needs "
+        "outer.group_scaling",
     )  # fmt: skip
     silence: Annotated[float, SECONDS] = Field(
         ge=0.1, le=120, description="failure timeout: seconds of silence after which a peer counts as failed"
@@ -216,9 +223,9 @@ class RoundSection(Section):
     allowance: Annotated[int, Since(4), NewRuns(1, needs_robust=True)] = Field(
         default=0,
         ge=0,
-        le=4,
-        description="with robust: how many times the median member's work counts for a peer whose ticket grants no "
-        "more; 0 believes claimed speeds, and lets the quorum count members that neither contribute nor vote",
+        le=MAX_GRANT,
+        description="with robust: how many times the median member's weight and steps count for a peer whose ticket "
+        "grants no more; 0 believes claimed speeds, and lets the quorum count members that neither contribute nor vote",
     )
     pace: Annotated[Literal["slowest", "majority"], Since(4, "majority"), NewRuns("majority")] = Field(
         default="slowest",
@@ -259,8 +266,11 @@ class RoundSection(Section):
 
     @property
     def contributors(self) -> int:
-        """The fewest full contributions in a round that averages. A quorum below three cannot outvote anybody."""
-        return self.quorum if self.is_guarded and self.quorum > 2 else 1
+        """The fewest full contributions in a round that averages.
+
+        A quorum below three cannot outvote anybody, unless the run expects more nodes, whom a roster must not omit.
+        """
+        return self.quorum if self.is_guarded and (self.quorum > 2 or self.nodes > 3) else 1
 
     @property
     def _fits(self) -> bool:
@@ -275,6 +285,13 @@ class RoundSection(Section):
                 f"quorum = {self.quorum} exceeds max_group = {self.max_group}: no round could start; the maximum is "
                 f"{self.max_group}"
             )
+        if self.nodes > self.max_group:
+            problems.append(
+                f"nodes = {self.nodes} exceeds max_group = {self.max_group}; raise max_group, or set nodes = 0 for "
+                "groups that take turns"
+            )
+        if self.nodes and self.by == "time":
+            problems.append('nodes with by = "time": the clock decides the tokens of such rounds; set nodes = 0')
         if self.first_lease > self.max_lease:
             problems.append(
                 f"first_lease = {self.first_lease} exceeds max_lease = {self.max_lease}; the maximum is "

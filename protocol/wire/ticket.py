@@ -32,8 +32,8 @@ MAX_USES = 4096
 MAX_BOOTSTRAP_PEERS = 8
 """The most bootstrap peers that one ticket names."""
 MAX_LABEL = 64
-MAX_SPEED = 4
-"""The largest speed allowance."""
+MAX_SPEED, MAX_GRANT = 4, 1000
+"""The largest speed allowance before protocol version 5, and since."""
 LATEST = 253_402_300_799
 """The last second of the year 9999, in Unix time."""
 
@@ -75,7 +75,7 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 class ExtendedTicket(Ticket, frozen=True):
     """A ticket with one more element, which only those with a speed above 1 have. Released versions reject it."""
 
-    granted: Annotated[int, msgspec.Meta(ge=2, le=MAX_SPEED)] | None = None
+    granted: Annotated[int, msgspec.Meta(ge=2, le=MAX_GRANT)] | None = None
 
 
 # As with commit bodies, either form is decoded as the extended one, and then shortened if it has no speed.
@@ -240,7 +240,7 @@ class Invitation:
             uses: The number of identities that it admits.
             expires: The Unix time at which it ends.
             secret: The 32-byte seed of its key. The default is random.
-            speed: Its allowance, up to :data:`MAX_SPEED`. Above 1, the run must have protocol 4.
+            speed: Its allowance. Above 1, the run must have protocol 4, and above :data:`MAX_SPEED` protocol 5.
         """
         secret = secrets.token_bytes(_SECRET) if secret is None else secret
         tags = tuple(map(tag_of, bootstrap_peers))[:MAX_BOOTSTRAP_PEERS]

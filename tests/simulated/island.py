@@ -273,6 +273,11 @@ class SimulatedIsland(Island):
         self._advance()
         return Progress(self._steps, self._units * self.tokens_per_unit, self._units, self._leased, self.step_time)
 
+    def set_batch(self, batch: float) -> None:
+        """A step takes time in proportion to its units."""
+        self._advance()
+        self.step_time, self.batch = self.step_time * round(batch) / self.batch, round(batch)
+
     def lease(self, spans: list[Span]) -> None:
         self._advance()
         if not self._spans:

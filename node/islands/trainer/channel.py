@@ -107,6 +107,12 @@ class Grant(msgspec.Struct, tag="lease", frozen=True):
     spans: list[tuple[int, int]]
 
 
+class Resize(msgspec.Struct, tag="resize", frozen=True):
+    """Parent → child: from the next step on, take so many sample units in a step, on average."""
+
+    batch: float
+
+
 class Revoke(msgspec.Struct, tag="revoke", frozen=True):
     """Parent → child: drop all leased units and start lease generation ``epoch``."""
 
@@ -351,7 +357,7 @@ class Reply(msgspec.Struct, array_like=True, frozen=True):
 
 Service = Encode | Read
 """The requests that the child serves in a second thread while it trains."""
-ToChild = Setup | Grant | Revoke | Freeze | Move | Resume | Commit | Hold | Place | Perform | Service
+ToChild = Setup | Grant | Resize | Revoke | Freeze | Move | Resume | Commit | Hold | Place | Perform | Service
 ToParent = Reading | Ready | Notice | Frozen | Moved | Placed | Encoded | Piece | Failed
 
 to_child = msgspec.json.Decoder(ToChild)

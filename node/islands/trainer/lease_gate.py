@@ -35,7 +35,7 @@ class LeaseGate:
     """
 
     def __init__(self, feed: Feed, batch: int) -> None:
-        self.feed, self._batch = feed, batch
+        self.feed, self.batch = feed, batch
         self.released = 0
         """The units of the current generation of leases that the child has been granted."""
         self._starved_since: float | None = None
@@ -57,7 +57,7 @@ class LeaseGate:
             first: The position of the first of them in this generation.
             drawn: The number of units that the child has taken in this generation.
         """
-        end = max(first + self.feed.ready(spans, 3 * self._batch), self.released)
+        end = max(first + self.feed.ready(spans, 3 * self.batch), self.released)
         granted, position = [], first
         for start, count in spans:
             low, high = max(self.released - position, 0), min(end - position, count)
@@ -65,6 +65,6 @@ class LeaseGate:
                 granted.append((start + low, high - low))
             position += count
         self.released = end
-        is_waiting = end - drawn < self._batch <= position - drawn
+        is_waiting = end - drawn < self.batch <= position - drawn
         self._starved_since = (self._starved_since or time.monotonic()) if is_waiting else None
         return granted

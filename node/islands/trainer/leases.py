@@ -5,6 +5,7 @@ This state outlives each child, so that a restarted child can be told where to c
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -13,7 +14,7 @@ from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.diloco.overlap import left
 
 from ..shared_memory import Counters, SharedMemory
-from .channel import Grant, Revoke, ToChild
+from .channel import Grant, Resize, Revoke, ToChild
 from .lease_gate import Feed, LeaseGate, Spans
 
 
@@ -52,10 +53,25 @@ class Leases:
 
     def use(self, batch: int, feed: Feed | None) -> None:
         """Set the batch and the feed. Nothing may be leased."""
-        self._batch = batch
+        self.batch, self.share = batch, float(batch)
+        """The most units in a step, and their mean number."""
+        self._is_resized = False
         self._gate = LeaseGate(feed, batch) if feed is not None else None
         if feed is not None:
             feed.on_ready = self.release
+
+    def resize(self, share: float) -> None:
+        """Change the mean number of units in a step."""
+        self.batch, self.share, self._is_resized = math.ceil(share), share, True
+        self._send(Resize(share))
+        if self._gate is not None:
+            self._gate.batch = self.batch
+            self.release()
+
+    @property
+    def last_batch(self) -> int:
+        """The units of the step that was begun last."""
+        return self._memory.read().batch or self.batch
 
     @property
     def is_starved(self) -> bool:
@@ -69,7 +85,7 @@ class Leases:
         if self._gate is not None:
             new = self._gate.feed.assign(new)
         # The last batch stays, because it is saved as unused if its step is interrupted.
-        drawn = self._drawn() - self._batch
+        drawn = self._drawn() - self.last_batch
         while self._spans and self._passed + self._spans[0][1] <= drawn:
             self._passed += self._spans.pop(0)[1]
         self._spans += new
@@ -78,6 +94,8 @@ class Leases:
 
     def grant_all(self) -> None:
         """Grant the whole lease to a new child."""
+        if self._is_resized:
+            self._send(Resize(self.share))
         if self._spans:
             self._grant(self._spans)
 
@@ -89,7 +107,7 @@ class Leases:
     def release(self) -> None:
         """Grant the child the leased units whose data has become readable."""
         if self._gate is not None and self._is_connected():
-            drawn, spans = self._drawn(), self.undrawn(self._batch)
+            drawn, spans = self._drawn(), self.undrawn(self.last_batch)
             if ready := self._gate.release(spans, self.granted - sum(count for _, count in spans), drawn):
                 self._send(Grant(ready))
 

@@ -6,6 +6,7 @@ contributions, another thread does that and reads state for checkpoints while tr
 
 from __future__ import annotations
 
+import math
 import queue
 import socket
 import time
@@ -34,6 +35,7 @@ from .channel import (
     Piece,
     Place,
     Placed,
+    Resize,
     Resume,
     Revoke,
     Service,
@@ -116,6 +118,10 @@ class Worker(BaseWorker):
             self.learner = learner(False)
         self.spans: deque[tuple[int, int]] = deque()
         self.leased = 0
+        self.share = 0.0
+        """The mean number of units in a step, or 0 for the manifest's batch."""
+        self.owed = 0.0
+        """The fraction of a unit that the steps so far have lacked."""
         self.training = False
         self.midway = False
         """Whether a step is in progress."""
@@ -135,7 +141,8 @@ class Worker(BaseWorker):
 
     @property
     def batch(self) -> int:
-        return self.learner.inner.batch
+        """The most units in the next step."""
+        return math.ceil(self.share) or self.learner.inner.batch
 
     def run(self) -> None:
         """Train whenever that is allowed and samples are leased. This never returns."""
@@ -209,6 +216,12 @@ class Worker(BaseWorker):
         if isinstance(message, Grant):
             self.spans.extend(message.spans)
             self.leased += sum(count for _, count in message.spans)
+        elif isinstance(message, Resize):
+            if self.stepped:
+                counters = self.memory.read()
+                counters.step_time *= message.batch / (self.share or self.batch)
+                self.memory.write(counters)
+            self.share = message.batch
         elif isinstance(message, Revoke):
             self.spans.clear()
             self.leased, self.midway = 0, False
@@ -244,7 +257,7 @@ class Worker(BaseWorker):
         if message.method != "save_optimizer":
             # A new chain begins, for which this child is like a new one.
             self.training = self.resumed = self.told = False
-            self.until, self.still, self.stopped = None, None, 0.0
+            self.until, self.still, self.stopped, self.share = None, None, 0.0, 0.0
         send(self.control, Placed(message.number))
 
     def load(self, again: bool = False) -> None:
@@ -378,9 +391,10 @@ class Worker(BaseWorker):
     def draw(self) -> list[int]:
         """Remove the next batch of sample units from the lease and return it."""
         units: list[int] = []
-        while len(units) < self.batch:
+        size, self.owed = divmod(self.owed + (self.share or self.batch), 1)
+        while len(units) < size:
             start, count = self.spans.popleft()
-            taken = min(count, self.batch - len(units))
+            taken = min(count, int(size) - len(units))
             units.extend(range(start, start + taken))
             if taken < count:
                 self.spans.appendleft((start + taken, count - taken))
@@ -392,7 +406,7 @@ class Worker(BaseWorker):
 
         memory, counters = self.memory, self.memory.read()
         units = self.draw()
-        counters.drawn += len(units)
+        counters.drawn, counters.batch = counters.drawn + len(units), len(units)
         counters.let_go()
         counters.begun = time.monotonic()
         self.learner.grow(counters.begun)

@@ -116,7 +116,7 @@ class StageNode(TrainingNode):
         inner, stages = self._session.inner, manifest.whole.stages
         return (
             manifest.index, inner.optimizer, inner.batch, manifest.data.get("packing"), manifest.round.overlap > 0,
-            stages.micro_batch, stages.in_flight, stages.activations,
+            stages.micro_batch, stages.in_flight, stages.activations, manifest.batch,
         )  # fmt: skip
 
     async def _start_trainer(self, stack: contextlib.AsyncExitStack, chain: Session, **settings: Any) -> Any:

@@ -1,0 +1,81 @@
+"""Whose work counts for how much, and how the nodes divide a run's batch by it (docs/spec/protocol.md, The batch).
+
+The functions read only commits. Each node applies them for itself, and nothing depends on the nodes agreeing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from statistics import median_high
+from typing import NamedTuple
+
+from atoll.protocol.diloco.robust import counted_within
+from atoll.protocol.wire.messages import Body, Member
+
+from .commits import contributed
+from .manifest import Manifest
+from .offenders import HEAVY, clipped_of, idle_of, judged_of
+
+OPEN_SPEED = 8
+"""With a divided batch, the multiple of the median member's tokens that counts without any grant."""
+LIMITS = {
+    "link": "its link is too slow to send all of it",
+    "speed": "it is faster than the run or its ticket allows",
+    "clipping": "its updates differ too much from the others",
+}
+"""What can keep a member's work from counting, in words."""
+NEARLY_ALL = 0.9
+"""No limit is named for a share above this."""
+
+
+class Counted(NamedTuple):
+    """The share of a member's work that a commit has put into the model, and a key of :data:`LIMITS` or ``""``."""
+
+    share: float
+    limit: str
+
+
+def token_speed(member: Member, manifest: Manifest) -> int:
+    """Return the multiple of the median member's tokens that counts for a member, in a run with allowances."""
+    assert manifest.merging.speed_of is not None
+    return max(manifest.merging.speed_of(member), OPEN_SPEED if manifest.batch else 1)
+
+
+def suspects_of(body: Body, manifest: Manifest) -> set[str]:
+    """Return the members whose contribution to a commit was mostly clipped away, or was no work at all."""
+    return {peer for peer, share in judged_of(body, manifest.round.inner_steps).items() if share >= HEAVY} | {
+        *idle_of(body)
+    }
+
+
+def believed_tokens(body: Body, manifest: Manifest) -> list[int]:
+    """Return each member's tokens within its limit. A suspect has none, so that it cannot use up the budget."""
+    members, suspects = body.seal.members, suspects_of(body, manifest)
+    tokens = [0 if member.peer in suspects else member.weight for member in members]
+    if not manifest.round.is_guarded:
+        return tokens
+    return counted_within(tokens, [token_speed(member, manifest) for member in members])
+
+
+def share_of(peer: str, work: Mapping[str, int]) -> float:
+    """Return a peer's share of the batch. ``work`` has the last round's tokens, and 0 for those who start now."""
+    usual = median_high([tokens for tokens in work.values() if tokens] or [1])
+    return (work.get(peer) or usual) / sum(tokens or usual for tokens in {peer: 0, **work}.values())
+
+
+def counted_of(body: Body, manifest: Manifest) -> dict[str, Counted]:
+    """Return how much of each contributor's work counts in a sound commit, by peer id."""
+    bringing = [member for member in body.seal.members if member.weight]
+    if not body.chunks:
+        return {}
+    arrived = dict(zip(body.seal.peers, contributed(body.seal, body.chunks, manifest.layout), strict=False))
+    tokens, steps = median_high(one.weight for one in bringing), max(median_high(one.steps for one in bringing), 1)
+    clipped, found = clipped_of(body), {}
+    for member in bringing:
+        shares = {"link": arrived[member.peer], "speed": 1.0, "clipping": 1 - clipped.get(member.peer, 0.0)}
+        if (speed_of := manifest.merging.speed_of) is not None:
+            allowed = token_speed(member, manifest) * tokens / member.weight
+            shares["speed"] = min(allowed, speed_of(member) * steps / max(member.steps, 1), 1.0)
+        share, limit = shares["link"] * shares["speed"] * shares["clipping"], min(shares, key=shares.__getitem__)
+        found[member.peer] = Counted(round(share, 3), limit if share < NEARLY_ALL else "")
+    return found
