@@ -21,7 +21,7 @@ from atoll.node.models.huggingface.pretrained import pin_settings
 from atoll.node.models.module import GAP, INVENTORY_FILE, Inventory
 from atoll.node.organiser.drafts.manifest_draft import complete, verify
 from atoll.node.organiser.drafts.run_settings import WITH_ROBUST
-from atoll.node.organiser.drafts.scaling import default_quorum
+from atoll.node.organiser.drafts.scaling import swarm_settings
 from atoll.node.organiser.drafts.settings import NEW_RUN
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import NonFinite, StateError, UsageError
@@ -64,6 +64,7 @@ def create_run(
     tokenizer: Any = None,
     overwrite: bool = False,
     distributed: bool = True,
+    nodes: int | None = None,
 ) -> Manifest:
     """Write and sign the manifest of a new run that starts from the model's current weights, and return it.
 
@@ -80,7 +81,8 @@ def create_run(
         batch_size: The typical samples in one step of one peer. It sizes the first leases of the sampler, and caps a
             contribution's weight at that of eight rounds. Without it, the cap is practically off.
         peers: The number of peers that you expect. Giving it turns on robust merging (docs/spec/dishonest-members.md).
-        quorum: The number of peers that a round needs. The default is 2, or more than half of ``peers``.
+            Those present then divide ``peers`` times ``batch_size`` by speed, as ``Run.batch_size`` tells them.
+        quorum: The number of peers that a round needs. The default is a third of ``peers``, from 2 to 9.
         codec: How updates are compressed.
         fragments: The number of parts of the model that are averaged in turn.
         overlap: The steps that a peer may take while a round is running.
@@ -97,6 +99,7 @@ def create_run(
         overwrite: Whether to replace a different manifest at ``path``.
         distributed: Whether all ranks of an initialised ``torch.distributed`` call this function together. Rank 0
             writes the files.
+        nodes: Another name for ``peers``.
 
     Raises:
         AtollError: A setting is invalid, the model cannot be averaged, or a file cannot be written.
@@ -119,7 +122,9 @@ def create_run(
         raw[table] = {**raw.get(table, {}), **values}
     if raw["access"]["steerable"]:  # Such a run needs protocol 4 anyway.
         raw["round"].setdefault("pace", "majority")
-    _add_merging(raw, peers, quorum)
+    if nodes is not None and peers not in (None, nodes):
+        raise UsageError("nodes and peers are two names for one number; give only one of them")
+    _add_merging(raw, peers if nodes is None else nodes, quorum)
     if batch_size is None and isinstance(steps := raw["round"]["inner_steps"], int) and steps > 0:
         room = 4 * steps * LARGEST_BATCH
         raw["round"] = {"weight_cap": room, "max_lease": room} | raw["round"]
@@ -171,8 +176,8 @@ def _add_merging(raw: dict[str, Any], peers: int | None, quorum: int | None) -> 
         if not isinstance(peers, int) or peers < 1:
             raise UsageError(f"peers must be a whole number of at least 1, found {peers!r}")
         rules.setdefault("robust", True)
-        if isinstance(max_group := rules.get("max_group", Manifest.SUGGESTED["round"]["max_group"]), int):
-            rules.setdefault("quorum", default_quorum(peers, max_group))
+        if all(isinstance(rules.get(key, 0), int) for key in ("max_group", "nodes")):
+            rules = raw["round"] = swarm_settings(peers, rules, may_divide=raw["access"]["steerable"]) | rules
     if rules.get("robust") and raw["access"]["steerable"]:
         raw["round"] = {key.removeprefix("round."): NEW_RUN[key] for key in WITH_ROBUST if key in NEW_RUN} | rules
 

@@ -94,7 +94,7 @@ def new(
     peers: Annotated[
         int | None,
         option(
-            "--peers",
+            "--peers --nodes",
             "The nodes that you expect, or with stages their GPUs. The batch and the quorum follow from it.",
             default="the quorum",
             min=1,

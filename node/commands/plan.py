@@ -57,7 +57,9 @@ def plan(
         int | None,
         option("--tokens", "The token budget, such as 3B.", "COUNT", default="20 a parameter", parser=parse_count),
     ] = None,
-    nodes: Annotated[int | None, _machine("--nodes", "The number of nodes.", default=str(DEFAULT_NODES))] = None,
+    nodes: Annotated[
+        int | None, _machine("--nodes --peers", "The number of nodes.", default=str(DEFAULT_NODES))
+    ] = None,
     gpu: Annotated[str | None, _machine("--gpu", "Each node's GPU, such as h100, or cpu.", "NAME", "rtx3090")] = None,
     gpus: Annotated[int | None, _machine("--gpus", "The GPUs in each node.", default="1")] = None,
     up: Annotated[str | None, _machine("--up", "Each node's upload rate, such as 20Mbit.", "RATE")] = None,

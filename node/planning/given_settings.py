@@ -20,7 +20,7 @@ from atoll.protocol.rules.manifest import MAX_FRAGMENTS, Manifest
 from .models import shape_of
 from .prediction import Prediction, Settings
 
-_SEARCHED = [field.name for field in fields(Settings) if field.name != "density"]
+_SEARCHED = [field.name for field in fields(Settings) if field.name not in ("density", "nodes")]
 _DENSITY = "codec.density"
 _MODEL = ("preset", "model", "context", "lora", "base_dtype")
 _SIZES = {f"model.{name}": name for name in (*PRESETS[DEFAULT_PRESET], "tied")}
@@ -32,7 +32,7 @@ _PREDICTED = {FLAGS[name] for name in (*_SEARCHED, *_MODEL, "from_scratch", "opt
     "round.robust",
     _DENSITY,
 }
-_COSTLY = ("model.", "stages.", "codec.", "round.by", "round.every", "round.least_steps")
+_COSTLY = ("model.", "stages.", "codec.", "round.by", "round.every", "round.least_steps", "round.nodes")
 """The beginnings of the keys that can change the speed of a run or its need for memory."""
 
 
@@ -80,13 +80,18 @@ def with_data(given: RunSettings, model: ModelShape) -> tuple[ModelShape, int | 
 
 
 def guards(given: RunSettings) -> dict[str, Any]:
-    """Return the fields of :class:`Job` that follow from robust merging."""
+    """Return the fields of :class:`Job` that follow from the features of new runs."""
     values = given.with_new_features().values
+    found = {"is_divided": bool(values.get("round.nodes"))}
     if not values.get("round.robust"):
-        return {}
+        return found
     allowance, quorum = values.get("round.allowance", 0), values.get("round.quorum", 1)
     contributors = quorum if allowance and quorum > 2 else 1
-    return {"allowance": allowance, "contributors": contributors, "is_checked": values.get("round.check", False)}
+    return found | {
+        "allowance": allowance,
+        "contributors": contributors,
+        "is_checked": values.get("round.check", False),
+    }
 
 
 def check(given: RunSettings, found: Prediction, *, is_written: bool) -> Iterator[str]:
@@ -106,7 +111,7 @@ def check(given: RunSettings, found: Prediction, *, is_written: bool) -> Iterato
 def planned(given: RunSettings, found: Prediction, *, is_counted: bool = True) -> tuple[RunSettings, int | None]:
     """Return the settings of a plan's manifest and its token budget, which is None if rounds set its length.
 
-    If the user has counted the machines, the quorum follows from those that are up at a time.
+    If the user has counted the machines, the quorum follows from their number.
     """
     plan = found.settings
     values = {FLAGS[name]: getattr(plan, name) for name in _SEARCHED if name != "stages" or plan.stages > 1}
@@ -114,7 +119,8 @@ def planned(given: RunSettings, found: Prediction, *, is_counted: bool = True) -
         values[_DENSITY] = plan.density
     values["inner.optimizer"] = found.job.optimizer
     if is_counted and found.replicas > 1:
-        given = given.with_defaults(values).with_new_features(round(found.replicas * found.uptime))
+        present = found.replicas if plan.nodes else round(found.replicas * found.uptime)
+        given = given.with_defaults(values).with_new_features(present)
     values["round.quorum"] = min(found.replicas, Manifest.SUGGESTED["round"]["quorum"])
     # Rounds cannot be due by tokens while several are in flight.
     if plan.overlap > plan.inner_steps // plan.fragments or given.values.get("round.by", "tokens") != "tokens":

@@ -19,6 +19,7 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT, with_density
 from atoll.protocol.rules.manifest import rounds_in_flight
 from atoll.protocol.rules.pace import Slack
+from atoll.protocol.rules.shares import OPEN_SPEED
 
 from .lanes import Pipeline, as_nodes, cuts_on_link, stage_of, stages_of, working_shares
 from .machines import Machine
@@ -34,6 +35,7 @@ ACTIVATION_BYTES = 1.03
 """The bytes of an int8 activation with its share of the block's scale."""
 STARTUP = 30.0
 """The seconds that a node is assumed to need to start and find the run."""
+BISECTIONS = 30
 FLOAT32_SLOWDOWN = 8
 """How much slower a card without bfloat16 is in float32 than in float16."""
 
@@ -73,6 +75,8 @@ class Job:
     """The share of the pairs behind NAT that need the relay."""
     helper: float = 0.0
     """The bytes per second of a helper on the relay's server, or 0 if there is none."""
+    is_divided: bool = False
+    """Whether the nodes divide one batch by speed, if they fit into one group."""
 
     @property
     def nodes(self) -> int:
@@ -110,6 +114,8 @@ class Settings:
     stages: int = 1
     density: int = KEPT
     """The values of every 4096 that the ``sparse`` codec sends."""
+    nodes: int = 0
+    """The run's ``round.nodes``."""
 
     @property
     def format(self) -> str:
@@ -138,6 +144,10 @@ class Needs:
     """The number of peers that share the node's link in rounds: one for each stage that it holds."""
     counted: float = 1.0
     """The share of its tokens that counts within the run's allowance."""
+    update_seconds: float = 0.0
+    """The part of a step that does not grow with the batch."""
+    size: float = 1.0
+    """Its batch as a multiple of the planned one."""
 
     @property
     def fits(self) -> bool:
@@ -167,6 +177,8 @@ class Prediction:
     """The seconds until a newcomer has the state, or infinity. Machines that fall behind are left out."""
     sufficient_down: float = 0.0
     """The download rate in bytes per second with which a slow member has each round's averages before the next."""
+    compute_share: float = 0.0
+    """The share of all the nodes' compute that reaches the model. Unlike in ``goodput``, fast cards weigh more."""
 
     def is_behind(self, kind: int) -> bool:
         """Return whether the machines with this index download the averages more slowly than they are made."""
@@ -204,7 +216,7 @@ class Prediction:
     def rounds(self) -> int:
         """The number of cycles in the run."""
         each = self.settings.batch * self.job.shape.context * self.settings.inner_steps
-        return math.ceil(self.job.tokens / (each * self.replicas))
+        return math.ceil(self.job.tokens / (each * (self.settings.nodes or self.replicas)))
 
     @property
     def finish(self) -> float:
@@ -265,7 +277,9 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
     compute = settings.batch * statistics.fmean(passes) + statistics.fmean(updates)
     repeats = (each * _repeats(fits[one]) / _passes(one, fits[one]) for each, one in zip(passes, stages, strict=True))
     repeated = settings.batch * statistics.fmean(repeats) / compute
-    needs = Needs(machine, device, ram, on_host.is_offloaded, disk, compute, compute, repeated)
+    needs = Needs(
+        machine, device, ram, on_host.is_offloaded, disk, compute, compute, repeated, update_seconds=max(updates)
+    )
     if settings.stages == 1:
         return needs
     relay = job.relay / (job.gpus // settings.stages) if job.is_behind_nat else math.inf
@@ -320,9 +334,30 @@ def _within_allowance(needs: list[Needs], counts: list[float], allowance: int) -
     """Return ``needs`` with the share of each kind's work that counts, given the number of its nodes that train."""
     if not allowance:
         return needs
-    steps, faster = sorted(zip((kind.step_seconds for kind in needs), counts, strict=True)), 0.0
+    steps, faster = sorted(zip((kind.step_seconds / kind.size for kind in needs), counts, strict=True)), 0.0
     median = next(step for step, count in steps if (faster := faster + count) >= sum(counts) / 2)
-    return [replace(kind, counted=min(allowance * kind.step_seconds / median, 1.0)) for kind in needs]
+    return [replace(kind, counted=min(allowance * kind.step_seconds / kind.size / median, 1.0)) for kind in needs]
+
+
+def _divided(needs: list[Needs], counts: list[float], settings: Settings, allowance: int) -> list[Needs]:
+    """Return ``needs`` with the batches at which all steps take the same time, as far as one sequence allows."""
+
+    def at(seconds: float) -> list[Needs]:
+        found = []
+        for kind in needs:
+            fixed, whole = kind.update_seconds, kind.step_seconds
+            size = max((seconds - fixed) / (whole - fixed), 1 / settings.batch)
+            step = fixed + size * (whole - fixed)
+            compute, link = kind.compute_seconds * step / whole, kind.link_seconds * size
+            found.append(replace(kind, size=size, step_seconds=step, compute_seconds=compute, link_seconds=link))
+        return _within_allowance(found, counts, allowance and max(allowance, OPEN_SPEED))
+
+    low, high = 0.0, max(kind.step_seconds for kind in needs) * settings.nodes * settings.stages
+    for _ in range(BISECTIONS):
+        kinds = at(middle := (low + high) / 2)
+        total = sum(count * kind.size * kind.counted for count, kind in zip(counts, kinds, strict=True))
+        low, high = (middle, high) if total < settings.nodes * settings.stages else (low, middle)
+    return kinds
 
 
 def predict(job: Job, settings: Settings) -> Prediction:
@@ -338,6 +373,8 @@ def predict(job: Job, settings: Settings) -> Prediction:
     shares = working_shares(job.machines, stages)
     working = [share * machine.count for share, machine in zip(shares, machines, strict=True)]
     needs = _within_allowance(needs, working, job.allowance)
+    if settings.nodes and (len(needs) > 1 or settings.nodes != replicas):
+        needs = _divided(needs, working, settings, job.allowance)
     groups = math.ceil(replicas / settings.max_group)
     largest = stage_of(job.shape, stages)
     parameters = largest.trained
@@ -352,18 +389,21 @@ def predict(job: Job, settings: Settings) -> Prediction:
     )  # fmt: skip
     copying = 8 * parameters / fragments / COPY_RATE
     # A round is due when all nodes together have trained its tokens, so a faster node takes more of the steps.
-    rates = [count * kind.counted / kind.step_seconds for count, kind in zip(working, needs, strict=True)]
+    rates = [count * kind.counted * kind.size / kind.step_seconds for count, kind in zip(working, needs, strict=True)]
     pauses = [
         fragments * (one.seconds - _hidden_seconds(settings, one, kind.step_seconds) + copying / machine.gpus)
         for kind, machine in zip(needs, machines, strict=True)
     ]
-    unpaused = (sum(working) * settings.inner_steps + sum(map(math.prod, zip(rates, pauses, strict=True)))) / sum(rates)
+    work = (settings.nodes * stages or sum(working)) * settings.inner_steps
+    unpaused = (work + sum(map(math.prod, zip(rates, pauses, strict=True)))) / sum(rates)
     # However much is overlapped, the links and the host must keep up, and the groups commit one after another.
     activations = settings.inner_steps / fragments * max(kind.link_seconds for kind in needs)
     shortest = fragments * max(one.busy + activations, groups * one.host, groups * one.own_seconds * (groups > 1))
     cycle = max(unpaused, shortest)
     steps = [max(unpaused - pause, 0) / cycle * rate for pause, rate in zip(pauses, rates, strict=True)]
-    busy = [rate / kind.counted * kind.compute_seconds / nodes for rate, kind in zip(steps, needs, strict=True)]
+    busy = [
+        rate / kind.counted / kind.size * kind.compute_seconds / nodes for rate, kind in zip(steps, needs, strict=True)
+    ]
     averages = groups * fragments * one.average / cycle
     state = 8 * parameters + 2 * largest.frozen
     in_use, relay = min(fragments * one.busy / cycle, 1), job.relay if one.is_relayed else math.inf
@@ -380,9 +420,13 @@ def predict(job: Job, settings: Settings) -> Prediction:
     found = Prediction(job, settings, tuple(needs), one, replicas, groups, cycle, sum(busy), 0.0, 0.0, 0.0, sufficient)
     # A node that falls behind never reaches a round, so the others have to train its tokens.
     present = [kind for kind in range(len(needs)) if not found.is_behind(kind)]
+    good = {kind: found.share(kind) * needs[kind].counted * busy[kind] * kept for kind in present}
+    power = [machine.gpus * machine.gpu.tflops for machine in machines]
+    usual = statistics.fmean(power, [machine.count for machine in machines])
     return replace(
         found,
-        goodput=sum(found.share(kind) * needs[kind].counted * busy[kind] for kind in present) * kept,
+        goodput=sum(good.values()),
+        compute_share=sum(share * power[kind] / usual for kind, share in good.items()),
         tokens_per_second=sum(steps[kind] for kind in present) / stages * settings.batch * job.shape.context * kept,
         join=join(present),
     )

@@ -10,12 +10,15 @@ from typing import Any
 
 from atoll.node.monitor.console import several
 from atoll.protocol.base.units import format_rate, human_bytes
-from atoll.protocol.wire.ticket import MAX_SPEED
+from atoll.protocol.rules.shares import OPEN_SPEED
+from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
 
 from .prediction import Needs, Prediction
 from .search import TARGET, bottleneck, curve
 from .units import count, duration
 
+FEW_ROUNDS = 40
+"""With fewer outer steps, the outer momentum and the averaging have too little time to pay off."""
 BAR = 40
 """The width of a full bar in characters."""
 
@@ -35,6 +38,11 @@ def _behind(found: Prediction) -> int:
     return sum(kind.machine.count for index, kind in enumerate(found.needs) if found.is_behind(index))
 
 
+def _useful(found: Prediction) -> int:
+    """Return the number of nodes beyond which more do not help."""
+    return max(found.settings.max_group, found.replicas) * found.settings.stages
+
+
 def to_json(found: Prediction) -> dict[str, Any]:
     """Return the report of ``atoll plan --json``. Sizes are in bytes, times in seconds and rates in bit/s."""
     job, one, fragments, limit = found.job, found.round, found.settings.fragments, bottleneck(found)
@@ -49,6 +57,7 @@ def to_json(found: Prediction) -> dict[str, Any]:
             "device_settings": str(kind.device.settings), "host_memory": kind.ram, "offload": kind.offloads,
             "disk": kind.disk, "step_seconds": kind.step_seconds, "bytes_sent_per_round": round(sent),
             "repeated": round(kind.repeated, 4), "counted": round(kind.counted, 4),
+            "batch": round(kind.size * found.settings.batch, 2),
             "nat": kind.machine.is_behind_nat, "slow": index in one.portions, "share": round(found.share(index), 4),
             "behind": found.is_behind(index), "sets_pace": index == found.pacer,
         }
@@ -64,6 +73,7 @@ def to_json(found: Prediction) -> dict[str, Any]:
         "seconds_to_join": _finite(found.join), "seconds_to_finish": _finite(found.finish), "warnings": warnings(found),
         "sufficient_up": round(8 * one.sufficient_up), "sufficient_down": round(8 * found.sufficient_down),
         "relay_rate": 8 * job.relay if one.is_relayed and math.isfinite(job.relay) else None,
+        "compute_share": round(found.compute_share, 4), "useful_nodes": _useful(found),
         "helper_share": round(one.helped, 4),
         "curve": [{"up": round(8 * up), "utilisation": round(value, 4)} for up, value in curve(found)],
     }  # fmt: skip
@@ -77,15 +87,19 @@ def warnings(found: Prediction) -> list[str]:
             "the sparse codec raised the loss by about 6 % in small trials with density 64, and by 1 % with 256; "
             "faster links avoid it"
         )
-    if found.rounds < 10:
-        notes.append(f"the run has only {several(found.rounds, 'round')}, which is too few for DiLoCo to do well")
+    if found.rounds < FEW_ROUNDS:
+        notes.append(
+            f"the run has only {several(found.rounds, 'round')}, which is too few for DiLoCo to do well; raise "
+            "--tokens, or lower --inner-steps or --batch"
+        )
     if behind := _behind(found):
         notes.append(f"{several(behind, 'node')} cannot download the averages as fast as they are made")
     if math.isinf(found.join):
         notes.append("a newcomer on the slowest link downloads more slowly than the run advances, so it cannot join")
     steps = [kind.step_seconds for kind in found.needs]
-    if (counted := min(kind.counted for kind in found.needs)) < 2 / 3 and found.job.allowance < MAX_SPEED:
-        speed = min(math.ceil(found.job.allowance / counted), MAX_SPEED)
+    allowance, most = found.job.allowance, MAX_GRANT if found.job.is_divided else MAX_SPEED
+    if (counted := min(kind.counted for kind in found.needs)) < 2 / 3 and allowance < most:
+        speed = min(math.ceil(max(allowance, OPEN_SPEED * bool(found.settings.nodes)) / counted), most)
         notes.append(
             f"only {counted:.0%} of the fastest nodes' work counts, because they are far above the median; grant them "
             f"more with `atoll ticket issue --speed {speed}`, or raise round.allowance if you trust all nodes"
@@ -112,6 +126,10 @@ def to_text(found: Prediction) -> list[str]:
     ]
     for index, kind in enumerate(found.needs):
         lines += [*_machine(kind), *_link(found, index)]
+        if settings.nodes and len(found.needs) > 1:
+            lines.append(
+                f"  takes {kind.size * settings.batch:.3g} of the {settings.nodes * settings.batch} sequences of a step"
+            )
     if not found.fits and limit is not None:
         cut = f" in {settings.stages} stages" if settings.stages > 1 else ""
         return [*lines, "", f"The model does not fit{cut}: {limit[1]}."]
@@ -135,6 +153,9 @@ def to_text(found: Prediction) -> list[str]:
         **({"helper": f"averages {one.helped:.0%} within {format_rate(job.helper)}"} if one.helped else {}),
         "utilisation": f"{found.utilisation:.1%}{repeats}",
         "goodput": f"{found.goodput:.1%} ({failures})",
+        "compute used": f"{found.compute_share:.1%} of all the nodes' compute reaches the model",
+        "more nodes": f"help up to {_useful(found)}; further ones "
+        + ("stand by" if settings.nodes and settings.stages == 1 else "take turns, which raises the loss"),
         "time to join": join,
         "time to finish": "never" if math.isinf(found.finish) else
         f"{duration(found.finish)} ({several(found.rounds, 'round')}, {found.tokens_per_second:,.0f} tokens/s)",

@@ -39,6 +39,7 @@ MICRO_BATCHES_PER_STAGE = 20
 """With this many, a pipeline is idle for less than 5 % of a step."""
 STAGE_GAIN = 1.05
 """More stages must train this many times as fast as fewer, because every further one can stop its lane."""
+USEFUL = 0.25
 CURVE = tuple(2 ** (exponent / 2) for exponent in range(-10, 11))
 """The factors on the links for which the utilisation is plotted."""
 
@@ -60,11 +61,27 @@ def choose(job: Job, fixed: Mapping[str, Any], *, may_cut: bool = True) -> Predi
     for settings in _candidates(job, fixed, stages):
         found = predict(job, settings)
         if found.utilisation >= TARGET:
-            return found
+            best = found
+            break
         if best is None or found.utilisation > best.utilisation * 1.01:  # A cost in learning must buy something.
             best = found
     assert best is not None
+    if best.settings.nodes and stages == 1 and "max_group" not in fixed:
+        return replace(best, settings=replace(best.settings, max_group=_useful_nodes(best)))
     return best
+
+
+def _useful_nodes(found: Prediction) -> int:
+    """Return the number of such nodes up to which each further one adds at least :data:`USEFUL` of a node's speed."""
+    planned, most = found.replicas, scaling.seats(found.replicas, found.settings.batch)
+    useful, speed = min(planned + max(planned // 4, 1), most), found.tokens_per_second
+    for factor in range(2, math.ceil(most / planned) + 1):
+        job = replace(found.job, machines=tuple(replace(one, count=one.count * factor) for one in found.job.machines))
+        faster = predict(job, replace(found.settings, max_group=factor * planned)).tokens_per_second
+        if faster - speed < USEFUL * found.tokens_per_second:
+            break
+        useful, speed = min(factor * planned, most), faster
+    return useful
 
 
 def _check(job: Job, fixed: Mapping[str, Any]) -> None:
@@ -133,7 +150,8 @@ def _candidates(job: Job, fixed: Mapping[str, Any], stages: int) -> Iterator[Set
         plan += [(length, "sparse", density) for density in densities for length in lengths]
     for length, codec, density in plan:
         for size in sizes:
-            settings = Settings(batch, length, codec, max_group=size, stages=stages, density=density)
+            nodes = replicas if job.is_divided and replicas <= size else 0
+            settings = Settings(batch, length, codec, max_group=size, stages=stages, density=density, nodes=nodes)
             yield from _overlapped(job, settings, fixed)
 
 

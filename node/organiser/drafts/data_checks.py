@@ -94,8 +94,8 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
             f"epochs: one for every {epoch:,} tokens that the nodes train in the run's time",
             *source_lines(epoch, epoch),
         ], []
-    if rules.by == "tokens":
-        return describe_epochs(rules.every * manifest.budget.rounds, epoch)
+    if manifest.round_tokens:
+        return describe_epochs(manifest.round_tokens * manifest.budget.rounds, epoch)
     peers = peers or rules.quorum
     step = int(manifest.inner["batch"]) * int(manifest.model["context"]) * peers
     condition = f" with {peers} {'lane' if manifest.stages.count > 1 else 'node'}{'s' * (peers > 1)}"

@@ -47,6 +47,7 @@ from atoll.protocol.rules.versions import FILES_PROTOCOL, lowest_version
 from atoll.protocol.wire.messages import NO_DIGEST
 
 from .model_pins import inner_defaults, pin_model
+from .scaling import seats
 from .spellings import normalised
 from .stage_drafts import complete_stages, cut_model, stage_count
 
@@ -222,6 +223,8 @@ def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables)
     if isinstance(full["codec"], Mapping):
         full["codec"] = with_version(full["codec"])
     if isinstance(full["round"], dict):
+        if isinstance(nodes := full["round"].get("nodes"), int) and nodes > 0 and "max_group" not in raw["round"]:
+            full["round"]["max_group"] = seats(nodes, tables.inner.batch)
         _complete_round(full["round"], tables)
         _complete_stale(full["round"])
 
@@ -231,7 +234,8 @@ def budget_units(tables: Mapping[str, Any]) -> int:
     try:
         rules, rounds = tables["round"], int(tables["budget"]["rounds"])
         if rules.get("by", "steps") == "steps":
-            return rounds * int(rules["inner_steps"]) * int(tables["inner"]["batch"]) * int(rules["quorum"])
+            nodes = rules.get("nodes") or rules["quorum"]
+            return rounds * int(rules["inner_steps"]) * int(tables["inner"]["batch"]) * int(nodes)
         return rounds * int(rules["every"]) // tables["model"]["context"] if rules["by"] == "tokens" else 0
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError):
         return 0
@@ -269,15 +273,16 @@ def without(raw: Mapping[str, Any], fields: Collection[tuple[str, str]]) -> dict
 
 
 def _complete_round(section: dict[str, Any], tables: Tables) -> None:
-    steps = section["inner_steps"]
+    steps, nodes = section["inner_steps"], section.get("nodes")
+    nodes = nodes if isinstance(nodes, int) and nodes > 0 else 0  # One of them may take almost the whole batch.
     if isinstance(steps, int) and steps > 0:
         units = steps * tables.inner.batch
         rounds = SQUARED_CAP_ROUNDS if section.get("weights") == "tokens2/steps" else CAP_ROUNDS
-        section.setdefault("weight_cap", rounds * units * tables.model.context)
+        section.setdefault("weight_cap", max(rounds, LEASE_ROUNDS * nodes) * units * tables.model.context)
         section.setdefault("first_lease", LEASE_ROUNDS * units)
     first = section.get("first_lease")
     if isinstance(first, int):
-        section.setdefault("max_lease", LEASE_GROWTH * first)
+        section.setdefault("max_lease", max(LEASE_GROWTH, nodes) * first)
 
 
 def _complete_stale(section: dict[str, Any]) -> None:

@@ -163,6 +163,7 @@ def build_manifest(
     """
     raw = {"name": "demo", "inner": {}, "round": {}, **tables}
     manifest = Manifest.from_dict(complete(raw, digest=digest and not scaled))
+    peers = manifest.round.nodes or peers
     if epochs is not None:
         tokens = tokens_for(epochs, epoch_of(manifest))
     if scaled:

@@ -88,12 +88,17 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         surveys = [survey_of(DataConfig.from_table(sharded_table(given.data)), None)]
     notes, quorum = Notes([], [*unused_settings(manifest), *untying_notice(model, manifest)]), manifest.round.quorum
     if lanes is not None:
-        sets_quorum = "round.quorum" not in values and quorum > 2
+        sets_quorum = ("round.quorum" not in values and quorum > 2) or manifest.batch > 0
         notes.warnings += _unused_peers(
             manifest, given, lanes, has_effect=sets_quorum, has_budget=bool(tokens or epochs)
         )
     if quorum > 2 and not manifest.stage_manifests:  # The summary of the stages says the same of lanes.
         notes.lines.append(f"a round needs {quorum} nodes, and fewer commit nothing; round.quorum sets that number")
+    if manifest.has_seats:
+        notes.lines.append(
+            f"up to {manifest.round.max_group} nodes divide a batch of {manifest.batch} by speed, and more stand by; "
+            "--nodes sets how many you expect"
+        )
     for survey in surveys[-1:]:
         notes.lines += summary(survey).splitlines()
     if protocol_needed(tables := Tables.of(manifest.model_dump())) > 1:

@@ -8,8 +8,10 @@ from atoll.protocol.rules.manifest import Manifest
 def weak_quorum(manifest: Manifest) -> str | None:
     """Return why the quorum of a run with robust merging and allowances cannot outvote anybody, or None."""
     rules = manifest.round
-    if not rules.is_guarded or rules.contributors > 1:
+    if not rules.is_guarded or (rules.contributors > 1 and 4 * rules.quorum > rules.nodes):
         return None
+    if rules.contributors > 1:
+        return f"with round.quorum = {rules.quorum}, as many dishonest members can commit without the others"
     return f"with round.quorum = {rules.quorum}, a single dishonest member can spoil the model"
 
 
@@ -17,10 +19,10 @@ def describe_protection(manifest: Manifest) -> list[str]:
     """Return a line for each gap in the protection of a run that has not been started, with its remedy."""
     lines = []
     if weakness := weak_quorum(manifest):
-        lines.append(
-            f"not protected: {weakness}. For a public run, expect 4 or more nodes with --peers (--nodes in "
-            "`atoll plan` and `atoll host`), or set round.quorum to more than half of them"
-        )
+        remedy = "For a public run, expect 4 or more nodes with --nodes, or set round.quorum to more than half of them"
+        if (nodes := manifest.round.nodes) > 3:
+            remedy = f"Against a quarter of {nodes} nodes, set round.quorum={nodes // 4 + 1}; fewer then commit nothing"
+        lines.append(f"not protected: {weakness}. {remedy}")
     if manifest.round.is_guarded and manifest.access.admit == "open":
         lines.append("not protected: anybody with the address can join, also as a majority; use --admit ticket")
     return lines

@@ -26,7 +26,7 @@ from .manifest_draft import build_manifest, rate_key, reads_bytes, verify
 from .model_choice import ModelChoice
 from .model_continued import continued_settings
 from .model_pins import new_model_settings
-from .scaling import default_quorum
+from .scaling import swarm_settings
 from .settings import EVERY, NEW_RUN, as_tables, choices_of, read_settings, read_value
 from .spellings import as_choice
 from .stage_drafts import LAYERS_PROTOCOL, check_cuttable
@@ -122,17 +122,16 @@ class RunSettings:
     def with_new_features(self, peers: int | None = None) -> RunSettings:
         """Return these settings with the features of :data:`.settings.NEW_RUN` that nothing rules out.
 
-        If the run has allowances, its default quorum follows the number of ``peers`` (lanes, with stages) it expects.
+        The batch of all nodes and the quorum follow the number of ``peers`` (lanes, with stages) that it expects.
         """
         is_delayed = self.values.get("outer.optimizer") == "delayed-nesterov"  # It has its own rule for groups.
         features = NEW_RUN | ({"outer.group_scaling": False} if is_delayed else {})
         if not self.values.get("round.robust", True):
             features = {key: value for key, value in features.items() if key not in WITH_ROBUST}
         given = self.with_defaults({key: value for key, value in features.items() if self.allows(key)})
-        if peers is None or not (given.values.get("round.robust") and given.values.get("round.allowance")):
-            return given
-        max_group = given.values.get("round.max_group", Manifest.SUGGESTED["round"]["max_group"])
-        return given.with_defaults({"round.quorum": default_quorum(peers, max_group)})
+        rules = {"allowance": 0} | as_tables(given.values).get("round", {})
+        found = swarm_settings(peers, rules, may_divide=self.allows("round.nodes"))
+        return given.with_defaults({f"round.{key}": value for key, value in found.items()})
 
     def with_continued(self) -> RunSettings:
         """Return these settings with what they keep of the run that ``--init-from`` names, such as its optimizer."""

@@ -12,6 +12,8 @@ from typing import Any
 from atoll.node.models.presets import INNER
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.messages import MAX_MEMBERS
 
 TOKENS_PER_PARAMETER = 20
 """The compute-optimal token budget (arXiv:2203.15556). It stands in for a budget that is not given."""
@@ -36,6 +38,10 @@ SEQUENCES_PER_STAGE = 4
 MAX_BATCH = 1 << 16
 LORA_OUTER_RATE = 1.0
 """Adapters move so slowly that the peers' steps point the same way, and a longer outer step makes up for averaging."""
+MAX_QUORUM = 9
+CROWD = 3
+"""The most nodes that train, as a multiple of the planned ones. Smaller shares of the batch raise the loss."""
+TESTED_GROUP = 64
 WARMUP_STEPS, MIN_WARMUP, MAX_WARMUP = 40, 0.02, 0.2
 
 
@@ -67,9 +73,31 @@ def learning_rates(shape: ModelShape, tokens: float, steps: float, optimizer: st
     return {"lr": _rounded(muon), "adamw_lr": _rounded(min(adamw, ADAMW_PER_MUON * muon))}
 
 
-def default_quorum(peers: int, max_group: int) -> int:
-    """Return the quorum for the expected peers: more than half of a full round, so a quarter of it is a minority."""
-    return min(max(min(peers, max_group) // 2 + 1, 2), max_group)
+def default_quorum(peers: int, max_group: int, *, is_divided: bool = False) -> int:
+    """Return the quorum for the expected peers, which a dishonest quarter of them should not reach.
+
+    With a divided batch, members leave rosters that omit most of them, so a third is enough. Otherwise it is more than
+    half of a full round.
+    """
+    return min(max(min(-(-peers // 3), MAX_QUORUM) if is_divided else min(peers, max_group) // 2 + 1, 2), max_group)
+
+
+def seats(nodes: int, batch: int) -> int:
+    """Return the most nodes that can divide the batch of a run that is planned for ``nodes`` with ``batch`` each."""
+    return max(min(min(batch, CROWD) * nodes, max(TESTED_GROUP, nodes + nodes // 4), MAX_MEMBERS // 2), nodes, 2)
+
+
+def swarm_settings(peers: int | None, rules: Mapping[str, Any], *, may_divide: bool) -> dict[str, int]:
+    """Return the ``[round]`` fields of a new run that follow from the expected peers. ``rules`` has the given ones."""
+    peers, most = rules.get("nodes") or peers, rules.get("max_group")
+    planned = peers or rules.get("quorum", 2)
+    is_divided = may_divide and rules.get("by") != "time" and rules.get("nodes") != 0
+    is_divided = is_divided and planned <= (most or MAX_MEMBERS // 2)
+    found = {"nodes": planned} if is_divided else {}
+    if peers and rules.get("robust") and rules.get("allowance", 1):
+        usual = MAX_MEMBERS if is_divided else Manifest.SUGGESTED["round"]["max_group"]
+        found["quorum"] = default_quorum(peers, most or usual, is_divided=is_divided)
+    return found
 
 
 def outer_rate(peers: int) -> float:

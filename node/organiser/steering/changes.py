@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+import math
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, cast
 
 from atoll.node.data.pinning import absolute
 from atoll.node.models.data_config import SHARDED
@@ -21,6 +22,7 @@ from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete,
 from ..drafts.manifest_draft import reads_bytes
 from ..drafts.manifest_verify import data_here, setting_problems
 from ..drafts.run_settings import EXAMPLES_PROTOCOL, RunSettings
+from ..drafts.scaling import default_quorum, seats
 from ..drafts.settings import as_tables, read_settings
 from ..drafts.stage_drafts import stage_problems
 
@@ -102,6 +104,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
             raise ManifestError(f"{key} cannot change in a live run; start a new run from its weights with --init-from")
     reset = [_field(key) for choice in changed & BELONGING.keys() for key in BELONGING[choice]]
     raw = _with(without(before, reset), {key: value for key, value in values.items() if key not in _DATA_KEYS})
+    raw = _with(raw, {key: value for key, value in _round_sizes(current, values).items() if key not in values})
     raw = _with(raw, _following(before, raw, values.keys()))
     has_new_data = any(key.startswith("data.") for key in changed)
     if has_new_data:
@@ -124,6 +127,40 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     if has_new_data and not typed.data.is_sharded and (problem := data_here(typed.data, typed.model.context)):
         raise DataError(problem)
     return manifest
+
+
+def with_same_budget(current: Manifest, revised: Manifest, given: Collection[str], outer_step: int) -> Manifest:
+    """Return ``revised`` with as many rounds after ``outer_step`` as hold the tokens that remain in ``current``."""
+    before, after, done = current.round_tokens, revised.round_tokens, outer_step // current.round.fragments
+    if "budget.rounds" in given or not (before and after) or before == after or done >= current.budget.rounds:
+        return revised
+    return revised.replace(budget={"rounds": done + max(round((current.budget.rounds - done) * before / after), 1)})
+
+
+def _round_sizes(current: Manifest, values: Mapping[str, Any]) -> dict[str, int]:
+    """Return the settings that must follow a new length of the round, batch or number of nodes, by key."""
+    rules, found = current.round, {}
+    old = {
+        "round.inner_steps": rules.inner_steps,
+        "inner.batch": current.inner.get("batch"),
+        "round.nodes": rules.nodes,
+    }
+    new = {key: values.get(key, value) for key, value in old.items()}
+    if not all(type(value) is int and value >= 0 for value in (*old.values(), *new.values())):
+        return {}
+    steps, batch, nodes = cast(Iterable[int], new.values())
+    growth = math.prod(new[key] / cast(int, old[key]) for key in old if old[key] and new[key])
+    if rules.by == values.get("round.by", rules.by) == "tokens":
+        found["round.every"] = max(round(rules.every * growth), 1)
+        if nodes and "round.inner_steps" not in values and (every := values.get("round.every", 0)) > 0:
+            steps = found["round.inner_steps"] = max(round(steps * every / found["round.every"]), rules.fragments)
+    if rules.in_flight == 1:
+        found["round.overlap"] = min(rules.overlap, steps // rules.fragments)
+    if nodes and nodes != rules.nodes:
+        found["round.max_group"] = seats(nodes, batch)
+        if rules.quorum == default_quorum(rules.nodes, rules.max_group, is_divided=True):
+            found["round.quorum"] = default_quorum(nodes, found["round.max_group"], is_divided=True)
+    return found
 
 
 def _following(before: Mapping[str, Any], after: Mapping[str, Any], given: Collection[str]) -> dict[str, Any]:
