@@ -57,7 +57,7 @@ class Homes:
         self.address = relay.wait("its address", lambda: relay.out.read_text().strip())
         hosts = range(2, len(internet.names))
         self.nodes = [self.start(host, "node", self.address, "--device", "cpu", "--threads", "1") for host in hosts]
-        self._seen = 0
+        self._seen = self.partial = 0
 
     def start(self, host: int, *words: str) -> Process:
         name, is_public = f"host{host}", self._internet.kinds[host] == "public"
@@ -66,7 +66,7 @@ class Homes:
         return Process(self._here, name, arguments, network=self._internet.names[host])
 
     def rounds(self, count: int) -> list[float]:
-        """Wait for the next commits to which all nodes contribute in full, and return the seconds of each."""
+        """Wait for the next commits of all nodes, and return the seconds of each. Count those that lack some work."""
         found: list[float] = []
         while len(found) < count:
 
@@ -76,7 +76,8 @@ class Homes:
 
             events = self.nodes[0].wait("a commit", commits, PATIENCE)
             self._seen = events[0]["height"]
-            if sum(share == 1 for share in events[0]["contributors"].values()) == len(self.nodes):
+            if events[0]["averaged"] and len(shares := events[0]["contributors"].values()) == len(self.nodes):
+                self.partial += min(shares) < 1
                 found.append(statistics.median(event["seconds"] for event in events))
         return found
 
@@ -104,7 +105,9 @@ def measure(options: argparse.Namespace, ports: int, folder: Path) -> float:
     with Internet(["public", "public", *kinds], down, up) as internet, place(folder) as here:
         homes = Homes(here, internet)
         homes.rounds(SETTLING)
+        homes.partial = 0
         alone = report(f"{ports} open ports", homes.rounds(options.rounds), plan, homes.aborted())
+        print(f"  {homes.partial} of {options.rounds} rounds lacked part of a contribution", flush=True)
         if ports == min(options.ports):
             helper = homes.start(1, "helper", homes.address)
             helper.wait_for("helped", PATIENCE)

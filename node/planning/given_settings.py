@@ -18,7 +18,7 @@ from atoll.protocol.codecs.sparse import KEPT
 from atoll.protocol.rules.manifest import MAX_FRAGMENTS, Manifest
 
 from .models import shape_of
-from .prediction import Prediction, Settings
+from .prediction import Job, Prediction, Settings
 
 _SEARCHED = [field.name for field in fields(Settings) if field.name not in ("density", "nodes")]
 _DENSITY = "codec.density"
@@ -118,6 +118,8 @@ def planned(given: RunSettings, found: Prediction, *, is_counted: bool = True) -
     if plan.codec == "sparse":
         values[_DENSITY] = plan.density
     values["inner.optimizer"] = found.job.optimizer
+    if found.job.silence != Job.silence:
+        values["round.silence"] = float(found.job.silence)
     if is_counted and found.replicas > 1:
         present = found.replicas if plan.nodes else round(found.replicas * found.uptime)
         given = given.with_defaults(values).with_new_features(present)

@@ -20,11 +20,14 @@ from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
 from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, given_settings, report, units
 from .machines import FIELDS, Machine, make_machine, read_machines
 from .models import can_be_cut, planned_shape, resolved
-from .prediction import MFU, Job, Prediction
+from .prediction import MFU, Job, Prediction, predict
 from .search import choose
 
 HOSTED_LINK = {"up": "20Mbit", "down": "100Mbit"}
 """The volunteers' link in a plan of ``atoll host`` that names none."""
+HOME_UP, HOME_SILENCE = 6.25e6, 15
+"""While a round saturates an uplink of at most so many bytes per second, single TCP connections lose packets and stall
+for several seconds. The failure timeout is then raised to at most so many seconds."""
 HOSTED_EPOCHS = 3.0
 """The length of its fine-tuning runs without ``--tokens``, as in transformers' Trainer."""
 
@@ -158,7 +161,10 @@ def make_plan(options: PlanOptions) -> Plan:
     may_cut = can_be_cut(model, lora)
     if not may_cut and fixed.get("stages", 1) > 1:
         raise UsageError(f"--stages: the architecture of {model} cannot be cut into stages; the nearest is 1")
-    plan = Plan(options, choose(job, fixed, may_cut=may_cut), epoch, [] if has_output else lost)
+    found = choose(job, fixed, may_cut=may_cut)
+    if "round.silence" not in given.values and found.slowest_up <= HOME_UP and found.round.transfer > job.silence:
+        found = predict(replace(job, silence=min(math.ceil(2 * found.round.transfer), HOME_SILENCE)), found.settings)
+    plan = Plan(options, found, epoch, [] if has_output else lost)
     plan.warnings.extend(given_settings.check(given, plan.found, is_written=has_output))
     if epoch is not None and not plan.is_written:
         plan.warnings.extend(describe_epochs(job.tokens, epoch)[1])
