@@ -21,6 +21,7 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.membership.bandwidth import Rates
 from atoll.protocol.membership.directory import Directory
 from atoll.protocol.membership.messenger import Messenger
+from atoll.protocol.membership.seats import FULL, SEAT, YIELDED, is_unseated, should_yield
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.deadline import encoded_size, slowest_link, transfer_seconds
 from atoll.protocol.rules.manifest import Manifest
@@ -138,7 +139,19 @@ class Context:
     @property
     def lacks(self) -> str:
         """The resource that the island is waiting for, or an empty string. See ``Island.lacks``."""
-        return self.island.lacks if self.island is not None else ""
+        if self.island is None:
+            return ""
+        return SEAT if is_unseated(self.me, self.rosters.members, self.directory, self.manifest) else self.island.lacks
+
+    @property
+    def standby(self) -> str:
+        """Why this peer should stand by, or an empty string."""
+        members, seats = self.rosters.members, self.manifest.round.max_group
+        if self.finished or self.state == "joining":
+            return ""
+        if should_yield(self.me, members, self.head.outer_step, self.directory, self.manifest):
+            return YIELDED
+        return FULL.format(seats) if self.lacks == SEAT else ""
 
     def elapsed(self) -> float:
         """Return the seconds since this peer saw the last outer step, or since it started."""

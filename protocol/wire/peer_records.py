@@ -41,9 +41,10 @@ MAX_LIFETIME = 3600.0
 """The maximum lifetime of a record in seconds."""
 
 State = Literal[
-    "starting", "joining", "training", "averaging", "waiting", "finished", "leaving", "serving", "observing"
+    "starting", "joining", "training", "averaging", "waiting", "finished", "leaving", "serving", "observing", "standby"
 ]
-"""What a peer is doing. Bootstrap peers are ``serving`` and observers are ``observing``; neither trains."""
+"""What a peer is doing. Bootstrap peers are ``serving`` and observers are ``observing``; neither trains. Only
+runs with ``round.nodes`` have peers on ``standby``."""
 
 
 class Verifier(Interface):

@@ -138,7 +138,10 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
         if guarded := manifest.round.is_guarded and bool(inside):
             speed, weight = speeds(body, manifest), weights(body, manifest, cap=False)
             usual = median_high(weight[i] for i in inside)
-            weight = [min(value, min(most, 2) * usual) for value, most in zip(weight, speed, strict=True)]
+            weight = [
+                min(value, min(most, most if manifest.round.nodes else 2) * usual)
+                for value, most in zip(weight, speed, strict=True)
+            ]
         whole = sum(weight[i] for i in inside)
         sums, largest = np.zeros(span.stop - span.start), 0.0
         values = {i: np.asarray(x[i])[span].astype(np.float64) for i in inside}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -391,7 +392,8 @@ class Swarm:
                 rounded = life.partial.get(call.fragment, 0)  # each may have been rounded up
                 used += rounded
             target = 2 * used if used > rounded or snapshot.leased else rules.first_lease
-            target = min(max(target, rules.first_lease // 2), rules.max_lease)
+            two_steps = math.ceil(2 * life.peer._core.rosters.batch)
+            target = min(max(target, rules.first_lease // 2, two_steps), rules.max_lease)
             life.due[call.call] = max(target, snapshot.leased)
             life.asked[call.call], life.called = len(island.revokes), call.call
             due = max(target - snapshot.leased, 0)
@@ -583,7 +585,8 @@ class Swarm:
         if body.chunks:
             self._check_mean(name, stored, roster)
         if self.manifest.outer.group_scaling:
-            wanted = float(expected_share([commit.body for commit in self.chain(commit_id)], self.manifest))
+            bodies = [commit.body for commit in self.chain(commit_id)]
+            wanted = 1.0 if self.manifest.round.nodes else float(expected_share(bodies, self.manifest))
             if fields["group_share"] != wanted:
                 self.violations.append(f"round {body.round}: a group share of {fields['group_share']}, not {wanted}")
 
