@@ -103,7 +103,12 @@ class FakeStage(Compute):
     async def read(self, units):
         self.attempt = next(self.run.attempts)
         self.run.units[self.attempt] = tuple(units)
-        return [bytes(4 * self.shape.tokens(index)) for index in range(self.shape.count)]
+        return [bytes(4 * self.shape.tokens(index)) for index in range(self._count())]
+
+    def _count(self):
+        """Return the micro-batches of the current attempt."""
+        is_known = self.shape.is_divided and self.attempt
+        return len(self.run.units[self.attempt]) // self.shape.micro_batch if is_known else self.shape.count
 
     async def forward(self, index, activations):
         await self._pass("forward", index, activations, 1 / 3)
@@ -130,7 +135,7 @@ class FakeStage(Compute):
 
     async def update(self, norm, outer_step, steps):
         run, versions = self.run, {version for _, _, version in self.passes}
-        whole = [(kind, index) for kind in ("backward", "forward") for index in range(self.shape.count)]
+        whole = [(kind, index) for kind in ("backward", "forward") for index in range(self._count())]
         run.check(sorted(one[:2] for one in self.passes) == whole, f"{self.name} applied a part of a step")
         run.check(len(versions) == 1 or min(versions) > self.updated_at, f"{self.name} mixed weights: {self.passes}")
         self.updated_at = self.version

@@ -1,0 +1,165 @@
+"""The nodes of a run with ``round.nodes`` divide one batch by speed, keep its budget, and stand by if they are many."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from atoll.protocol.membership import seats
+from atoll.protocol.rules.shares import OPEN_SPEED, counted_of
+
+from ..lanes import SHAPE, StagedRun, staged_manifest
+from ..support.crowds import Crowd
+from ..swarm import Swarm, manifest
+
+pytestmark = pytest.mark.slow
+
+STEPS, BATCH, TOKENS = 20, 4, 10
+
+
+def planned(nodes=4, rounds=12, batch=BATCH, **rules):
+    each = STEPS * batch
+    rules = {
+        "nodes": nodes, "max_group": 3 * nodes, "by": "tokens", "every": nodes * each * TOKENS, "grace": 0.0,
+        "robust": True, "allowance": 1, "pace": "majority", "stale": "shorten", "weight_cap": 8 * nodes * each * TOKENS,
+        "first_lease": 2 * each, "max_lease": 2 * nodes * each,
+    } | rules  # fmt: skip
+    return manifest(
+        round=rules, model={"context": TOKENS}, inner={"batch": batch}, budget={"rounds": rounds}, state={"chunk": 512}
+    )
+
+
+def started(run, steps, kind=Swarm, **options):
+    swarm = kind(run, steps={f"p{number}": step for number, step in enumerate(steps)}, **options)
+    for name in swarm.steps:
+        swarm.add(name)
+    return swarm
+
+
+async def reach(swarm, outer_step):
+    while swarm.best.outer_step < outer_step:
+        await asyncio.sleep(0.2)
+
+
+def play(swarm, main=None):
+    swarm.network.run(main or reach(swarm, swarm.manifest.outer_steps), limit=2000)
+    assert swarm.violations == []
+    return [commit.body for commit in swarm.chain(swarm.best.id) if commit.body.chunks]
+
+
+def batches(swarm, body):
+    return {swarm.name_of(one.peer): one.weight / one.steps / TOKENS for one in body.seal.members if one.weight}
+
+
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("rules", [{}, {"overlap": 4}, {"by": "steps", "every": 0, "grace": 0.25}])
+def test_all_take_the_same_steps_and_follow_a_card_that_slows_down(rules):
+    swarm = started(planned(rounds=10, batch=7, **rules), [0.1, 0.4, 0.4, 0.4], log=False)
+
+    async def main():
+        await reach(swarm, 5)
+        swarm.life("p0").island.step_time *= 4
+        await reach(swarm, 10)
+
+    bodies = play(swarm, main())
+    assert batches(swarm, bodies[3]) == pytest.approx({"p0": 16, "p1": 4, "p2": 4, "p3": 4}, rel=0.25)
+    assert list(batches(swarm, bodies[8]).values()) == pytest.approx([7] * 4, rel=0.25)
+    for body in bodies[3], bodies[8]:
+        assert [member.steps for member in body.seal.members] == pytest.approx([STEPS] * 4, rel=0.3)
+        assert min(one.share for one in counted_of(body, swarm.manifest).values()) > 0.7
+
+
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize(
+    ("present", "rules"),
+    [(2, {}), (8, {}), (4, {"fragments": 2, "overlap": 5}), (6, {"nodes": 0, "max_group": 3})],
+)
+def test_the_budget_holds_for_any_number_of_nodes(present, rules):
+    run = planned(
+        2, rounds=16, max_group=8, **{key: value for key, value in rules.items() if key in ("fragments", "overlap")}
+    )
+    run = run.replace(round=rules, outer={"group_scaling": True})
+    bodies = play(started(run, [0.2 if run.round.nodes else 0.8] * present))
+    assert bodies[-1].tokens == pytest.approx(16 * run.round.every, rel=0.03)
+
+
+def test_a_node_beyond_the_open_limit_trains_only_what_counts():
+    swarm = started(planned(rounds=8), [0.01, 0.8, 0.8, 0.8])
+    for body in play(swarm)[4:]:
+        *others, fast = sorted(member.weight for member in body.seal.members)
+        assert OPEN_SPEED / 2 < fast / max(others) < 1.3 * OPEN_SPEED
+
+
+def test_clipped_members_cannot_use_up_the_budget():
+    swarm = started(planned(8, rounds=8, quorum=3), [0.1] * 2 + [0.4] * 6, targets={"p0": -30.0, "p1": -30.0})
+    liars = {swarm.hosts[name].peer_id for name in ("p0", "p1")}
+    honest = sum(one.weight for body in play(swarm) for one in body.seal.members if one.peer not in liars)
+    assert honest > 0.9 * 8 * swarm.manifest.round.every
+
+
+def test_members_leave_a_roster_that_omits_most_of_them():
+    swarm = started(planned(6, rounds=8), [0.2] * 6)
+
+    async def main():
+        await reach(swarm, 1)
+        liar = swarm.life("p0").peer._coordinating
+        choose = liar._choose
+        liar._choose = lambda *arguments: choose(*arguments)[:1]
+        liar._succession._rank = lambda peer: b"" if peer == liar._me else peer.encode()
+        await reach(swarm, 8)
+
+    bodies = play(swarm, main())
+    assert any("leaves out most" in fields["reason"] for _, _, fields in swarm.named("void"))
+    assert min(len(body.seal.members) for body in bodies[1:]) > 3
+
+
+def test_a_crowd_stands_by_and_takes_over_and_the_fast_ones_stay(monkeypatch):
+    monkeypatch.setattr(seats, "ROTATION", 6)
+    monkeypatch.setattr(seats, "STARTS_IN", 20.0)
+    swarm = started(planned(2, rounds=1000, batch=8, max_group=3), [0.2, 0.2, 0.8, 0.8, 0.8, 0.8], Crowd)
+
+    def seated():
+        return {swarm.name_of(member.peer) for member in swarm.commits[swarm.best.id].body.seal.members}
+
+    async def main():
+        await reach(swarm, 4)
+        assert swarm.standing_by.keys() == swarm.hosts.keys() - seated()
+        assert all("3 nodes train" in reason for reason in swarm.standing_by.values())
+        while not {"p0", "p1"} < seated():
+            await asyncio.sleep(1)
+        swarm.crash("p0")
+        while "p0" in seated() or len(seated()) < 3:
+            await asyncio.sleep(1)
+
+    swarm.log = False  # The bound on the time between commits does not know of peers that stand by.
+    play(swarm, main())
+
+
+def test_newcomers_to_groups_that_take_turns_start_together():
+    run = manifest(round={"max_group": 4, "helpers": True}, outer={"group_scaling": True}, budget={"rounds": 4})
+    swarm = started(run, [0.1] * 12)
+    play(swarm)
+    assert all(swarm.life(name).island.used for name in swarm.hosts)
+
+
+def test_lanes_divide_the_batch_by_speed():
+    rules = {"nodes": 2, "inner_steps": 8, "first_lease": 128, "max_lease": 512}
+    run = staged_manifest(2, rounds=8, batch=6, **{**rules, "nodes": 0})
+    run = run.replace(model={"context": SHAPE.context}, inner={"batch": 6}, round=rules)
+    swarm = StagedRun(run, shape=replace(SHAPE, batch=12, is_divided=True), pass_seconds=0.05)
+    for name, stage in {"a0": 0, "a1": 1, "b0": 0, "b1": 1}.items():
+        swarm.add(name, stage)
+    swarm.slowness["b0"] = 4
+
+    async def main():
+        while len(swarm.done) < 4:
+            await asyncio.sleep(0.5)
+
+    swarm.network.run(main(), limit=600)
+    assert swarm.violations == []
+    assert swarm.repeated_units() == []
+    last = {name: len(swarm.units[attempt]) for attempt, name in swarm.applied[0].items()}
+    assert last["a0"] >= 2 * last["b0"]
+    assert last["a0"] + last["b0"] in range(10, 15)
