@@ -23,6 +23,7 @@ from .node import node
 from .observe import observe
 from .options.help import MORE
 from .options.lenient import LenientGroup
+from .pause import pause, resume
 from .plan import plan
 from .run import run_app
 from .status import status
@@ -38,6 +39,8 @@ def register(app: typer.Typer) -> None:
         partial(app.command, rich_help_panel=group) for group in ("Take part", "Try it", "Organise a run", MORE)
     )
     take_part()(node)
+    take_part(short_help="Pause this machine's nodes, and free their GPUs.")(pause)
+    take_part(short_help="Let paused nodes train again.")(resume)
     take_part(short_help="Show a run's peers and progress, or a node's health.")(status)
     take_part(short_help="Check whether this machine can run a node.")(doctor)
     take_part(short_help="Speed up a run's rounds with a server, without a GPU.")(helper)

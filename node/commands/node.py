@@ -13,6 +13,7 @@ from atoll.node.islands.ranks.world_options import DEFAULT_TIMEOUT, Endpoint, Wo
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.joining import DEFAULT_LISTEN, read_address, run_state, where_to_listen
 from atoll.node.runtime.options import Encode, Finish, NodeOptions, Offload
+from atoll.node.runtime.owner_limits import minutes_of
 from atoll.options import (
     AnnounceOption,
     HttpOption,
@@ -20,6 +21,7 @@ from atoll.options import (
     MaxDownloadOption,
     MaxUploadOption,
     StateOption,
+    network_option,
     option,
 )
 from atoll.protocol.base.errors import UsageError
@@ -111,6 +113,12 @@ def node(
     max_upload: MaxUploadOption = None,
     max_download: MaxDownloadOption = None,
     stage: StageOption = None,
+    hours: Annotated[
+        str | None, device_option("--hours", "Train only at these local times, such as 22:00-07:00.", "FROM-TO")
+    ] = None,
+    max_traffic: Annotated[
+        float | None, network_option("--max-traffic", "Pause before a month's traffic exceeds this.", "GB", min=0.001)
+    ] = None,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -128,6 +136,8 @@ def node(
       atoll node ADDRESS --listen 31337 --announce home.example.org:31337
 
       atoll node ADDRESS --device-memory 8GiB --max-upload 20Mbit --http 8080
+
+      atoll node ADDRESS --hours 22:00-07:00 --max-traffic 200GB
 
       ATOLL_ADDRESS=@/run/atoll/address atoll node --data corpus/ --timeout 5m
     """
@@ -150,6 +160,9 @@ def node_options(arguments: Mapping[str, Any]) -> NodeOptions:
     )
     address, data = "" if given.address is None else read_address(given.address), given.data
     world.check(given.device, given.encode)
+    minutes_of(given.hours or "0-24")
+    if world.is_member and (given.hours or given.max_traffic):
+        raise UsageError("--hours and --max-traffic apply to all machines of a node; give them with --node-rank 0")
     for flag, places in (("--listen", given.listen), ("--announce", given.announce)):
         if given.client and places:
             raise UsageError(
@@ -166,6 +179,7 @@ def node_options(arguments: Mapping[str, Any]) -> NodeOptions:
         "state": folder,
         "name": given.name and check_name(given.name),
         "device_memory": None if given.device_memory is None else round(given.device_memory * 1e9),
+        "max_traffic": given.max_traffic and round(given.max_traffic * 1e9),
         "data": data[0] if data and len(data) == 1 else data or None,
         "val_data": tuple(given.val_data or ()),
         "data_cache": round(given.data_cache * 1e9),

@@ -7,12 +7,15 @@ The child can crash, run out of memory or hang without taking the peer down. :mo
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
 from pathlib import Path
+from typing import Any, TypeVar, cast
 
 import msgspec
+import numpy as np
 
 from atoll.node.models.config import DataConfig, InnerConfig
 from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
@@ -29,6 +32,19 @@ from .trainer.lease_gate import Feed
 from .trainer.leases import Leases, Orders, Spending, Tally
 from .trainer.supervisor import IN_VAIN, Hooks, Supervisor
 from .trainer_config import TrainerConfig, takes_config
+
+Order = TypeVar("Order", bound=Callable[..., Any])
+
+
+def _in_turn(order: Order) -> Order:
+    """Keep the peer's orders apart from those with which a pause takes the weights off the device."""
+
+    @wraps(order)
+    async def locked(self: TrainerProcess, *arguments: Any, **more: Any) -> Any:
+        async with self._turn:
+            return await order(self, *arguments, **more)
+
+    return cast(Order, locked)
 
 
 class TrainerProcess(Island):
@@ -57,7 +73,9 @@ class TrainerProcess(Island):
         self._world, self._batch, self._several = config.world, config.inner.batch, config.several
         setup, self._memory = config.allocate()
         self.local, self.frozen = self._memory.array, self._memory.frozen
-        self._orders = Orders()
+        self.is_retired = False
+        """Whether a parked island has nothing more to hand in, so that its peer joins no further round."""
+        self._orders, self._turn = Orders(), asyncio.Lock()
         self._orders_before = 0
         """The number of orders that preceded the current chain."""
         self._tally = Tally(self._memory)
@@ -113,7 +131,13 @@ class TrainerProcess(Island):
         return self._supervisor.failure
 
     @property
+    def is_paused(self) -> bool:
+        return self._supervisor.is_parked
+
+    @property
     def lacks(self) -> str:
+        if self.is_paused:
+            return "the end of its pause" if self.is_retired else ""
         if self._leases.is_starved:
             return "data"
         return "memory" if self._supervisor.lacks_memory else ""
@@ -129,7 +153,7 @@ class TrainerProcess(Island):
 
     def progress(self) -> Progress:
         counters = self._tally.read()
-        step_time = 0.0 if self.lacks else counters.step_time
+        step_time = 0.0 if self.lacks or self.is_paused else counters.step_time
         rate = self._batch * self._supervisor.setup.model["context"] / step_time if step_time else 0.0
         now = time.monotonic()
         trained = counters.stepping + counters.ran + (now - counters.begun if counters.begun else 0.0)
@@ -180,15 +204,25 @@ class TrainerProcess(Island):
         self._tally.base = counters
         self.lease([Span(start, count) for start, count in told.spans])
 
+    async def _freeze(self, order: Freeze) -> Frozen:
+        """Return the child's answer. While the island is parked, the weights are already in ``local``."""
+        if self.is_paused:
+            now = self._tally.read()
+            return Frozen(order.number, now.steps, now.tokens, now.units, now.drawn, now.epoch, 0.0)
+        answer = await self._supervisor.ask(order)
+        assert isinstance(answer, Frozen)
+        self._orders.last_freeze = (answer.number, self.life)
+        return answer
+
+    @_in_turn
     async def freeze(self) -> Snapshot:
         self._orders.is_training = False
         self._orders.limit(None, 0)
-        answer = await self._supervisor.ask(Freeze(self._orders.next_number()))
-        assert isinstance(answer, Frozen)
-        self._orders.last_freeze = (answer.number, self.life)
+        answer = await self._freeze(Freeze(self._orders.next_number()))
         self._tally.base = self._tally.read()
         return self._snapshot(answer, 0.0)
 
+    @_in_turn
     async def snapshot(self, ahead: int, parts: Sequence[slice], until: int | None = None) -> Snapshot:
         if self.frozen is None:
             raise ValueError("this trainer was started without room for snapshots")
@@ -199,12 +233,15 @@ class TrainerProcess(Island):
         # while training continues, unless other rounds in flight are using parts of ``frozen``.
         store = self._several and not self._shares and not apart
         only = [(part.start, part.stop) for part in parts] if self._shares or apart or store else None
-        answer = await self._supervisor.ask(Freeze(self._orders.next_number(), ahead, only, until, store))
-        assert isinstance(answer, Frozen)
-        self._orders.last_freeze = (answer.number, self.life)
+        is_parked = self.is_paused
+        answer = await self._freeze(Freeze(self._orders.next_number(), ahead, only, until, store))
         self._orders.is_training = True
         self._orders.limit(answer.steps + ahead if until is None else min(answer.steps + ahead, until), answer.steps)
-        if not self._shares and not apart:
+        if is_parked and not apart:
+            async with self._supervisor.write_lock:
+                for part in parts:
+                    await asyncio.to_thread(np.copyto, self.frozen[part], self.local[part])
+        elif not self._shares and not apart:
             counters = self._tally.read()
             counters.steps, counters.tokens, counters.units = answer.steps, answer.tokens, answer.units
             self._tally.base = counters
@@ -213,6 +250,7 @@ class TrainerProcess(Island):
                     await asyncio.to_thread(self.local.__setitem__, slice(None), self.frozen)
         return self._snapshot(answer, answer.stopped)
 
+    @_in_turn
     async def resume(
         self,
         *,
@@ -224,7 +262,8 @@ class TrainerProcess(Island):
         until: int | None = None,
     ) -> None:
         self._orders.outer_step = outer_step
-        self._supervisor.wanted.set()
+        if not self.is_paused:
+            self._supervisor.wanted.set()
         before = self._tally.read().steps
         order = self._tally.spend(self._orders.next_number(), spent, of)
         if self._orders.is_training:
@@ -239,8 +278,10 @@ class TrainerProcess(Island):
             limits = [self._tally.base.steps + ahead] if ahead is not None else []
             limits += [until - (before - self._tally.base.steps)] if until is not None else []
             self._orders.limit(min(limits, default=None), self._tally.base.steps)
-        self._supervisor.send(Resume(order.number, reload, outer_step, self._orders.until, order.share, order.of))
+        if not self.is_paused:
+            self._supervisor.send(Resume(order.number, reload, outer_step, self._orders.until, order.share, order.of))
 
+    @_in_turn
     async def move(
         self, runs: list[Run], *, spent: float, outer_step: int, of: Snapshot | None, until: int | None = None
     ) -> Snapshot:
@@ -250,6 +291,8 @@ class TrainerProcess(Island):
         spending = Spending.of_snapshot(number, spent, of)
         order = Move(number, [(run.start, run.stop, run.keep) for run in runs], spent, spending.of, outer_step, until)
         try:
+            if self.is_paused:
+                raise ResourceError("the node rests")
             answer = await self._supervisor.ask(order)
         except ResourceError as error:
             # The child may have started the move and then been killed for being too slow.
@@ -258,7 +301,7 @@ class TrainerProcess(Island):
                 raise ResourceError(f"the trainer ended while its parameters were being moved: {error}") from None
             await self._move_here(runs)
             # Steps made on a GPU died with the child, even if the counters still show them.
-            counters = self._tally.read() if self._shares else self._tally.base
+            counters = self._tally.read() if self._shares or self.is_paused else self._tally.base
             moved = Snapshot(counters.steps, counters.tokens, counters.units, self._leases.remaining())
             # No child will receive this order again, so the parent applies its deduction.
             self._tally.spend(number, spent, of)
@@ -306,7 +349,41 @@ class TrainerProcess(Island):
 
         A request that arrives before a new child is ready fails as if the child had died.
         """
+        self._orders.is_training = False
         self._supervisor.rest()
+
+    @_in_turn
+    async def _stop_stepping(self) -> None:
+        with contextlib.suppress(ResourceError):  # The weights that have survived the child are handed in.
+            if self._orders.is_training:
+                await self._freeze(Freeze(self._orders.next_number()))
+                self._tally.base = self._tally.read()
+        self._supervisor.is_parked = True
+
+    async def leave_encoder(self) -> None:
+        """Move the local weights from a device that encodes into ``local``. No round may be using the encoder."""
+        await self._stop_stepping()
+        with contextlib.suppress(AtollError):
+            if self.encoder is not None:
+                await asyncio.to_thread(self._memory.reserve, encodes=False)
+                await asyncio.to_thread(np.copyto, self.local, await self.encoder.theta())
+                self.encoder.end()
+                self.encoder = None
+                self._supervisor.encode_on_host("")
+
+    async def park(self, optimizer: Path) -> None:
+        """End the child, whose optimizer's state goes into a file. Rounds can still average its steps."""
+        await self._stop_stepping()
+        with contextlib.suppress(ResourceError):
+            await self.save_optimizer(optimizer)
+        self._supervisor.optimizer = optimizer
+        self._supervisor.rest()
+        await self._supervisor.wait_settled()
+
+    def unpark(self) -> None:
+        """Start a child that continues where :meth:`park` has stopped."""
+        self.is_retired = False
+        self._supervisor.wanted.set()
 
     async def close(self) -> None:
         """Kill the child, which holds nothing worth saving, and free the memory. Calling this twice is safe."""

@@ -37,6 +37,13 @@ FROM_ANY_NODE = ("warning", "void", "ended", "unreachable", "trainer", "diverged
 """The events of a box's further nodes that get a line. For the others, those of the first node stand for all."""
 IF_DIFFERENT = {"no_lane": "reason", "reachable": "reachable"}
 """Further events of those nodes, which get a line if this field differs from that of the last such line."""
+RESTS = {
+    "asked": "now {}: {}",
+    "freed": "the device is free; the next round takes this node's last work",
+    "left": "this node is {}, and takes no part in rounds: {}",
+    "over": "this node trains again",
+}
+"""The line for each step of a ``rest`` event."""
 WORKING = ("training", "averaging")
 BELOW_QUORUM = "nothing is committed until more arrive; nodes that have samples keep training for the next round"
 OFFLINE = "this node is offline"
@@ -105,6 +112,8 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         reason = event.get("reason")
         means = f"; {BELOW_QUORUM}" if below_quorum(event) else ""
         return f"now {event.get('state')}" + (f": {reason}{means}" if reason else "")
+    if kind == "rest":
+        return RESTS.get(str(event.get("step")), "").format(event.get("state"), event.get("reason"))
     if kind == "resources":
         memory, disk = (human_bytes(event.get(name) or 0) for name in ("memory", "disk"))
         where = "; the run's state is kept on disk" if event.get("offload") == "disk" else ""
@@ -384,9 +393,9 @@ class ConsoleEcho:
         self._next_progress = 0.0
         self._of: Any = None
         """The run's total number of outer steps, from the newest ``start`` or ``phase`` event."""
-        self._missing = ""
+        self._rest = self._missing = ""
         """The reason from the last ``state`` event while the run is below its quorum, or else ""."""
-        self._is_offline = False
+        self._is_offline = self._knows_of_nat = False
         self._downloads, self._link = Downloads(), LinkLines()
         self._lone = False
         """Whether the newest commit is a single-peer commit."""
@@ -444,13 +453,16 @@ class ConsoleEcho:
             self._box_size = len(event["nodes"])
         if event["event"] in ("start", "phase"):
             self._of, self._lone, self._is_offline = event.get("rounds"), False, False
-        if event["event"] == "state":
+        if event["event"] == "rest":
+            self._rest, self._missing = event["state"], ""
+        elif event["event"] == "state":
             self._missing = str(event["reason"]) if below_quorum(event) else ""
         elif event["event"] in ("commit", "resync"):
             self._lone = bool(event.get("lone"))
         elif event["event"] == "offline":
             self._is_offline = bool(event.get("reason"))
         if event["event"] == "progress":
+            event = event | {"state": self._rest} if self._rest else event
             more = [OFFLINE] if self._is_offline else [self._missing] if self._missing else []
             more += ["the last commit was made by a single peer"] if self._lone else []
             if self._box_size > 1:
@@ -460,7 +472,7 @@ class ConsoleEcho:
             self._progress("; ".join([describe_progress(event, self._of, self._unit), *more]))
         elif event["event"] == "exit" and event.get("code") not in (None, 0, 130):
             pass  # The command prints the error when it exits.
-        elif (text := self._line(event)) is not None:
+        elif (text := self._line(event, is_news)) is not None:
             self._print(text, self._style(event))
 
     def _is_news(self, event: dict[str, Any]) -> bool:
@@ -479,13 +491,17 @@ class ConsoleEcho:
         elif is_news and (text := describe(event, self._of)) is not None:
             self._print(f"node {node}: {text}", self._style(event))
 
-    def _line(self, event: dict[str, Any]) -> str | None:
+    def _line(self, event: dict[str, Any], is_news: bool) -> str | None:
         if event["event"] == "link":
             return self._link.note(event, self._clock())
         if event["event"] in DOWNLOADS:
             return None if (timed := self._downloads.note(event, self._clock())) is None else describe(timed)
         if self._is_offline and event["event"] == "state" and below_quorum(event):
             return f"now {event.get('state')}: {OFFLINE}"
+        if event["event"] == "reachable" and not event.get("reachable"):
+            if self._knows_of_nat:
+                return "peers cannot open connections to this node" if is_news else None
+            self._knows_of_nat = True
         return describe(event, self._of)
 
     def _progress(self, text: str) -> None:

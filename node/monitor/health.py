@@ -64,13 +64,14 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     A node is healthy if an outer step has averaged its work within ``max_age`` seconds, its training has not diverged,
     and it has not committed alone for longer than that while others are in the run. For a peer that does not train, any
     outer step counts, but every stage needs one. After the run, a peer that has not diverged is healthy while it lives,
-    and during a pause any peer is. A new phase counts as an outer step, since none could be taken before it. In a
+    and during a pause any peer is. A new phase or the end of a pause counts as an outer step. In a
     box, the work of any node counts.
     """
     path, now = event_log_of(state), time.time()
     newest = last_event(path, ["state", "progress"])
     phase = last_event(path, ["phase"])
-    is_paused = phase.get("state") == "paused"
+    rest = last_event(path, ["rest", "looking"])
+    is_paused = phase.get("state") == "paused" or bool(rest.get("state"))
     is_finished = not is_paused and (newest.get("state") == "finished" or phase.get("state") == "stopped")
     over = is_finished or is_paused
     # After the run, the log may hold days of progress events, which are not worth searching.
@@ -87,7 +88,10 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
         stepped = max([stepped, *others], key=lambda at: at or 0.0)
     step_age = None if stepped is None else max(0.0, now - stepped)
     is_new = bool(phase) and now - _time_of(phase) <= max_age and not _is_restart(path, phase)
-    healthy = (is_new or (step_age is not None and step_age <= max_age)) and (apart is None or apart <= max_age)
+    has_rested = rest.get("event") == "rest" and now - _time_of(rest) <= max_age
+    healthy = (is_new or has_rested or (step_age is not None and step_age <= max_age)) and (
+        apart is None or apart <= max_age
+    )
     divergence = divergence_of(path)
     told = {} if over else last_event(path, ["state"])
     if over:
@@ -102,7 +106,9 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
         fields["offline"] = bool(offline)
         print(json.dumps({**fields, "lone_commits": alone.commits, "apart": apart}))
         return 0 if healthy else 1
-    if over:
+    if rest.get("state"):
+        text = printable(f"the node is {rest['state']}, and was alive {alive:.0f} s ago: {rest.get('reason')}")
+    elif over:
         text = f"the run is {'paused' if is_paused else 'over'}, and the node was alive {alive:.0f} s ago"
     elif latest is None:
         text = f"{path} shows no commit yet" if path.exists() else f"there is no {path}"

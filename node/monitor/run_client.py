@@ -98,6 +98,8 @@ class Snapshot:
     """The head before the phase's first commit."""
     links: Mapping[str, Link] = field(default_factory=dict)
     """For each node that answered, how its link keeps up with the rounds."""
+    rests: Mapping[str, str] = field(default_factory=dict)
+    """For each node that rests, the state to show."""
     unit: str = "tokens"
     """What the commits count: ``tokens``, or the ``samples`` of a user's own loop."""
     is_steerable: bool = False
@@ -200,7 +202,7 @@ class Snapshot:
                     "peer": record.peer,
                     "name": record.name,
                     "box": self.boxes.get(record.peer, record.peer),
-                    "state": record.state,
+                    "state": self.rests.get(record.peer, record.state),
                     "reason": self.reasons.get(record.peer) or None,
                     "helper": is_helper(record),
                     "divergence": self.divergences.get(record.peer) or None,
@@ -468,12 +470,14 @@ class RunClient:
                     )
 
         present = [record for record in snapshot.records if self.wall() - record.issued <= OVERDUE]
-        asked = [record for record in present if record.state in (*LIVE, "finished", "observing") and record.addresses]
+        asked = [record for record in present if record.state not in ("serving", "leaving") and record.addresses]
         await asyncio.gather(*map(poll, sorted(asked, key=lambda record: not record.reachable)[:POLLED]))
+        rests = {peer: one.details.rest for peer, one in found.items() if one.details and one.details.rest}
         return replace(
             snapshot,
+            rests={peer: printable(state) for peer, (state, _) in rests.items()},
             divergences={peer: public_reason(status.divergence) for peer, status in found.items()},
-            reasons={peer: public_reason(status.reason) for peer, status in found.items()},
+            reasons={peer: public_reason(rests.get(peer, ("", one.reason))[1]) for peer, one in found.items()},
             links={peer: one.details.link for peer, one in found.items() if one.details and one.details.link},
         )
 

@@ -188,7 +188,7 @@ def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:
         row: tuple[RenderableType, ...] = (
             Text(record.name or "-"),
             short(record.peer),
-            "helping" if is_helper(record) else record.state,
+            "helping" if is_helper(record) else snapshot.rests.get(record.peer, record.state),
             str(max(record.head.outer_step, snapshot.start.outer_step))
             if record.head.height or record.state in TRAINERS
             else "-",
@@ -270,7 +270,7 @@ def show_local(state: Path, *, as_json: bool, watch: bool = False, every: float 
         "exit",
         "unreachable",
     )
-    kinds += ("phase", "announcement", "link", "offline")
+    kinds += ("phase", "announcement", "link", "offline", "rest")
     with _display(watch and not as_json) as show:
         while True:
             latest = last_events(path, kinds)
@@ -294,7 +294,7 @@ def _local_lines(fields: dict[str, dict[str, Any] | None], now: float) -> Sequen
     hidden_before = {"looking": started, "unreached": max(looked, started), "exit": max(looked, started)}
     hidden_before["unreachable"] = max(started, committed)
     entered = max(started, float((fields.get("phase") or {}).get("t") or 0))
-    hidden_before |= {"link": entered, "offline": entered}
+    hidden_before |= {"rest": looked, "link": entered, "offline": entered}
     offline = fields.get("offline") or {}
     is_offline = bool(offline.get("reason")) and float(offline.get("t") or now) >= entered
     for kind, event in fields.items():

@@ -17,6 +17,7 @@ from atoll.protocol.base.shutdown import aside, on_signals
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.phases import Phase, check_not_banned
+from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .exporter import Exporter
@@ -87,16 +88,20 @@ async def follow(
 
 async def _show_pauses(session: Session) -> None:
     """Log that a paused peer is alive, for its health check."""
-    transport = session.transport
     while True:
         await asyncio.sleep(ALIVE_EVERY)
         if (phase := session.phase).state == "paused":
-            session.event(
-                "progress", state="paused", phase=phase.number, round=phase.bases[0].head.round,
-                outer_step=phase.outer_step, steps=0, tokens=0, contributed=0, loss=None, tokens_per_s=0.0,
-                step_time=0.0, skipped=0, leased=0, bytes_sent=transport.bytes_sent,
-                bytes_received=transport.bytes_received, peers=len(transport.contacts()),
-            )  # fmt: skip
+            show_alive(session, "paused", phase.bases[0].head, phase=phase.number, outer_step=phase.outer_step)
+
+
+def show_alive(session: Session, state: str, head: Head, **fields: int) -> None:
+    """Log the ``progress`` event of a process in which no peer runs."""
+    transport = session.transport
+    session.event(
+        "progress", state=state, round=head.round, **{"outer_step": head.outer_step} | fields, steps=0, tokens=0,
+        contributed=0, loss=None, tokens_per_s=0.0, step_time=0.0, skipped=0, leased=0, bytes_sent=transport.bytes_sent,
+        bytes_received=transport.bytes_received, peers=len(transport.contacts()),
+    )  # fmt: skip
 
 
 async def final_state(session: Session, index: int = 0) -> GlobalState | None:

@@ -95,6 +95,10 @@ class NodeOptions:
     """Start even if the calculated need for device memory, RAM or disk space exceeds what is free."""
     caps: Caps = UNCAPPED
     """The upload and download caps."""
+    hours: str | None = None
+    """The local times of day at which to train, such as ``22:00-07:00``."""
+    max_traffic: int | None = None
+    """The most bytes to exchange in a calendar month."""
     stage: int | None = None
     """In a run with stages, the stage to hold. With None the node chooses, and moves where it is needed."""
     box_size: int = 1

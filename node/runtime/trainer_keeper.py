@@ -77,6 +77,10 @@ class TrainerKeeper:
         self._layout = None
         self._resting = self._resting or asyncio.create_task(save_and_rest(self.trainer))
 
+    async def park(self) -> None:
+        """Free the device, while the island of a whole model can still hand in its work."""
+        await self.trainer.park(self._file)
+
     async def release(self) -> None:
         """End the trainer, which frees its device, and keep its optimizer's state for the next one."""
         if self._resting is not None:

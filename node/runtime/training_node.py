@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -18,9 +19,10 @@ from atoll.node.islands.trainer.channel import Coding
 from atoll.node.training.options import DeviceOptions, had_gpu, remember_device
 from atoll.protocol.base.errors import ConfigError, DataError, NetworkError, ResourceError
 from atoll.protocol.base.host_limits import cores
-from atoll.protocol.base.shutdown import aside
+from atoll.protocol.base.shutdown import aside, ending, on_signals
+from atoll.protocol.engine.peer import Peer
 from atoll.protocol.phases.follower import Superseded
-from atoll.protocol.pipeline.network import StageNetwork
+from atoll.protocol.pipeline.network import ScopedTransport, StageNetwork
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress
@@ -29,7 +31,9 @@ from .checks.preflight import has_to_compile, prepare
 from .checks.resources import Holdings, check_resources
 from .following import export_base, final_state, follow
 from .options import Encode, Finish, NodeOptions
+from .owner_limits import OwnerLimits
 from .peer_runner import run_peer, saving_every
+from .rest import Rest, Resting
 from .session import Session, open_chain, started
 from .trainer_keeper import DataKeeper, TrainerKeeper
 
@@ -64,6 +68,7 @@ class TrainingNode:
         """The chain that the node holds or last held."""
         self._trained_in: bytes | None = None
         """The id of the last phase in which a peer of this process ran."""
+        self.rest = Rest(session)
         self._check_options()
 
     def _check_options(self) -> None:
@@ -72,24 +77,41 @@ class TrainingNode:
 
     async def run(self) -> None:
         """Train until the run has finished or is stopped, or a signal arrives. Raises AtollError."""
+        limits, task = OwnerLimits(self._session, self._options, self.rest), asyncio.current_task()
+        assert task is not None
+        limits.look()
+        looking = asyncio.create_task(limits.run())
         try:
-            await follow(self._session, self._enter_phase, self._on_idle)
+            with on_signals(task.cancel):  # type: ignore[arg-type]
+                await follow(self._session, self._enter_phase, self._on_idle)
         finally:
+            looking.cancel()
             await self._keeper.close()
             await self._data.close()
 
     async def _enter_phase(self) -> None:
         """Train in the current phase. A node that has trained before waits if it lacks the data or the resources."""
         session, delay = self._session, RETRY_DELAY
-        self._network = StageNetwork(session.phase_transport)
         while True:
+            if self.rest.reasons:
+                await self._keeper.release()
+                await self._data.close()
+                gc.collect()  # The peer that has left holds a copy of the model in reference cycles.
+                await self.rest.wait(session.manifest.chains[self._chain.stage], self._name)
+            self._network = StageNetwork(ScopedTransport(session.phase_transport, ""))
             try:
                 return await self._run_phase()
+            except Resting:
+                await self._keeper.release()
+                continue
             except _CannotFollow as error:
                 await self._keeper.release()
-                reason = f"this node cannot follow the organiser's change yet: {error}"
+                what = "train again" if self.rest.has_rested else "follow the organiser's change"
+                reason = f"this node cannot {what} yet: {error}"
                 session.event("warning", message=f"{reason}. Trying again in {delay:.0f} s")
                 session.event("state", state="starting", reason=reason)
+            finally:
+                await self._network.transport.close()
             await asyncio.sleep(delay)
             delay = min(2 * delay, MAX_RETRY_DELAY)
 
@@ -110,10 +132,10 @@ class TrainingNode:
         whole = self._session
         async with contextlib.AsyncExitStack() as stack:
             try:
-                async with loading:
+                async with self.rest.interrupting(), loading:
                     chain, trainer = await self._load(stack, index, options)
             except (ConfigError, DataError, NetworkError, ResourceError) as error:
-                if self._trained_in in (None, whole.manifest.run_id):
+                if self._trained_in in (None, whole.manifest.run_id) and not self.rest.has_rested:
                     raise
                 raise _CannotFollow(str(error)) from None
             stack.push_async_exit(self._leave_chain)
@@ -125,13 +147,22 @@ class TrainingNode:
                 started(whole, self._name, trainer.device)
             self._trained_in = whole.manifest.run_id
             usual, arguments = self._saving_every(chain.manifest.state.parameters), self._peer_arguments(chain, trainer)
+            attending: list[asyncio.Task[None]] = []
+
+            def attend(peer: Peer) -> None:
+                attending.append(asyncio.create_task(self.rest.attend(peer, self._keeper, options.finish)))
+                stack.callback(attending[0].cancel)
+
             await self._run_peer(
                 chain, arguments.pop("island"), trainer.watch(), *([self._data.watch()] if self._data.feed else []),
                 name=self._name, export=_exports(chain), finish=options.finish,
                 reachable=not options.client_mode, ask=not options.client_mode and not options.announce,
                 keep_every=usual if options.keep_every is None else options.keep_every,
-                keep_contributions=options.keep_contributions, **arguments,
+                keep_contributions=options.keep_contributions, on_peer=attend, **arguments,
             )  # fmt: skip
+            if attending and attending[0].done() and ending().signal is None:
+                attending[0].result()
+                raise Resting
 
     async def _load(self, stack: contextlib.AsyncExitStack, index: int, options: NodeOptions) -> tuple[Session, Any]:
         """Check the machine, open the data, and return a chain that ``stack`` closes, and its trainer."""
@@ -170,6 +201,8 @@ class TrainingNode:
 
     async def _leave_chain(self, kind: type[BaseException] | None, *_: object) -> None:
         """End the trainer and the feed, unless another phase may follow. The trainer then only loses its leases."""
+        if kind is Resting:
+            return
         if self._session.steering is None or kind not in (Superseded, asyncio.CancelledError):
             await self._keeper.close()
             await self._data.close()
@@ -220,7 +253,7 @@ class TrainingNode:
 
 
 class _CannotFollow(Exception):
-    """A node that trained in an earlier phase lacks something for the current one."""
+    """A node that trained in an earlier phase, or has rested, lacks something that it needs now."""
 
 
 def _exports(chain: Session) -> Path:

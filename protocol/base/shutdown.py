@@ -108,7 +108,8 @@ def on_signals(stop: Callable[[], None]) -> Iterator[None]:
             now.stoppers[-1]()
 
     for number in signals() if threading.current_thread() is threading.main_thread() else ():
-        loop.add_signal_handler(number, heard, number)
+        with contextlib.suppress(NotImplementedError):  # The simulation's loop has no signals.
+            loop.add_signal_handler(number, heard, number)
     now.stoppers.append(stop)
     try:
         yield

@@ -198,6 +198,8 @@ class Peer:
             transport.now, self._held_up, every=self._silence / 5, most=self._silence / 2
         )  # fmt: skip
         self._tasks = Tasks()
+        self._is_at_chore = False
+        self._chore: Callable[[], Awaitable[None]] | None = None
         self._core = core = Context(
             transport=transport, signer=signer, manifest=manifest, layout=self.layout,
             codec=get_codec(manifest.codec.format), store=store, island=island, reachable=reachable,
@@ -268,6 +270,11 @@ class Peer:
     def is_reachable(self) -> bool:
         """Whether this peer announces that others can connect to it."""
         return self._core.reachable
+
+    @property
+    def is_in_round(self) -> bool:
+        """Whether others count on this peer now, for a round in flight or one that is being formed."""
+        return bool(self._flights) or self._engagement.whose is not None
 
     @property
     def may_coordinate(self) -> bool:
@@ -357,6 +364,17 @@ class Peer:
         self.store.disk.hurry(WRITING)
         self.leave_chain()
 
+    async def between_rounds(self, chore: Callable[[], Awaitable[None]], within: float) -> None:
+        """Run ``chore`` while nothing else uses the island, unless rounds keep it busy for ``within`` seconds.
+
+        The island may give up its encoder meanwhile.
+        """
+        self._chore, until = chore, self.transport.now() + within
+        self._wake.set()
+        while self._chore is not None and (self._is_at_chore or self.transport.now() < until):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        self._chore = None
+
     def never_start(self) -> None:
         """Join no round until some commit of the chain has been fetched, because it has finished elsewhere."""
         self._core.has_ended = True
@@ -404,6 +422,12 @@ class Peer:
                 if (flight := self._flights.landing(core.head)) is not None:
                     await self._rounds.land(flight)
                     continue
+            if self._chore is not None and not (self.is_in_round or self._flights.limbo):
+                self._is_at_chore = True
+                await self._chore()
+                self._chore, self._is_at_chore = None, False
+                if self._training.lossy and core.encoder is None and core.replica.residual is None:
+                    core.replica.residual = self.store.vectors.zeros(self.layout.parameters, "residual")
             if (following := self._incoming.to_follow()) is not None:
                 await self._applying.follow(*following)
                 continue

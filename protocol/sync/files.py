@@ -86,6 +86,7 @@ class FileServer:
         self._admits = admits
         self._files: dict[str, _Range] = {}
         self._uploads = 0
+        self.is_serving = True
 
     def add(self, digest: str, path: Path, offset: int = 0, size: int | None = None) -> None:
         """Serve ``size`` bytes of ``path`` from ``offset`` (by default the whole file) under ``digest``."""
@@ -109,7 +110,7 @@ class FileServer:
     async def _on_stream(self, stream: Stream) -> None:
         with contextlib.suppress(TimeoutError):
             request = decode(await asyncio.wait_for(stream.receive(HEADER_LIMIT), FRAME_TIMEOUT), GetFile, stream.peer)
-            found = self._files.get(request.digest) if self._admits(stream.peer) else None
+            found = self._files.get(request.digest) if self.is_serving and self._admits(stream.peer) else None
             if found is None or self._uploads >= MAX_UPLOADS:
                 await _send(stream, encode(FileHeader(is_busy=found is not None)))
                 return

@@ -135,6 +135,10 @@ class Feed:
                 self._set(state=event["state"], reason=public_reason(event.get("reason") or ""))
             case "phase" | "state" if event["state"] in ("paused", "stopped"):
                 self._set(state="waiting", reason=f"the run is {event['state']}", tokens_per_second=0.0)
+            case "rest":
+                self._set_details(rest=[event["state"], public_reason(event["reason"])] if event["state"] else None)
+                if event["step"] == "left":
+                    self._set(state="starting", reason=public_reason(event["reason"]), tokens_per_second=0.0)
             case "reachable":
                 self._set(reachable=event["reachable"])
             case "progress":

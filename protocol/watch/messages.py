@@ -94,6 +94,8 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True):
     """The bytes of GPU memory, RAM and disk space that the node expects to use."""
     tokens_per_sample: Ratio = 0.0
     """The mean over a user's own loop so far, or 0 if it counts no tokens."""
+    rest: tuple[Label, Reason] | None = None
+    """If the node rests, the state to show, such as ``paused``, and the reason."""
 
 
 class Status(_Message, frozen=True, tag="status"):

@@ -330,11 +330,12 @@ class Poller:
         if status is None:
             return row
         details = status.details or Details()
+        state, reason = details.rest or (row.state, status.reason)
         return replace(
-            row, device=printable(status.device), reason=public_reason(status.reason), steps=status.steps,
-            loss=status.loss, tokens_per_second=status.tokens_per_second, is_finite=status.is_finite,
-            divergence=public_reason(status.divergence), link=details.link, needs=details.needs,
-            tokens_per_sample=details.tokens_per_sample,
+            row, device=printable(status.device), state=printable(state), reason=public_reason(reason),
+            steps=status.steps, loss=status.loss, tokens_per_second=status.tokens_per_second,
+            is_finite=status.is_finite, divergence=public_reason(status.divergence), link=details.link,
+            needs=details.needs, tokens_per_sample=details.tokens_per_sample,
         )  # fmt: skip
 
 

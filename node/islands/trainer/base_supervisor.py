@@ -262,7 +262,7 @@ class BaseSupervisor(ABC):
         self._device, self._restarts.was_ready = ready.device, True
         self._change(options=replace(self.setup.options, had_gpu=not ready.device.startswith("cpu")))
         if not ready.encodes:
-            self._encode_on_host(ready.note)
+            self.encode_on_host(ready.note)
         if ready.passed_over:
             self._warn(f"training on the CPU because the GPU is unusable: {ready.passed_over}")
         if why := ready.pageable:
@@ -384,7 +384,7 @@ class BaseSupervisor(ABC):
             self._give_up(final)
             return False
         if self.needs_host_encoding:
-            self._encode_on_host(str(failure))
+            self.encode_on_host(str(failure))
         lost = dict(zip(("lost_steps", "lost_tokens", "lost_units"), self._write_off(), strict=True))
         self._log("ended", {"reason": str(failure), "hung": bool(self._silence), **self._silence, **lost})
         self.restarts += 1
@@ -400,7 +400,7 @@ class BaseSupervisor(ABC):
         """Return False if the child was ended because nothing is left to train, which is no failure."""
         return True
 
-    def _encode_on_host(self, why: str) -> None:
+    def encode_on_host(self, why: str) -> None:
         """Make all later children leave encoding to the host. A non-empty ``why`` is logged as a warning."""
         self.needs_host_encoding = False
         if self.setup.coding is not None and why:

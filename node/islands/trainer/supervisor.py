@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from atoll.node.training.microbatch import FIRST_TRY, longer
@@ -99,6 +100,10 @@ class Supervisor(BaseSupervisor):
         self.wanted = asyncio.Event()
         """Cleared while no child should run (see :meth:`rest`)."""
         self.wanted.set()
+        self.is_parked = False
+        """Whether the island does without a child until the next one is ready."""
+        self.optimizer: Path | None = None
+        """The file from which the next child takes its optimizer's state."""
         self.ready_since = 0.0
         """The ``time.monotonic()`` at which the first child was ready, or 0 before that."""
         self.write_lock = asyncio.Lock()
@@ -126,10 +131,10 @@ class Supervisor(BaseSupervisor):
 
     def rest(self) -> None:
         """Kill the child, and start no other until ``wanted`` is set again."""
-        self._orders.is_training = False
         self.wanted.clear()
-        if self.failure is None:
-            self._end_at_once(ResourceError("the run is over, and the trainer has ended"), 0.0, 0.0)
+        if self.failure is None or (self._child is not None and self._ended_here is None):
+            why = "the node rests" if self.is_parked else "the run is over"
+            self._end_at_once(ResourceError(f"{why}, and the trainer has ended"), 0.0, 0.0)
 
     async def close(self) -> None:
         self._orders.is_training = False
@@ -145,9 +150,10 @@ class Supervisor(BaseSupervisor):
         Raises:
             ResourceError: There is no child, it dies, or it does not answer in time and is killed.
         """
-        self.wanted.set()
+        if not self.is_parked:
+            self.wanted.set()
         if self.failure is not None:
-            await self._wait_settled()
+            await self.wait_settled()
             raise _gone(self.failure or ResourceError("it is being restarted"))
         counters = self._memory.read()
         step = counters.step_time
@@ -182,14 +188,14 @@ class Supervisor(BaseSupervisor):
         The next child's orders depend on those losses. The arguments are those of :meth:`_end_at_once`.
         """
         self._end_at_once(why, hung, limit)
-        await self._wait_settled()
+        await self.wait_settled()
 
     @property
     def is_unsettled(self) -> bool:
         """Whether a child was killed and the leases and counters do not reflect that yet."""
         return self._ended_here is not None and not self._settled.is_set()
 
-    async def _wait_settled(self) -> None:
+    async def wait_settled(self) -> None:
         """Wait up to ``CLOSE_TIMEOUT`` seconds for the leases and counters to reflect a killed child."""
         if self.is_unsettled:
             with contextlib.suppress(TimeoutError):
@@ -205,6 +211,7 @@ class Supervisor(BaseSupervisor):
         usable = self._leases.usable()
         ought = (
             self._orders.is_training
+            and not self.is_parked
             and self._answer is None
             and self.failure is None
             and (usable >= self._batch or counters.begun + counters.ran > 0)
@@ -304,6 +311,10 @@ class Supervisor(BaseSupervisor):
             self._memory.write(counters)
             self._tally.is_owned, self._stepped_before = False, counters.stepping
             await super()._on_ready(ready)
+            self.is_parked &= not self.wanted.is_set()
+            if self.optimizer is not None and self.optimizer.exists():
+                self.send(Perform(-1, "load_optimizer", [str(self.optimizer)]))
+            self.optimizer = None
             self._leases.grant_all()
             if self._orders.is_training:
                 self.send(Resume(counters.spent, True, self._orders.outer_step, self._orders.until))

@@ -1,0 +1,72 @@
+"""``atoll pause`` and ``atoll resume``: take this machine back from its nodes, and lend it again."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import typer
+
+from atoll.node.runtime.joining import read_address, run_state
+from atoll.node.runtime.owner_limits import PAUSE_FILE
+from atoll.options import JsonOption, StateOption
+from atoll.protocol.base.errors import StateError
+
+from .options.arguments import OptionalAddressArgument, print_json
+
+CONFIRM_WITHIN = 30.0
+
+
+def pause(address: OptionalAddressArgument = None, state: StateOption = None, json: JsonOption = False) -> int:
+    """Pause this machine's nodes, and free their GPUs.
+
+    A node hands in its work with the next round, and keeps its identity and credit. It stays paused until `atoll
+    resume`, even if it is restarted. Without an address or --state, this applies to all default state folders.
+
+    Examples:
+
+      atoll pause
+
+      atoll pause --state /var/lib/atoll
+    """
+    return _switch(address, state, json, is_paused=True)
+
+
+def resume(address: OptionalAddressArgument = None, state: StateOption = None, json: JsonOption = False) -> int:
+    """Let paused nodes train again, within their --hours and --max-traffic.
+
+    Examples:
+
+      atoll resume
+    """
+    return _switch(address, state, json, is_paused=False)
+
+
+def _switch(address: str | None, state: Path | None, json: bool, *, is_paused: bool) -> int:
+    from atoll.node.monitor.events import EVENT_FILE, last_event
+    from atoll.protocol.base.state_folder import folder_error, state_home
+
+    state = state or (run_state(read_address(address), None) if address else None)
+    folders = [one for one in ([state] if state else state_home().glob("[0-9a-f]" * 12)) if (one / EVENT_FILE).exists()]
+    if not folders:
+        raise StateError(f"{state or state_home()} holds no node's state; give the node's folder with --state")
+    for folder in (one for first in folders for one in (first, *first.glob("node-[0-9]*"))):
+        try:
+            (folder / PAUSE_FILE).touch() if is_paused else (folder / PAUSE_FILE).unlink(missing_ok=True)
+        except OSError as error:
+            raise folder_error(folder, error) from None
+
+    def state_of(folder: Path) -> str:
+        newest = last_event(folder / EVENT_FILE, ["progress", "state", "looking", "exit"])
+        if newest.get("event") == "exit" or time.time() - newest.get("t", 0) > CONFIRM_WITHIN:
+            return "not running"
+        is_free = last_event(folder / EVENT_FILE, ["rest", "looking"]).get("step") in ("freed", "left")
+        return "resuming" if not is_paused else "paused" if is_free else "pausing"
+
+    deadline = time.monotonic() + CONFIRM_WITHIN
+    while (
+        "pausing" in (states := {str(one): state_of(one) for one in folders}).values() and time.monotonic() < deadline
+    ):
+        time.sleep(0.2)
+    print_json({"nodes": states}) if json else typer.echo("\n".join(map(": ".join, states.items())))
+    return 0

@@ -1,0 +1,75 @@
+"""The reasons for which a machine's owner lets a node rest: ``atoll pause``, ``--hours`` and ``--max-traffic``."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import time
+from typing import TYPE_CHECKING
+
+from atoll.protocol.base.errors import AtollError, UsageError
+from atoll.protocol.base.units import human_bytes
+
+if TYPE_CHECKING:
+    from .options import NodeOptions
+    from .rest import Rest
+    from .session import Session
+
+PAUSE_FILE, TRAFFIC_FILE = "paused", "traffic"
+LOOK_EVERY, SAVE_EVERY = 0.5, 10.0
+DAY = 24 * 60
+
+
+def minutes_of(hours: str) -> set[int]:
+    """Return the minutes of a day that ranges such as ``22:00-07:00,12-13`` cover. Raises :class:`UsageError`."""
+    minutes: set[int] = set()
+    for part in hours.replace(" ", "").split(","):
+        found = re.fullmatch("-".join([r"(\d\d?)(?::([0-5]\d))?"] * 2), part, re.ASCII)
+        start, stop = (60 * int(found[at]) + int(found[at + 1] or 0) if found else 0 for at in (1, 3))
+        if start == stop or start >= DAY or stop > DAY:
+            raise UsageError(f"--hours takes two different times of day, such as 22:00-07:00, not {part[:40]!r}")
+        minutes.update(at % DAY for at in range(start, stop + DAY * (stop < start)))
+    return minutes
+
+
+class OwnerLimits:
+    """Gives a node's :class:`.rest.Rest` the owner's reasons. The nodes of a box share the traffic cap equally."""
+
+    def __init__(self, session: Session, options: NodeOptions, rest: Rest) -> None:
+        self._session, self._options, self._rest = session, options, rest
+        self._minutes = minutes_of(options.hours or "0-24")
+        self._month, self._used, self._counted = "", 0, 0
+        with contextlib.suppress(OSError, ValueError):
+            month, used = (session.folder / TRAFFIC_FILE).read_text().split()
+            self._month, self._used = month, int(used)
+
+    def look(self) -> None:
+        """Count the traffic, and set or withdraw each reason."""
+        from atoll.protocol.watch.service import _round_bytes
+
+        session, options, now = self._session, self._options, time.localtime()
+        month, moved = time.strftime("%Y-%m", now), session.transport.bytes_sent + session.transport.bytes_received
+        self._used = self._used * (month == self._month) + moved - self._counted
+        self._month, self._counted = month, moved
+        is_paused, is_due = (session.folder / PAUSE_FILE).exists(), 60 * now.tm_hour + now.tm_min in self._minutes
+        self._rest.set("owner", "its owner has run `atoll pause`; `atoll resume` continues" if is_paused else "")
+        self._rest.set("hours", "" if is_due else f"it trains only during {options.hours}")
+        if cap := options.max_traffic:
+            # The round in flight, and those that take the last work, move their bytes in both directions.
+            reserve = 2 * _round_bytes(session.manifest) * (session.manifest.round.fragments + 1)
+            reason = f"further rounds would exceed this month's --max-traffic of {human_bytes(cap)}"
+            self._rest.set("traffic", reason if self._used + reserve > cap / options.box_size else "")
+
+    async def run(self) -> None:
+        """Keep looking until cancelled, and save the month's traffic."""
+        from atoll.protocol.base.disk import replace_file
+
+        while True:
+            try:
+                for _ in range(round(SAVE_EVERY / LOOK_EVERY)):
+                    await asyncio.sleep(LOOK_EVERY)
+                    self.look()
+            finally:
+                with contextlib.suppress(OSError, AtollError):  # The store reports a full disk.
+                    replace_file(self._session.folder / TRAFFIC_FILE, f"{self._month} {self._used}\n".encode())

@@ -1,0 +1,124 @@
+"""Lets a node rest for any number of reasons: it hands in its work, frees its device and leaves the rounds."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+from atoll.protocol.base.aio import Wakeup
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.membership.directory import Directory
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.messages import GENESIS
+from atoll.protocol.wire.peer_records import Record
+
+from .following import ALIVE_EVERY, show_alive
+from .options import Finish
+from .session import Session
+from .trainer_keeper import TrainerKeeper
+
+LOOK_EVERY = 0.2
+GAP_WITHIN = 5.0
+"""Seconds for which a device that encodes is kept for a round in flight. The steps since that round began are lost."""
+
+
+class Resting(Exception):
+    """Unwinds the code that holds a chain, because the node rests. It is not an error."""
+
+
+class Rest:
+    """The reasons for which a node does not train. It trains while there is none."""
+
+    def __init__(self, session: Session) -> None:
+        self._session, self._changed = session, Wakeup()
+        self.reasons: dict[str, tuple[str, str]] = {}
+        """For each cause, the state to show and a sentence for the user. The oldest is shown."""
+        self.has_rested = False
+        self._shown = "", ""
+
+    def set(self, cause: str, reason: str, state: str = "paused") -> None:
+        """Rest for ``cause``, or withdraw that cause if ``reason`` is empty."""
+        self.reasons[cause] = state, reason
+        if not reason:
+            del self.reasons[cause]
+        if (shown := next(iter(self.reasons.values()), ("", ""))) != self._shown:
+            self._shown = shown
+            self._tell("asked" if self.reasons else "over")
+            self._changed.pulse()
+
+    def _tell(self, step: str) -> None:
+        self._session.event("rest", state=self._shown[0], reason=self._shown[1], step=step)
+
+    @contextlib.asynccontextmanager
+    async def interrupting(self) -> AsyncIterator[None]:
+        """Cancel the block, in which no peer runs, and raise :class:`Resting` as soon as there is a reason."""
+
+        async def watch() -> None:
+            while not self.reasons:
+                await self._changed.wait(ALIVE_EVERY)
+            scope.reschedule(0)
+
+        try:
+            async with asyncio.timeout(None) as scope:
+                watching = asyncio.create_task(watch())
+                yield
+        except TimeoutError:
+            if scope.expired():
+                raise Resting from None
+            raise
+        finally:
+            watching.cancel()
+
+    async def attend(self, peer: Peer, keeper: TrainerKeeper, finish: Finish) -> None:
+        """When there is a reason, free the device, and make ``peer`` leave once rounds have averaged its work.
+
+        A stage cannot do without its trainer, so it leaves after the round in progress, and saves its work.
+        """
+        trainer, fragments, is_parked, last = keeper.trainer, peer.layout.fragments, False, 0
+        is_whole = trainer is peer.island
+        while True:
+            await self._changed.wait(LOOK_EVERY)
+            if not self.reasons:
+                if is_parked:
+                    trainer.unpark()
+                is_parked = False
+                continue
+            if is_whole and not is_parked:
+                if trainer.encoder is not None:
+                    await peer.between_rounds(trainer.leave_encoder, GAP_WITHIN)
+                await keeper.park()
+                self._tell("freed")
+                is_parked, last = True, peer.head.outer_step + 2 * fragments + 1
+            if is_whole:
+                has_work = peer.progress.tokens and peer.head.outer_step < last and not peer.finished
+                trainer.is_retired = not (has_work and peer.company)
+            is_ending = peer.finished and finish is Finish.exit
+            if not (peer.is_in_round or is_ending) and (not is_whole or trainer.is_retired):
+                return peer.leave_chain()
+
+    async def wait(self, chain: Manifest, name: str) -> None:
+        """Stay visible in ``chain``, and serve nothing large, until there is no reason left."""
+        session, transport = self._session, self._session.transport
+
+        def record(expires: float) -> Record:
+            return Record(
+                chain.run_id, transport.peer_id, transport.wall(), expires, tuple(transport.addresses()),
+                "starting" if chain.whole is chain else "leaving", GENESIS, name=name,
+            )  # fmt: skip
+
+        def ignore(*arguments: object) -> None:
+            pass
+
+        hooks = dict.fromkeys(("refused", "changed", "told", "forgotten"), ignore)
+        publishing = asyncio.create_task(Directory(transport, session.signer, chain, record=record, **hooks).publish())
+        assert session.files is not None
+        self.has_rested, session.files.is_serving = True, False
+        self._tell("left")
+        try:
+            while self.reasons:
+                show_alive(session, self._shown[0], session.store.seen)
+                await self._changed.wait(ALIVE_EVERY)
+        finally:
+            publishing.cancel()
+            session.files.is_serving = True

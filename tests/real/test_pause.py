@@ -1,0 +1,71 @@
+"""A real node that its owner pauses."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from unittest import mock
+
+import pytest
+
+from tests import cuda
+
+from .harness import LEAVE, START, Process, Swarm, disagreements, place, small_manifest, text_folder
+
+CARD = pytest.mark.skipif(bool(cuda.why_unavailable()), reason=cuda.why_unavailable())
+
+
+def command(here, *arguments):
+    process = Process(here, f"command-{len(here.processes)}", [*arguments, "--json"])
+    assert process.ended(START) == 0, process.err.read_text()
+    return json.loads(process.out.read_text())
+
+
+def contributed(node, since, peer=None):
+    commits = [one for one in node.all("commit", averaged=True) if one["t"] > since]
+    return sum(one["contributors"].get(peer or node.peer, 0) for one in commits)
+
+
+@pytest.mark.parametrize(
+    ("device", "rules", "access"),
+    [
+        pytest.param("cpu", {}, {}, marks=pytest.mark.long, id="cpu"),
+        pytest.param("cuda", {}, {"steerable": True}, marks=[pytest.mark.long, CARD], id="card"),
+        pytest.param("cuda", {"overlap": 5, "fragments": 2}, {}, marks=[pytest.mark.long, CARD], id="streaming"),
+    ],
+)
+def test_a_paused_node_hands_in_its_work_and_comes_back(tmp_path, monkeypatch, device, rules, access):
+    monkeypatch.chdir(cuda.ROOT)
+    rules = {"inner_steps": 300, "silence": 5.0, "quorum": 1} | rules
+    with place(tmp_path) as here:
+        swarm = Swarm(here, small_manifest(text_folder(tmp_path / "text"), round=rules, access=access, rounds=10_000))
+        other = swarm.start("other")
+        with mock.patch.dict(os.environ, cuda.environment("bfloat16") if device == "cuda" else {}):
+            node = swarm.start("node", "--device", device)
+        node.wait("a contribution", lambda: contributed(node, 0))
+        trainer, folder = node.trainer(), str(node.state)
+        assert command(here, "pause", "--state", folder) == {"nodes": {folder: "paused"}}
+        assert not os.path.exists(f"/proc/{trainer}")
+        left = node.wait_for("rest", step="left")
+        last = [one for one in node.all("progress") if one["t"] < left["t"]][-1]
+        assert last["tokens"] == 0, node.story()
+        assert not node.all("ended")
+
+        other.next("commit", averaged=True)
+        shown = {one["name"]: one for one in command(here, "status", swarm.address)["peers"]}["node"]
+        assert (shown["state"], "atoll resume" in shown["reason"]) == ("paused", True)
+        assert command(here, "status", "--state", folder, "--max-age", "20")["healthy"]
+        assert not [one for one in node.all("commit") if one["t"] > left["t"]]
+        assert not [one for one in other.all("void") if one["t"] > node.wait_for("rest", step="asked")["t"]]
+
+        resumed = time.time()
+        command(here, "resume", "--state", folder)
+        other.wait("the node's work", lambda: contributed(other, resumed, node.peer))
+        assert disagreements([node, other]) == []
+        assert node.all("warning") == []
+        (node.state / "paused").touch()
+        node.next("rest", step="left")
+        node.signal(signal.SIGTERM)
+        assert node.ended(LEAVE) == 0
