@@ -29,7 +29,6 @@ from ..shared_memory import SharedMemory
 from ..trainer.channel import Coding, Commit, Encode, Encoded, Hold, Moved, Piece, Place, Read
 from ..trainer.leases import Leases, Orders, Tally
 from ..trainer.supervisor import Supervisor
-from ..trainer.watchdog import answer_within
 
 Floats = NDArray[np.float32]
 SUPPORTED = DEVICE_CODECS
@@ -264,8 +263,9 @@ class TrainerEncoder(protocol.Encoder):
         waiting = self._waiting[order.number] = asyncio.get_running_loop().create_future()
         trainer._supervisor.send(order)
         try:
-            return await answer_within(waiting, limit)
-        except TimeoutError:
+            return await trainer._supervisor.answer(waiting, type(order).__name__, limit)
+        except TimeoutError as late:
+            limit = late.args[0]
             what = "encode a contribution" if isinstance(order, Encode) else "return its state for saving"
             error = ResourceError(f"the trainer did not {what} within {limit:.0f} s")
             del self._waiting[order.number]  # Nothing awaits this future any more.

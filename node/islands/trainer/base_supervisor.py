@@ -12,7 +12,7 @@ import asyncio
 import signal
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Literal
 
@@ -29,7 +29,7 @@ from atoll.protocol.rules.manifest import Manifest
 from ..shared_memory import SharedMemory
 from .channel import Failed, Notice, Reading, Ready, Reply, Setup, ToChild, ToParent
 from .restarts import Restarts
-from .watchdog import LOOK, Seen, Share, first_limit, share_of
+from .watchdog import LOOK, Seen, Share, T, first_limit, share_of
 
 Log = Callable[[str, dict[str, Any]], None]
 Method = Literal["change", "save_optimizer", "load_optimizer"]
@@ -228,34 +228,42 @@ class BaseSupervisor(ABC):
     async def _listen(self, child: ChildProcess) -> Failed | None:
         """Handle a child's messages until its channel closes. Return its failure, if one is known."""
         reported: Failed | None = None
-        patience, text_size = START_TIMEOUT, 0
+        kind, patience, text_size = "import", START_TIMEOUT, 0
+        while True:
+            receiving = child.receive(ToParent, Reply)
+            try:
+                message = await (receiving if self._is_listening else self.answer(receiving, kind, patience))
+            except TimeoutError as late:
+                self._silence = {"silent": late.args[0], "limit": late.args[0]}
+                of = f" of starting to read {text_size / 1e9:.1f} GB of text" if text_size else ""
+                return Failed("ResourceError", f"the trainer was not ready within {late.args[0]:.0f} s{of}")
+            if message is None:
+                return reported
+            if isinstance(message, Reading):
+                kind, text_size = "load", message.bytes
+                patience = START_TIMEOUT + self._load_time + text_size / SLOWEST_READ
+                if text_size >= TOLD_FROM and not self._is_listening:
+                    self._log("reading", {"bytes": text_size})
+            elif isinstance(message, Ready):
+                try:
+                    await self._on_ready(message)
+                except ResourceError as error:
+                    return Failed("ResourceError", str(error), True, message.encodes)
+            elif isinstance(message, Notice):
+                kind = f"{kind}+"  # Otherwise a prompt notice would reset the limit of the slow part after it.
+                self._warn(message.message)
+            elif isinstance(message, Failed):
+                reported = message
+            else:
+                self._on_answer(message)
+
+    async def answer(self, answer: Awaitable[T], kind: str, limit: float) -> T:
+        """Wait for the child by the rule of :meth:`.watchdog.Watchdog.wait`, which all waits for it follow."""
+        future = asyncio.ensure_future(answer)
         try:
-            async with asyncio.timeout(patience) as deadline:
-                while (message := await child.receive(ToParent, Reply)) is not None:
-                    if isinstance(message, Reading):
-                        if self._is_listening:  # It reads the data of a new phase, under that order's time limit.
-                            continue
-                        text_size = message.bytes
-                        patience = START_TIMEOUT + self._load_time + text_size / SLOWEST_READ
-                        deadline.reschedule(asyncio.get_running_loop().time() + patience)
-                        if text_size >= TOLD_FROM:
-                            self._log("reading", {"bytes": text_size})
-                    elif isinstance(message, Ready):
-                        deadline.reschedule(None)
-                        try:
-                            await self._on_ready(message)
-                        except ResourceError as error:
-                            return Failed("ResourceError", str(error), True, message.encodes)
-                    elif isinstance(message, Notice):
-                        self._warn(message.message)
-                    elif isinstance(message, Failed):
-                        reported = message
-                    else:
-                        self._on_answer(message)
-        except TimeoutError:
-            of = f" of starting to read {text_size / 1e9:.1f} GB of text" if text_size else ""
-            return Failed("ResourceError", f"the trainer was not ready within {patience:.0f} s{of}")
-        return reported
+            return await self._watchdog.wait(future, kind, limit, lambda: self._usage(self.pid) if self.pid else None)
+        finally:
+            future.cancel()
 
     async def _on_ready(self, ready: Ready) -> None:
         """Report what a child has chosen, and start watching it."""
@@ -366,7 +374,7 @@ class BaseSupervisor(ABC):
         if not self._is_needed():
             self._write_off()
             return True
-        if not restarts.was_ready and not memory and not self.needs_host_encoding:
+        if not restarts.was_ready and not (memory or self.needs_host_encoding or self._silence):
             self._give_up(failure)  # A restart would hit the same start-up error.
             return False
         self._warn(str(failure))

@@ -37,7 +37,7 @@ from .channel import (
 )
 from .leases import Leases, Orders, Tally
 from .restarts import Restarts
-from .watchdog import Seen, answer_within
+from .watchdog import Seen
 
 Answer = Frozen | Moved | Placed
 
@@ -156,7 +156,7 @@ class Supervisor(BaseSupervisor):
             await self.wait_settled()
             raise _gone(self.failure or ResourceError("it is being restarted"))
         counters = self._memory.read()
-        step = counters.step_time
+        step, kind = counters.step_time, type(order).__name__.lower()
         running = time.monotonic() - counters.begun if counters.begun else 0.0
         if counters.stepping > self._stepped_before:
             limit = FREEZE_TIMEOUT + FREEZE_STEPS * step + self._watchdog.more + more
@@ -166,12 +166,11 @@ class Supervisor(BaseSupervisor):
         self._answer, self._asked = asyncio.get_running_loop().create_future(), order.number
         self.send(order)
         try:
-            return await answer_within(self._answer, limit)
-        except TimeoutError:
+            return await self.answer(self._answer, kind, limit)
+        except TimeoutError as late:
+            limit, pace = late.args[0], f"a step takes {step:.2f} s" if step else "it has not finished a step yet"
             error = ResourceError(
-                f"the trainer did not answer a {type(order).__name__.lower()} within {limit:.0f} s (a step takes "
-                f"{step:.2f} s); "
-                "it was killed and is being restarted"
+                f"the trainer did not answer a {kind} within {limit:.0f} s ({pace}); it is restarted with more time"
             )
             self._answer = None  # Nothing awaits this future any more.
             await self.stop_child(error, limit, limit)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
@@ -38,22 +38,34 @@ SLOWEST_COPY = 400e6
 T = TypeVar("T")
 
 
-async def answer_within(answer: asyncio.Future[T], limit: float) -> T:
-    """Wait for a child's answer, and raise :class:`TimeoutError` after ``limit`` seconds.
+async def answer_within(answer: asyncio.Future[T], limit: float, share: Callable[[], Share | None] = lambda: None) -> T:
+    """Wait for a child's answer, and raise :class:`TimeoutError` with the ``limit`` after that many seconds.
 
-    Time during which this process stalled does not count, because the answer may be waiting to be read.
+    Time in which the child waited for a CPU does not count, going by its ``share``. Nor does time in which this process
+    stalled, because the answer may be waiting to be read.
     """
-    loop, left = asyncio.get_running_loop(), limit
+    loop, left, usage = asyncio.get_running_loop(), limit, None
     while True:
-        piece, began = min(left, LOOK), loop.time()
+        piece, began = min(max(left, LOOK / 10), LOOK), loop.time()
         await asyncio.wait([answer], timeout=piece)
         if answer.done():
             return answer.result()
-        passed = loop.time() - began
+        passed, before, usage = loop.time() - began, usage, share()
         if passed <= piece + LATE:
-            left -= passed
+            left -= _counted(passed, before, usage)
             if left <= 0:
-                raise TimeoutError
+                raise TimeoutError(limit)
+
+
+def _counted(passed: float, before: Share | None, after: Share | None) -> float:
+    """Return how many of the ``passed`` seconds count as silence.
+
+    Time in which the child was runnable but other processes had the CPUs is excluded. A stopped or blocked child is
+    not runnable, so all of its time counts.
+    """
+    if before is None or after is None or not after.wants:
+        return passed
+    return min(max(after.used - before.used, 0.0), passed)
 
 
 class Seen(NamedTuple):
@@ -98,6 +110,7 @@ class Watchdog:
         """Whether the present child has made a step."""
         self._fruitless = 0
         """The number of consecutive children that hung before their first step."""
+        self._missed = Counter[str]()
         self._looked = 0.0
         self._seen: Seen | None = None
         self._share: Share | None = None
@@ -145,25 +158,27 @@ class Watchdog:
         if seen.writes != before.writes or not seen.ought or passed > LOOK + LATE:
             self.silent, self._share = 0.0, None
             return False
-        self.silent += self._counted(passed, share)
+        earlier, self._share = self._share, share() if self.silent >= UNSEEN else None
+        self.silent += _counted(passed, earlier, self._share)
         if self.silent <= self.limit:
             return False
         if not self._stepped:
             self._fruitless += 1
         return True
 
-    def _counted(self, passed: float, share: Callable[[], Share | None]) -> float:
-        """Return how many of the ``passed`` seconds count as silence.
+    async def wait(self, answer: asyncio.Future[T], kind: str, limit: float, share: Callable[[], Share | None]) -> T:
+        """Like :func:`answer_within`, but the limit doubles with each answer of this ``kind`` that was missed.
 
-        Time in which the child was runnable but other processes had the CPUs is excluded. A stopped or blocked child is
-        not runnable, so all of its time counts.
+        It is reset by an answer that needed no doubling.
         """
-        if self.silent < UNSEEN:
-            return passed
-        before, self._share = self._share, share()
-        if before is None or self._share is None or not self._share.wants:
-            return passed
-        return min(max(self._share.used - before.used, 0.0), passed)
+        began = asyncio.get_running_loop().time()
+        try:
+            result = await answer_within(answer, limit * 2 ** min(self._missed[kind], MAX_DOUBLINGS), share)
+        except TimeoutError:
+            self._missed[kind] += 1
+            raise
+        self._missed[kind] *= asyncio.get_running_loop().time() - began > limit
+        return result
 
 
 def share_of(pid: int) -> Share | None:

@@ -744,8 +744,9 @@ def test_much_text_is_told_of_and_has_time(tmp_path: Path, monkeypatch: pytest.M
 
     run(body, device="cpu", data=DataConfig(source="text", path=str(text)))
     monkeypatch.setattr(base_supervisor, "SLOWEST_READ", 1e12)
-    monkeypatch.setattr(base_supervisor, "START_TIMEOUT", 0.01)
-    with pytest.raises(ResourceError, match="the trainer was not ready within 0 s"):
+    monkeypatch.setattr(base_supervisor, "START_TIMEOUT", 0.001)
+    monkeypatch.setattr("atoll.node.islands.trainer.restarts.RESTART_DELAY", 0.01)
+    with pytest.raises(ResourceError, match="6 times in a row and failed again: the trainer was not ready within 0 s"):
         asyncio.run(start(device="cpu", data=DataConfig(source="text", path=str(text))))
 
 

@@ -23,6 +23,7 @@ from atoll.node.islands.trainer.watchdog import (
     first_limit,
     share_of,
 )
+from atoll.protocol.sim.network import SimNetwork
 from tests.stopping import stop
 
 FOREVER = 10_000
@@ -243,3 +244,28 @@ def test_an_answer_that_came_while_this_process_stood_still_counts(monkeypatch: 
     assert asyncio.run(run(True)) == "moved\n"
     with pytest.raises(TimeoutError):
         asyncio.run(run(False))
+
+
+def test_every_kind_of_answer_gets_twice_the_time_after_a_miss() -> None:
+    dog = Watchdog()
+
+    async def ask(kind: str, takes: float, share=lambda: None) -> float | None:
+        """Return the limit that was missed."""
+        answer = asyncio.ensure_future(asyncio.sleep(takes))
+        try:
+            return await dog.wait(answer, kind, 10.0, share)
+        except TimeoutError as late:
+            return late.args[0]
+        finally:
+            answer.cancel()
+
+    async def main() -> None:
+        assert [await ask("freeze", 50) for _ in range(5)] == [10, 20, 40, None, None]
+        assert await ask("import", 50) == 10
+        assert [await ask("freeze", 1), await ask("freeze", 50)] == [None, 10]
+        now = asyncio.get_running_loop().time
+        assert await ask("starved", 150, lambda: Share(now() / 21, True)) is None
+        assert await ask("spinning", 150, lambda: Share(now(), True)) == 10
+        assert await ask("blocked", 150, lambda: Share(0.0, False)) == 10
+
+    SimNetwork().run(main(), limit=3600)
