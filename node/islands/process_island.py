@@ -70,7 +70,7 @@ class TrainerProcess(Island):
         """The number of CPU threads that the trainer uses on this machine, once it is ready."""
         self.folder = config.folder
         self.encoder: TrainerEncoder | None = None
-        self._world, self._batch, self._several = config.world, config.inner.batch, config.several
+        self._world, self._several = config.world, config.several
         setup, self._memory = config.allocate()
         self.local, self.frozen = self._memory.array, self._memory.frozen
         self.is_retired = False
@@ -81,7 +81,7 @@ class TrainerProcess(Island):
         self._tally = Tally(self._memory)
         self._leases = Leases(
             self._memory,
-            self._batch,
+            config.inner.batch,
             config.feed,
             lambda message: self._supervisor.send(message),
             lambda: self._supervisor.is_connected,
@@ -154,7 +154,7 @@ class TrainerProcess(Island):
     def progress(self) -> Progress:
         counters = self._tally.read()
         step_time = 0.0 if self.lacks or self.is_paused else counters.step_time
-        rate = self._batch * self._supervisor.setup.model["context"] / step_time if step_time else 0.0
+        rate = self._leases.share * self._supervisor.setup.model["context"] / step_time if step_time else 0.0
         now = time.monotonic()
         trained = counters.stepping + counters.ran + (now - counters.begun if counters.begun else 0.0)
         held = counters.held + (now - counters.held_since if counters.held_since else 0.0)
@@ -163,7 +163,7 @@ class TrainerProcess(Island):
             steps=counters.steps,
             tokens=counters.tokens,
             units=counters.units,
-            leased=self._leases.remaining() // self._batch * self._batch,
+            leased=self._leases.remaining() // self._leases.batch * self._leases.batch,
             step_time=step_time,
             loss=counters.loss if counters.loss == counters.loss and counters.in_vain < IN_VAIN else None,
             fields={
@@ -178,6 +178,9 @@ class TrainerProcess(Island):
             },
         )
 
+    def set_batch(self, batch: float) -> None:
+        self._leases.resize(batch)
+
     def lease(self, spans: list[Span]) -> None:
         self._leases.add([(span.start, span.count) for span in spans if span.count])
 
@@ -187,7 +190,7 @@ class TrainerProcess(Island):
     def keep(self) -> str:
         counters = self._tally.read()
         # A step that a freeze interrupted is not in the weights, so its samples are saved as unused.
-        spans = self._leases.undrawn(self._batch if counters.ran else 0)
+        spans = self._leases.undrawn(self._leases.last_batch if counters.ran else 0)
         return msgspec.json.encode(SavedProgress(counters.steps, counters.tokens, counters.units, spans)).decode()
 
     def restore(self, kept: str) -> None:
@@ -325,8 +328,8 @@ class TrainerProcess(Island):
         self._orders.limit(None, 0)
         self.revoke()  # This also ends a step that a freeze has interrupted.
         await self._supervisor.change(manifest, data, is_fed=feed is not None, reset=reset)
-        self._batch, self._orders_before = InnerConfig.from_table(manifest.inner).batch, self._orders.count
-        self._leases.use(self._batch, feed)
+        self._orders_before = self._orders.count
+        self._leases.use(InnerConfig.from_table(manifest.inner).batch, feed)
         counters = self._tally.read()  # The child writes no counters until its next order.
         counters.steps = counters.tokens = counters.units = counters.skipped = 0
         counters.let_go()

@@ -213,7 +213,7 @@ class Supervisor(BaseSupervisor):
             and not self.is_parked
             and self._answer is None
             and self.failure is None
-            and (usable >= self._batch or counters.begun + counters.ran > 0)
+            and (usable >= self._leases.batch or counters.begun + counters.ran > 0)
             and (self._orders.until is None or counters.steps < self._orders.until)
         )
         return Seen(self._memory.writes, ought, counters.stepping, counters.took)
@@ -333,7 +333,7 @@ class Supervisor(BaseSupervisor):
         self._settled.set()
         now = self._memory.read()
         # The interrupted step drew its samples but appears in no counter.
-        cut = self._batch if before.begun or before.ran else 0
+        cut = self._leases.last_batch if before.begun or before.ran else 0
         return before.steps - now.steps, before.tokens - now.tokens, before.units - now.units + cut
 
 
