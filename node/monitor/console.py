@@ -292,6 +292,8 @@ def describe_resync(event: dict[str, Any], of: Any = None) -> str:
 
 
 def _describe_commit(event: dict[str, Any], of: Any) -> str:
+    from atoll.protocol.rules.shares import LIMITS
+
     members = event.get("members") or []
     who = f"{len(members)} member{'' if len(members) == 1 else 's'}"
     took_part = event.get("took_part", True)
@@ -306,6 +308,10 @@ def _describe_commit(event: dict[str, Any], of: Any) -> str:
             f"round {event.get('round')}: caught up with {outer_step(event, of)}, averaged by {who} without this node"
             f"{alone}"
         )
+    if limit := LIMITS.get(str(event.get("limit"))):
+        alone += f"; only {_number(event, 'counted', '.0%')} of this node's work counts, because {limit}"
+    elif event.get("counted"):
+        alone += f"; {_number(event, 'counted', '.0%')} of this node's work counts"
     return (
         f"round {event.get('round')}: committed {outer_step(event, of)} with {who} "
         f"in {_number(event, 'seconds', '.1f')} s{alone}"

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from atoll.protocol.wire.peer_records import Record
     from atoll.protocol.wire.transport import Transport
 
-TRAINERS = ("joining", "training", "averaging", "waiting", "finished", "leaving", "starting")
+TRAINERS = ("joining", "training", "averaging", "waiting", "finished", "leaving", "starting", "standby")
 """The states of nodes, as opposed to bootstrap peers and observers."""
 LIVE = ("training", "averaging", "waiting")
 """The states of nodes that count towards the quorum."""

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.membership.directory import Directory
+from atoll.protocol.membership.seats import YIELDED, wait_for_seat
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import Record
@@ -18,6 +19,7 @@ from .options import Finish
 from .session import Session
 from .trainer_keeper import TrainerKeeper
 
+STANDBY = "standby"
 LOOK_EVERY = 0.2
 GAP_WITHIN = 5.0
 """Seconds for which a device that encodes is kept for a round in flight. The steps since that round began are lost."""
@@ -79,6 +81,8 @@ class Rest:
         is_whole = trainer is peer.island
         while True:
             await self._changed.wait(LOOK_EVERY)
+            if not self.reasons and (reason := peer.standby):
+                self.set(STANDBY, reason, "standing by")
             if not self.reasons:
                 if is_parked:
                     trainer.unpark()
@@ -104,21 +108,32 @@ class Rest:
         def record(expires: float) -> Record:
             return Record(
                 chain.run_id, transport.peer_id, transport.wall(), expires, tuple(transport.addresses()),
-                "starting" if chain.whole is chain else "leaving", GENESIS, name=name,
+                "standby" if STANDBY in self.reasons else "starting" if chain.whole is chain else "leaving", GENESIS,
+                name=name,
             )  # fmt: skip
 
         def ignore(*arguments: object) -> None:
             pass
 
         hooks = dict.fromkeys(("refused", "changed", "told", "forgotten"), ignore)
-        publishing = asyncio.create_task(Directory(transport, session.signer, chain, record=record, **hooks).publish())
+        directory = Directory(transport, session.signer, chain, record=record, **hooks)
+        publishing, queueing = asyncio.create_task(directory.publish()), list[asyncio.Task[None]]()
+        if STANDBY in self.reasons:
+            seat = wait_for_seat(transport, directory, chain, has_yielded=self.reasons[STANDBY][1] == YIELDED)
+            queueing = [asyncio.create_task(seat), asyncio.create_task(directory.read())]
+            queueing[0].add_done_callback(lambda task: task.cancelled() or self.set(STANDBY, ""))
         assert session.files is not None
         self.has_rested, session.files.is_serving = True, False
         self._tell("left")
         try:
             while self.reasons:
+                if self.reasons.keys() - {STANDBY}:  # A paused node holds no place in the line.
+                    self.set(STANDBY, "")
+                    for task in queueing:
+                        task.cancel()
                 show_alive(session, self._shown[0], session.store.seen)
                 await self._changed.wait(ALIVE_EVERY)
         finally:
-            publishing.cancel()
+            for task in (publishing, *queueing):
+                task.cancel()
             session.files.is_serving = True

@@ -13,7 +13,7 @@ import msgspec
 
 from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.rules.commits import averaged_of
-from atoll.protocol.rules.shares import OPEN_SPEED, believed_tokens, share_of, suspects_of, token_speed
+from atoll.protocol.rules.shares import OPEN_SPEED, believed_tokens, doubted_in, share_of, token_speed
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import Body, Member, Seal
 from atoll.protocol.wire.transport import PeerId
@@ -50,7 +50,9 @@ class PastRosters:
         """This peer's expected share of a round's tokens, or 0 if it is unknown."""
         self._work: dict[str, int] = {}
         """The believed tokens of the peers that train, from the last commit that averaged."""
+        self._doubted: set[str] = set()
         self._suspects: set[str] = set()
+        """The members whose work the last commit has rejected, and those of them for whom it was not the first."""
         self._disbelieved = 0.0
         """The chain's tokens that do not count towards the budget, as far as this process has seen them."""
 
@@ -74,7 +76,9 @@ class PastRosters:
         if manifest.protocol < 5 or not manifest.round_tokens:
             return
         if body.chunks:
-            believed, self._suspects = believed_tokens(body, manifest), suspects_of(body, manifest)
+            doubted = doubted_in(body, manifest)
+            self._doubted, self._suspects = doubted, doubted & self._doubted
+            believed = believed_tokens(members, self._suspects, manifest)
             counts = list(zip(members, believed, averaged_of(body.seal, body.chunks, manifest.layout), strict=True))
             self._disbelieved += sum(done * (1 - count / one.weight) for one, count, done in counts if one.weight)
             # A peer that has only just started has trained for a part of the round, which says little of its speed.

@@ -277,6 +277,11 @@ class Peer:
         return bool(self._flights) or self._engagement.whose is not None
 
     @property
+    def standby(self) -> str:
+        """Why this peer should stand by (:mod:`atoll.protocol.membership.seats`), or an empty string."""
+        return self._core.standby
+
+    @property
     def may_coordinate(self) -> bool:
         """Whether this peer is among the first candidates to coordinate the next round."""
         return self.replica is not None and self.transport.peer_id in self._succession.ordered()[:FIRST]

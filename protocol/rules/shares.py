@@ -5,7 +5,7 @@ The functions read only commits. Each node applies them for itself, and nothing 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping, Sequence
 from statistics import median_high
 from typing import NamedTuple
 
@@ -41,16 +41,14 @@ def token_speed(member: Member, manifest: Manifest) -> int:
     return max(manifest.merging.speed_of(member), OPEN_SPEED if manifest.batch else 1)
 
 
-def suspects_of(body: Body, manifest: Manifest) -> set[str]:
+def doubted_in(body: Body, manifest: Manifest) -> set[str]:
     """Return the members whose contribution to a commit was mostly clipped away, or was no work at all."""
-    return {peer for peer, share in judged_of(body, manifest.round.inner_steps).items() if share >= HEAVY} | {
-        *idle_of(body)
-    }
+    clipped = judged_of(body, manifest.round.inner_steps)
+    return {peer for peer, share in clipped.items() if share >= HEAVY}.union(idle_of(body))
 
 
-def believed_tokens(body: Body, manifest: Manifest) -> list[int]:
+def believed_tokens(members: Sequence[Member], suspects: Container[str], manifest: Manifest) -> list[int]:
     """Return each member's tokens within its limit. A suspect has none, so that it cannot use up the budget."""
-    members, suspects = body.seal.members, suspects_of(body, manifest)
     tokens = [0 if member.peer in suspects else member.weight for member in members]
     if not manifest.round.is_guarded:
         return tokens

@@ -93,10 +93,10 @@ def test_a_node_beyond_the_open_limit_trains_only_what_counts():
 
 
 def test_clipped_members_cannot_use_up_the_budget():
-    swarm = started(planned(8, rounds=8, quorum=3), [0.1] * 2 + [0.4] * 6, targets={"p0": -30.0, "p1": -30.0})
+    swarm = started(planned(8, rounds=12, quorum=3), [0.1] * 2 + [0.4] * 6, targets={"p0": -30.0, "p1": -30.0})
     liars = {swarm.hosts[name].peer_id for name in ("p0", "p1")}
     honest = sum(one.weight for body in play(swarm) for one in body.seal.members if one.peer not in liars)
-    assert honest > 0.9 * 8 * swarm.manifest.round.every
+    assert honest > 0.85 * 12 * swarm.manifest.round.every
 
 
 def test_members_leave_a_roster_that_omits_most_of_them():
@@ -118,7 +118,7 @@ def test_members_leave_a_roster_that_omits_most_of_them():
 def test_a_crowd_stands_by_and_takes_over_and_the_fast_ones_stay(monkeypatch):
     monkeypatch.setattr(seats, "ROTATION", 6)
     monkeypatch.setattr(seats, "STARTS_IN", 20.0)
-    swarm = started(planned(2, rounds=1000, batch=8, max_group=3), [0.2, 0.2, 0.8, 0.8, 0.8, 0.8], Crowd)
+    swarm = started(planned(2, rounds=1000, batch=8, max_group=3), [0.8] * 4, Crowd)
 
     def seated():
         return {swarm.name_of(member.peer) for member in swarm.commits[swarm.best.id].body.seal.members}
@@ -127,10 +127,16 @@ def test_a_crowd_stands_by_and_takes_over_and_the_fast_ones_stay(monkeypatch):
         await reach(swarm, 4)
         assert swarm.standing_by.keys() == swarm.hosts.keys() - seated()
         assert all("3 nodes train" in reason for reason in swarm.standing_by.values())
-        while not {"p0", "p1"} < seated():
+        swarm.steps["fast"] = 0.2
+        swarm.add("fast")
+        while "fast" not in swarm.standing_by:
             await asyncio.sleep(1)
-        swarm.crash("p0")
-        while "p0" in seated() or len(seated()) < 3:
+        while "fast" not in seated():
+            await asyncio.sleep(1)
+        await reach(swarm, swarm.best.outer_step + 2 * seats.ROTATION + 1)
+        assert len(swarm.lives["fast"]) == 2
+        swarm.crash("fast")
+        while "fast" in seated() or len(seated()) < 3:
             await asyncio.sleep(1)
 
     swarm.log = False  # The bound on the time between commits does not know of peers that stand by.

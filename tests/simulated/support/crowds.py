@@ -36,7 +36,7 @@ class Crowd(Swarm):
         running = asyncio.ensure_future(life.peer.run())
         while not running.done():
             await asyncio.wait([running], timeout=0.2)
-            if not (reason or life.peer.is_in_round) and (reason := life.peer._core.standby):
+            if not (reason or life.peer.is_in_round) and (reason := life.peer.standby):
                 life.peer.leave_chain()
         running.result()
         life.done = True
