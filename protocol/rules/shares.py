@@ -52,7 +52,7 @@ def believed_tokens(members: Sequence[Member], suspects: Container[str], manifes
     tokens = [0 if member.peer in suspects else member.weight for member in members]
     if not manifest.round.is_guarded:
         return tokens
-    return counted_within(tokens, [token_speed(member, manifest) for member in members])
+    return counted_within(tokens, [max(token_speed(member, manifest), OPEN_SPEED) for member in members])
 
 
 def share_of(peer: str, work: Mapping[str, int]) -> float:
