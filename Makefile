@@ -100,7 +100,7 @@ churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set o
 	    --faults all,hang,lost-disk,full-disk --seeds 3,4
 	$(CHURN) --changes 2 --unequal --peers 4 --vary --step-time 0.5 --seeds 3,5
 	$(CHURN) --peers 16 --planned 2 --rounds 2 --step-time 0.5 --faults= --seed 1
-	$(CHURN) --peers 3 --planned 8 --rounds 4 --seed 1 --expect 1:quorum
+	$(CHURN) --peers 3 --planned 8 --rounds 4 --seed 1
 	$(CHURN) --protocol 3 --peers 3..8 --rounds 25 --step-time 0.5 --vary --seeds 1..4
 	$(CHURN) --protocol 3 --peers 4..8 --rounds 25 --step-time 0.5 --vary --overlap 20 --fragments 4 --seeds 1..2
 	$(CHURN) --protocol 4 --changes 3 --peers 4..5 --vary --seeds 4

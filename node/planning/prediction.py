@@ -35,6 +35,8 @@ ACTIVATION_BYTES = 1.03
 """The bytes of an int8 activation with its share of the block's scale."""
 STARTUP = 30.0
 """The seconds that a node is assumed to need to start and find the run."""
+MACHINE_GPUS = 8
+"""A node with more GPUs is taken to span several machines."""
 BISECTIONS = 30
 FLOAT32_SLOWDOWN = 8
 """How much slower a card without bfloat16 is in float32 than in float16."""
@@ -237,7 +239,7 @@ def _host_settings(job: Job, settings: Settings, peer: Machine) -> host.HostSett
         in_flight=rounds_in_flight(settings.overlap, settings.fragments, settings.inner_steps),
         overlap=settings.overlap > 0,
         on_gpu=peer.gpu.name != "cpu",
-        processes=min(peer.gpus, 8),
+        processes=min(peer.gpus, MACHINE_GPUS),
     )
 
 
@@ -442,6 +444,10 @@ def _share_kept(
     """
     if math.isinf(job.mtbf):
         return 1.0
+    if settings.stages == 1 and (gpus := min(machine.gpus for machine in job.machines)) > MACHINE_GPUS:
+        # The peer stays, and its trainer restarts on the other machines from the weights of its last round.
+        lost = min(cycle / settings.fragments / 2, job.mtbf * 0.9)
+        return (job.mtbf - lost) / (job.mtbf + job.startup + job.downtime * MACHINE_GPUS / gpus)
     away = job.downtime + job.startup
     download = min(as_nodes(machine, settings.stages).down for machine in job.machines) / LINK_OVERHEAD
     missed = away * averages / (download - averages) if download > averages else math.inf

@@ -245,14 +245,15 @@ class RoundMember:
         return is_patient and self._too_early(seal, WASTEFUL)
 
     def _omits_most(self, seal: Seal) -> bool:
-        """Return whether a roster lacks half of the last one's contributors, not counting those known to be gone.
+        """Return whether a roster lacks half of the recent contributors, not counting those known to be gone.
 
         Such a roster could have a dishonest majority. Departures are noticed late, so the objection ends after a while.
         """
-        if not (self._manifest.round.nodes and self._manifest.round.contributors > 1 and seal.parts):
+        rules = self._manifest.round
+        if not (rules.nodes and rules.contributors > 1 and seal.parts and len(seal.members) < rules.max_group):
             return False
         present = {self._me, *self._core.directory.recent(self._messenger.unreachable())}
-        last = {one.peer for one in self._core.rosters.members if one.weight} & present
+        last = set[str]().union(*self._core.rosters.contributors) & present
         if 2 * len(last & {one.peer for one in seal.members if one.weight}) > len(last) or not last:
             return False
         self._objects_until = min(self._objects_until, self._transport.now() + OBJECTS * self._silence)

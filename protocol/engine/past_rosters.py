@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
 from operator import attrgetter
@@ -25,6 +26,7 @@ SURPLUS, SURPLUS_ROUNDS = 1.5, 3
 """A node tells its user once it has trained this multiple of its allowance in so many rounds in a row."""
 STRETCH = 0.6, 1.25
 """The least and the most of its usual tokens that a round has in order to bring the run back to its budget."""
+RECENT = 4
 GROWTH = 4
 """The largest factor by which one commit raises a node's batch. Its trainer must not seem to hang."""
 
@@ -44,6 +46,8 @@ class PastRosters:
         """The run's schedule, with the tokens that the next round needs."""
         self.members: list[Member] = []
         """The last committed roster."""
+        self.contributors: deque[set[str]] = deque(maxlen=RECENT)
+        """The members with weight in each of the last rosters that had any."""
         self.batch = core.manifest.batch / max(self._rules.nodes, 1)
         """This peer's sample units in a step, or 0 if the run does not divide its batch."""
         self.share = 0.0
@@ -61,6 +65,8 @@ class PastRosters:
         self.members, speed_of = seal.members, self._manifest.merging.speed_of
         if speed_of is None:
             return
+        if seal.parts:
+            self.contributors.append({member.peer for member in seal.members if member.weight})
         for member in seal.members:
             self._speeds[PeerId(member.peer)] = token_speed(member, self._manifest)
             if member.weight:

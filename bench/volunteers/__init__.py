@@ -1,0 +1,1 @@
+"""Benchmarks of swarms that differ from the planned one."""

@@ -1,0 +1,158 @@
+"""Measures how a run planned for eight nodes learns with other swarms: ``python -m bench.volunteers.crowd``.
+
+A transformer of 43,000 parameters trains with the real protocol and the settings of ``atoll manifest new --nodes 8`` on
+a simulated fast network. A step takes virtual time in proportion to its batch.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import multiprocessing
+import statistics
+import sys
+from concurrent.futures import ProcessPoolExecutor
+from typing import Any
+
+import numpy as np
+import torch
+from tests.simulated.island import SimulatedIsland
+from tests.simulated.support.crowds import Crowd
+
+from atoll.node.models.catalog import spec_of
+from atoll.node.organiser.drafts.manifest_draft import Tables, initial_digest
+from atoll.node.organiser.drafts.new_draft import DraftOptions, make_draft
+from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.training.evaluate import Evaluator
+from atoll.node.training.learner import Learner
+
+from ..support.common import Failed
+from ..support.options import at_least
+
+MODEL = {"width": 32, "layers": 2, "heads": 2, "kv_heads": 2, "ffn": 96, "context": 32}
+PLANNED, SEQUENCE = 8, 1.0
+"""The planned nodes, and the virtual seconds that a usual one needs for a sequence."""
+CASES: dict[str, list[float]] = {
+    "8": [1] * 8,
+    "3": [1] * 3,
+    "32": [1] * 32,
+    "128": [1] * 128,
+    "swinging": [1] * 24,
+    "unequal": [4, 4, *[1] * 6],
+    "6": [1] * 6,
+    "attacked": [4, 4, *[1] * 6],
+}
+"""The speeds of the volunteers. In ``attacked``, the two fast ones climb the loss instead."""
+SWING = 3, 8, 24, 8
+"""The volunteers that are present in turn, each time for a tenth of the run."""
+
+
+class LearningIsland(SimulatedIsland):
+    """Trains a real model, and rounds its share of the batch anew for each step, as a trainer does."""
+
+    learner: Learner
+    outer_step = 0
+    share = owed = 0.0
+    sign = 1.0
+
+    def set_batch(self, batch: float) -> None:
+        self._advance()
+        self.step_time, self.share = self.step_time * batch / (self.share or self.batch), batch
+
+    def _take(self, count: int) -> int:
+        size, self.owed = divmod(self.owed + (self.share or count), 1)
+        self._before = self.count
+        return super()._take(int(size))
+
+    def _train(self, first: int) -> None:
+        units = np.array([unit for span in self.units(self._before, self.count) for unit in span])
+        before = self.local.copy()
+        self.learner.step(units, self.outer_step, self._steps)
+        if self.sign < 0:
+            self.local[:] = 2 * before - self.local
+
+    async def resume(self, *, outer_step: int, **more: Any) -> None:
+        await super().resume(outer_step=outer_step, **more)
+        self.outer_step = outer_step
+
+
+def train(case: str, seed: int, options: argparse.Namespace) -> tuple[float, float, float]:
+    """Return the held-out loss, the virtual seconds, and the trained tokens as a share of the budget."""
+    torch.set_num_threads(1)
+    words = [f"model.{key}={value}" for key, value in (MODEL | {"seed": seed}).items()] + options.set
+    given = RunSettings.read({"preset": "tiny", "batch": options.batch}, words)
+    run = make_draft(DraftOptions(given, options.tokens, PLANNED)).manifest
+    tables = Tables.of(run.model_dump())
+    run = run.replace(state={"theta0": initial_digest(tables.model, run.layout)})
+    evaluator, start = Evaluator(tables.model, tables.data), spec_of(tables.model).initial()
+    speeds = {f"p{number}": speed for number, speed in enumerate(CASES[case])}
+
+    class Learning(Crowd):
+        def island_for(self, name: str) -> SimulatedIsland:
+            batch, rules = tables.inner.batch, run.round
+            island = LearningIsland(
+                start.size, step_time=batch * SEQUENCE / speeds[name], batch=batch, tokens_per_unit=MODEL["context"]
+            )
+            text = evaluator.corpus.train
+            island.learner = Learner(
+                tables.model, tables.inner, rules.inner_steps, run.budget.rounds, text, island.local, device="cpu"
+            )
+            island.sign = -1.0 if case == "attacked" and speeds[name] > 1 else 1.0
+            return island
+
+        def _life(self, name: str, transport: Any, trains: bool, theta0: Any = None) -> Any:
+            return super()._life(name, transport, trains, start.copy)
+
+        def _check_mean(self, *arguments: Any) -> None:
+            """Leave that check to the tests, whose islands it knows."""
+
+    swarm = Learning(run, seed=seed, log=False)
+
+    async def main() -> float:
+        while (step := swarm.best.outer_step) < run.outer_steps:
+            present = SWING[10 * step // run.outer_steps % len(SWING)] if case == "swinging" else len(speeds)
+            for number, name in enumerate(speeds):
+                if number >= present and name in swarm.hosts:
+                    swarm.crash(name)
+                elif number < present and name not in swarm.hosts:
+                    swarm.add(name)
+                elif number < present and swarm.hosts[name].dead:
+                    swarm.restart(name)
+            await asyncio.sleep(1)
+        return swarm.network.loop.time()
+
+    seconds = swarm.network.run(main())
+    if swarm.violations:
+        raise Failed(swarm.violations[0])
+    lives = [life for each in swarm.lives.values() for life in each]
+    trained = sum(life.island.count for life in lives if life.island.sign > 0) * MODEL["context"]
+    last = next(life.peer for life in lives if life.peer.head == swarm.best)
+    return evaluator.loss(last.replica.params), seconds, trained / options.tokens
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.volunteers.crowd", description=__doc__)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), help="the first is the reference")
+    parser.add_argument("--tokens", type=at_least(1), default=600_000)
+    parser.add_argument("--batch", type=at_least(1), default=3, help="the sequences of a planned node")
+    parser.add_argument("--seeds", type=at_least(1), default=3)
+    parser.add_argument("--jobs", type=at_least(1), default=1)
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="another manifest setting")
+    options = parser.parse_args()
+    with ProcessPoolExecutor(options.jobs, multiprocessing.get_context("spawn")) as pool:
+        runs = {case: [pool.submit(train, case, s, options) for s in range(options.seeds)] for case in options.cases}
+        first: list[float] = []
+        for case, futures in runs.items():
+            results = [future.result() for future in futures]
+            loss, seconds, tokens = (statistics.fmean(values) for values in zip(*results, strict=True))
+            first = first or [loss, seconds]
+            print(
+                f"{case}: loss {loss:.4f} ({loss / first[0] - 1:+.1%}), {first[1] / seconds:.2f} times as soon, "
+                f"{tokens:.1%} of the budget trained",
+                flush=True,
+            )
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
