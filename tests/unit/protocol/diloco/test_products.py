@@ -1,5 +1,6 @@
 """The compiled inner products of encoded contributions, against decoding and numpy."""
 
+import functools
 from dataclasses import replace
 
 import numpy as np
@@ -14,10 +15,13 @@ from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.diloco.products import MANY, dot, products
 from atoll.protocol.wire.messages import Member
 
-from ..codecs.test_kernels import compiled
-
 SIZE = 64 * 35 + 5
 INT8 = get_codec("int8")
+
+
+@functools.cache
+def compiled():
+    return kernels.compile_kernels(cache=True)
 
 
 @pytest.fixture(autouse=True)
