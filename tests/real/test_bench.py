@@ -23,7 +23,7 @@ TINY = {
     "api_trainer": ("--rounds 1 --inner-steps 2", ""),
     "codec_levels": ("--rounds 1 --only int8", "bench.STEPS = 2"),
     "codecs": ("--elements 1048576 --threads 1 --seconds 0.001 --codecs int8 --implementations numba", ""),
-    "data_download": ("--nodes 2 --seconds 3 --files 6 --megabytes 1 --train 2 --download 0.1", ""),
+    "data_download": ("--nodes 2 --seconds 15 --files 6 --megabytes 1 --train 2 --download 0.1", ""),
     "data_memory": ("--small 1 --large 2", ""),
     "finetune chat": ("", 'bench.CHAT = ["--model", MODEL, "--lora", "2", "--peers", "2", "--tokens", "4000"]'),
     "finetune outer": ("", "bench.OUTER[1], bench.OUTER_ROUNDS = MODEL, [2]"),
