@@ -2,13 +2,11 @@
 
     python -m bench.offload [--preset 400m] [--layers N] [--offload disk] [--rounds 3]
 
-The run has the features of a new one.
-
-The nodes train on the CPU with AdamW, a short context and two inner steps, so that the rounds dominate. Memory is the
-peak resident size of each process, including mapped file pages. The weights that a node shares with its trainer count
-once, for the trainer. The targets are a prediction within 15 %, and at most 18 bytes per parameter beside 250 MB for
-the node without its trainer, or 4 with ``--offload disk``. With the defaults this needs Linux, 16 GB of RAM and 40 GB
-of disk space.
+The run has the features of a new one. The nodes train on the CPU with AdamW, a short context and two inner steps, so
+that the rounds dominate. Memory is the peak resident size of each process, including mapped file pages. The weights
+that a node shares with its trainer count once, for the trainer. The targets are a prediction within 15 %, and at most
+18 bytes per parameter beside 250 MB for the node without its trainer, or 4 with ``--offload disk``. With the defaults
+this needs Linux, 16 GB of RAM and 40 GB of disk space.
 """
 
 from __future__ import annotations
