@@ -322,8 +322,6 @@ class LoopIsland(Island):
                     )
             elif await asyncio.to_thread(self._add_change):
                 self._count_idle(steps)
-                if self._manifest.batch:
-                    self._batch = max(samples // steps, 1)
                 self._steps += steps
                 self._tokens += samples
                 if self._drawn is None:

@@ -79,7 +79,7 @@ class PastRosters:
     def divide(self, body: Body) -> None:
         """Size the next round, and this peer's part of it, by a commit. Older runs keep their sizes."""
         manifest, members, me = self._manifest, body.seal.members, self._core.me
-        if manifest.protocol < 5 or not manifest.round_tokens:
+        if manifest.protocol < 5 or not (manifest.batch or self._rules.by == "tokens"):
             return
         if body.chunks:
             doubted = doubted_in(body, manifest)
@@ -105,7 +105,7 @@ class PastRosters:
         """Return the factor on the next round's tokens that makes up for those that earlier rounds lacked or added."""
         start, fragments = self._manifest.start, self._rules.fragments
         steps = body.outer_step - start.head.outer_step
-        if steps < fragments:
+        if steps < fragments or self._rules.by == "time":
             return 1.0
         rounds = (steps - (fragments - 1) / 2) / fragments  # The first round of all fragments but one is shorter.
         done = (body.tokens - start.tokens - self._disbelieved) / self._manifest.round_tokens

@@ -290,8 +290,6 @@ class RoundSection(Section):
                 f"nodes = {self.nodes} exceeds max_group = {self.max_group}; raise max_group, or set nodes = 0 for "
                 "groups that take turns"
             )
-        if self.nodes and self.by == "time":
-            problems.append('nodes with by = "time": the clock decides the tokens of such rounds; set nodes = 0')
         if self.first_lease > self.max_lease:
             problems.append(
                 f"first_lease = {self.first_lease} exceeds max_lease = {self.max_lease}; the maximum is "

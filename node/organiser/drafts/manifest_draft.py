@@ -45,7 +45,7 @@ from .manifest_defaults import (
 )
 from .manifest_verify import anew, data_here, verify
 from .model_pins import MODEL_PINS, inner_defaults
-from .scaling import scaled_settings
+from .scaling import scaled_settings, seats
 from .settings import as_tables
 from .stage_drafts import STAGE_FIELDS
 from .unused_settings import unused_settings, warn
@@ -209,6 +209,8 @@ def draft(manifest: Manifest, keep: Collection[str] = ()) -> str:
     """
     preset = PRESETS.get(str(manifest.model.get("preset")), {})
     sized = [("model", key) for key, value in preset.items() if manifest.model.get(key) == value]
+    if manifest.batch and manifest.round.max_group == seats(manifest.round.nodes, int(manifest.inner["batch"])):
+        sized.append(("round", "max_group"))
     own = unusual(manifest, CHOSEN).keys()
     chosen, keep = CHOSEN - own, {*keep, *map(".".join, own)}
     return to_toml(manifest, (*DERIVED, *PINNED, *MODEL_PINS, *STAGE_FIELDS, *sized, *chosen), keep)

@@ -91,8 +91,7 @@ def swarm_settings(peers: int | None, rules: Mapping[str, Any], *, may_divide: b
     """Return the ``[round]`` fields of a new run that follow from the expected peers. ``rules`` has the given ones."""
     peers, most = rules.get("nodes") or peers, rules.get("max_group")
     planned = peers or rules.get("quorum", 2)
-    is_divided = may_divide and rules.get("by") != "time" and rules.get("nodes") != 0
-    is_divided = is_divided and planned <= (most or MAX_MEMBERS // 2)
+    is_divided = may_divide and rules.get("nodes") != 0 and planned <= (most or MAX_MEMBERS // 2)
     found = {"nodes": planned} if is_divided else {}
     if peers and rules.get("robust") and rules.get("allowance", 1):
         usual = MAX_MEMBERS if is_divided else Manifest.SUGGESTED["round"]["max_group"]

@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
+import os
 import signal
 
 import pytest
 
+from atoll.protocol.wire.messages import Span
+
 from ..harness import LEAVE, Swarm, disagreements, place, small_manifest, text_folder
+from .processes import run, until
 
 pytestmark = pytest.mark.long
 
 
 def test_two_nodes_divide_the_batch_and_a_third_stands_by_until_one_leaves(tmp_path):
     rules = {"nodes": 2, "max_group": 2, "inner_steps": 100, "silence": 5.0}
-    run = small_manifest(text_folder(tmp_path / "text"), round=rules, access={"steerable": True}, rounds=10_000)
+    manifest = small_manifest(text_folder(tmp_path / "text"), round=rules, access={"steerable": True}, rounds=10_000)
     with place(tmp_path) as here:
-        swarm = Swarm(here, run)
+        swarm = Swarm(here, manifest)
         first, second = swarm.start("first"), swarm.start("second")
         commit = first.wait_for("commit", outer_step=3)
         batches = [node.wait_for("commit", id=commit["id"])["batch"] for node in (first, second)]
-        assert 0.6 * run.batch <= sum(batches) <= 1.3 * run.batch
-        assert commit["tokens"] == pytest.approx(3 * run.round_tokens, rel=0.25)
+        assert 0.6 * manifest.batch <= sum(batches) <= 1.3 * manifest.batch
+        assert commit["tokens"] == pytest.approx(3 * manifest.round_tokens, rel=0.25)
 
         third = swarm.start("third")
         rest = third.wait_for("rest", step="left")
@@ -31,3 +35,17 @@ def test_two_nodes_divide_the_batch_and_a_third_stands_by_until_one_leaves(tmp_p
         assert second.ended(LEAVE) == 0
         third.wait("its work", lambda: any(one.get("counted") for one in third.all("commit")), 300)
         assert disagreements([first, third]) == []
+
+
+def test_a_trainer_takes_its_share_on_average_also_after_a_restart():
+    async def body(island, events):
+        island.set_batch(2.5)
+        await island.resume(reload=True, spent=1, outer_step=0)
+        for steps in (10, 20):
+            island.lease([Span(100 * steps, 26 if steps == 10 else 25)])
+            await until(lambda steps=steps: island.progress().steps == steps)
+            progress = island.progress()
+            assert (progress.units, progress.tokens, progress.leased) == (2.5 * steps, 32 * 2.5 * steps, 0)
+            os.kill(island.pid, signal.SIGKILL)
+
+    run(body)

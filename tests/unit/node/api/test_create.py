@@ -27,7 +27,8 @@ def create(tmp_path):
     ("options", "quorum", "is_guarded"),
     [
         ({}, 2, False),
-        ({"peers": 8}, 5, True),
+        ({"peers": 8}, 3, True),
+        ({"nodes": 12}, 4, True),
         ({"peers": 100}, 9, True),
         ({"peers": 8, "quorum": 3}, 3, True),
         ({"settings": {"round": {"robust": True}}}, 2, True),

@@ -236,7 +236,7 @@ def test_an_edited_draft_is_what_new_would_have_made(
         text = text.replace(old, new)
     for comment in ("", "# mine\n"):
         Path("reef.toml").write_text(text + comment)
-        unsigned = new_manifest("reef", **options, access={"steerable": True})
+        unsigned = new_manifest("reef", **options, access={"steerable": True}, round={"nodes": 2})
         rules = {"robust": True, "check": True, "allowance": 1, "pace": "majority", "helpers": True}
         unsigned = unsigned.replace(round=rules, outer={"group_scaling": True})
         assert read_draft("reef.toml") == unsigned
@@ -453,7 +453,7 @@ def test_exit_codes(hand: Path, tmp_path: Path, capsys: pytest.CaptureFixture[st
     assert run(["manifest", "sign", str(hand)]) == 2
     assert run(["manifest", "new", "-o", str(tmp_path / "x.toml"), "--data", str(tmp_path / "none")]) == 5
     assert run(["manifest", "new", "-o", str(tmp_path / "none" / "x.toml")]) == 6
-    assert run(["manifest", "new", "-o", str(tmp_path / "x.toml"), "--quorum", "99"]) == 3
+    assert run(["manifest", "new", "-o", str(tmp_path / "x.toml"), "--quorum", "99", "--max-group", "16"]) == 3
     newer = tmp_path / "newer.toml"
     newer.write_text("protocol = 99\n")
     capsys.readouterr()

@@ -34,7 +34,7 @@ def new(text, options):
         ("--no-group-scaling --codec lowrank --protocol 3", (3, True, False)),
         (
             "--no-robust --no-group-scaling --set access.steerable=false --set round.pace=slowest "
-            "--set round.helpers=false",
+            "--set round.helpers=false --set round.nodes=0",
             (1, False, False),
         ),
         ("--protocol 1", (1, False, False)),

@@ -135,7 +135,7 @@ def test_a_model_that_fits_no_number_of_stages_names_the_card_that_is_too_small(
 
 def test_a_box_with_whole_lanes_does_not_wait_for_the_others(plan, tmp_path):
     (tmp_path / "m.toml").write_text('[[machine]]\ngpus = 4\ngpu = "h100"\n[[machine]]\ncount = 5\n')
-    line = f"--parameters 2B --stages 4 --up 1Gbit {PLAIN}"
+    line = f"--parameters 2B --stages 4 --up 1Gbit {PLAIN} --set round.nodes=0"
     box, singles = plan(f"{line} --machines m.toml")["machines"]
     assert box["step_seconds"] == plan(f"{line} --nodes 1 --gpus 4 --gpu h100")["machines"][0]["step_seconds"]
     assert box["step_seconds"] < singles["step_seconds"]
@@ -218,9 +218,9 @@ def test_unequal_machines_add_up_and_the_slowest_link_sets_the_round(plan, tmp_p
     assert found["averaging_seconds"] > slow["bytes_sent_per_round"] / 10e6
 
 
-def test_a_node_far_above_the_median_counts_only_within_the_allowance(plan, tmp_path):
+def test_without_a_divided_batch_a_fast_node_counts_only_within_the_allowance(plan, tmp_path):
     (tmp_path / "m.toml").write_text("[[machine]]\ntflops = 400\n[[machine]]\ncount = 2\ntflops = 100\n")
-    line = f"--preset 150m --machines m.toml --up 10Gbit {PLAIN}"
+    line = f"--preset 150m --machines m.toml --up 10Gbit {PLAIN} --set round.nodes=0"
     limited, trusted = plan(line), plan(f"{line} --set round.allowance=4")
     assert [kind["counted"] for kind in limited["machines"]] == [0.25, 1]
     assert limited["tokens_per_second"] == pytest.approx(trusted["tokens_per_second"] / 2, rel=0.05)
@@ -235,14 +235,15 @@ def test_a_node_far_above_the_median_counts_only_within_the_allowance(plan, tmp_
     [
         ("", 2),
         ("--nodes 1", 1),
-        ("--nodes 12", 7),
+        ("--nodes 12", 4),
+        ("--nodes 12 --set protocol=4", 7),
         ("--nodes 12 --mtbf 1h --downtime 1h", 4),
-        ("--nodes 6 --gpus 4 --stages 3", 5),
+        ("--nodes 6 --gpus 4 --stages 3", 3),
         ("--nodes 12 --set round.quorum=3", 3),
         ("--nodes 12 --set protocol=3", 2),
     ],
 )
-def test_the_planned_quorum_is_a_majority_of_the_copies_that_are_up(plan, small_corpus, line, quorum):
+def test_the_planned_quorum_is_a_third_of_the_copies(plan, small_corpus, line, quorum):
     plan(f"--preset 10m --up 1Gbit -o run.toml --data {small_corpus} {line}")
     assert read_draft("run.toml", digest=False).round.quorum == quorum
 
@@ -323,11 +324,11 @@ def test_the_demo_keeps_its_settings_and_given_values_are_kept(new):
 
 
 def test_the_quorum_follows_the_expected_nodes_or_their_lanes(new, capsys):
-    assert new("--peers 9").round.quorum == 5
+    assert new("--peers 9").round.quorum == 3
     said = capsys.readouterr()
-    assert "a round needs 5 nodes" in said.out
+    assert "a round needs 3 nodes" in said.out
     assert "--peers" not in said.err
-    assert new("--peers 9 --stages 2").round.quorum == 3
+    assert new("--peers 18 --stages 2").round.quorum == 3
     assert new().round.quorum == 2
 
 
@@ -376,3 +377,25 @@ def test_the_study_of_the_defaults_uses_the_defaults():
         ).model_dump()  # fmt: skip
         for table, fields in row["manifest"].items():
             assert {key: made[table][key] for key in fields} == fields
+
+
+def test_fast_cards_make_an_open_run_faster(plan, tmp_path):
+    kinds = '[[machine]]\ncount = 8\ngpu = "rtx3060"\n[[machine]]\ncount = 4\ngpu = "{}"\n'
+    found = {}
+    for card in ("rtx3060", "rtx4090", "h100"):
+        (tmp_path / "machines.toml").write_text(kinds.format(card))
+        found[card] = plan("--preset 150m --tokens 3B --up 100Mbit --down 500Mbit --machines machines.toml")
+    assert found["rtx4090"]["tokens_per_second"] > 2 * found["rtx3060"]["tokens_per_second"]
+    slow, fast = found["rtx4090"]["machines"]
+    assert slow["step_seconds"] == pytest.approx(fast["step_seconds"])
+    assert found["h100"]["compute_share"] < 0.3 < 0.9 < found["rtx4090"]["compute_share"]
+    assert "--speed" in found["h100"]["warnings"][0]
+
+
+@pytest.mark.parametrize(("nodes", "quorum"), [(3, 2), (8, 3), (64, 9)])
+def test_plan_and_manifest_new_choose_one_quorum_under_both_names(plan, nodes, quorum):
+    found = plan(f"--preset tiny --tokens 100M --up 1Gbit --peers {nodes} --data private -o planned.toml")
+    assert run(f"manifest new --preset tiny --tokens 100M --nodes {nodes} --data private -o new.toml".split()) == 0
+    planned, new = (read_draft(name, digest=False).round for name in ("planned.toml", "new.toml"))
+    assert (planned.nodes, planned.quorum) == (new.nodes, new.quorum) == (nodes, quorum)
+    assert nodes < planned.max_group == found["useful_nodes"] <= new.max_group <= 3 * nodes

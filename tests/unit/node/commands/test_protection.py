@@ -12,6 +12,7 @@ from atoll.__main__ import run
         ("--admit ticket --peers 3", ["round.quorum = 2"]),
         ("--peers 4", ["--admit ticket"]),
         ("--admit ticket --peers 4", []),
+        ("--admit ticket --nodes 64", ["round.quorum=17"]),
         ("--no-robust", []),
     ],
 )

@@ -114,3 +114,12 @@ def test_a_loop_without_a_lease_waits_until_it_is_interrupted():
                 assert (await other.freeze()).steps == 8
 
     asyncio.run(main())
+
+
+def test_the_loop_is_told_its_share_of_the_batch():
+    async def main():
+        async with attached() as (island, _):
+            island.set_batch(11.6)
+            assert (await island.proceed()).batch == 12
+
+    asyncio.run(main())

@@ -12,7 +12,7 @@ from atoll.node.organiser import steering
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.steering import check_owner
 from atoll.node.organiser.steering.base_choice import agreed, describe_ranges
-from atoll.node.organiser.steering.changes import Change, revise
+from atoll.node.organiser.steering.changes import Change, revise, with_same_budget
 from atoll.node.organiser.steering.proposal import Proposal
 from atoll.protocol.base.errors import AtollError, UsageError
 from atoll.protocol.phases.log import PhaseLog
@@ -166,3 +166,22 @@ def test_the_current_data_is_handed_over_again_without_a_new_phase(made, monkeyp
     proposal = asyncio.run(run.set(Change.read(data=[log.first.data["path"]])))
     assert asyncio.run(run.carry_out(proposal, 0.0, print)) == {"signed": False}
     assert (hand_over.call_args.args[2].data, log.newest.number) == (log.first.data, 0)
+
+
+@pytest.mark.parametrize(
+    ("word", "every", "steps", "quorum", "group", "rounds"),
+    [
+        ("round.inner_steps=20", 2.0, 20, 2, 12, 70),
+        ("inner.batch=2", 0.5, 10, 2, 12, 160),
+        ("round.nodes=12", 3.0, 10, 4, 36, 60),
+        ("round.every=10240", 0.5, 5, 2, 12, 160),
+    ],
+)
+def test_a_new_round_length_keeps_the_remaining_tokens(made, word, every, steps, quorum, group, rounds):
+    current = made(inner_steps=10, batch=4, round={"nodes": 4}, tokens=100 * 20480)
+    assert (current.round.every, current.budget.rounds) == (20480, 100)
+    new = with_same_budget(current, revised(current, word), [word.partition("=")[0]], 40)
+    rules = new.round
+    assert (rules.every, rules.inner_steps, rules.quorum, rules.max_group) == (every * 20480, steps, quorum, group)
+    assert new.budget.rounds == rounds
+    assert with_same_budget(current, revised(current, word), ["budget.rounds"], 40).budget.rounds == 100

@@ -30,6 +30,7 @@ def test_the_omitted_values():
         ("round", "allowance"): 0,
         ("round", "pace"): "slowest",
         ("round", "helpers"): False,
+        ("round", "nodes"): 0,
         ("outer", "group_scaling"): False,
         ("codec", "version"): 1,
         ("codec", "density"): 64,
@@ -123,6 +124,8 @@ def tables_using(feature):
         "density": {"name": "sparse", "density": 256},
         "banned": {"banned": [Ed25519Signer.from_seed(bytes(32)).peer_id]},
     }
+    if feature.key == "nodes":
+        return {"round": {"nodes": 2}, "inner": {"batch": 1}}
     is_boolean = OPTIONAL.get((feature.section, feature.key)) is False
     value = 0 if feature.is_any_value else feature.value or (True if is_boolean else 1)
     return {feature.section: special.get(feature.key, {feature.key: value})}
