@@ -102,7 +102,7 @@ def check(given: RunSettings, found: Prediction, *, is_written: bool) -> Iterato
     if most and given.values.get("access.admit", "open") != "open" and any(kind.peers > most for kind in found.needs):
         yield f"the plan uses all GPUs, but a box uses only {most} unless its ticket's --speed grants it more lanes"
     for key in sorted(given.assigned - _PREDICTED - (_SIZES.keys() if given.model.preset else set())):
-        if key.startswith(_COSTLY):
+        if key.startswith(_COSTLY) and (key, given.values[key]) != ("round.nodes", 0):
             yield f"the prediction ignores {key}, so the run's speed and memory may differ from it"
         elif not is_written and key != "access.admit" and not (key.startswith("data.") and "data.path" in given.values):
             yield f"{key} has no effect without -o"
