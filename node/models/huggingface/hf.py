@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import numpy as np
 
+import atoll
 from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.base.vectors import pieces
 from atoll.protocol.diloco.initial_weights import TensorSpec
@@ -271,4 +272,4 @@ def derived_file(suffix: str, *inputs: object) -> Path:
 
 @cache
 def _versions() -> list[str]:
-    return [importlib.metadata.version(name) for name in ("atoll", "transformers", "peft")]
+    return [atoll.__version__, *map(importlib.metadata.version, ("transformers", "peft"))]
