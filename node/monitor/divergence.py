@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
 from atoll.protocol.base.errors import NonFinite
+from atoll.protocol.watch.board import is_rising
+
+from .events import Event
 
 MARGIN = 1.25
 """A loss counts as diverged above this multiple of the loss of uniform guessing. An untrained model stays below it."""
@@ -15,6 +19,8 @@ LEARNED, COLLAPSED, RECOVERED = 0.75, 0.95, 0.9
 once the loss has been below ``LEARNED`` or above :data:`MARGIN`. A divergence ends below ``RECOVERED``."""
 REPORTS = 3
 """The number of consecutive progress reports with new steps and such a loss that count as a divergence."""
+WINDOW = 10
+"""The number of consecutive such reports for which a loss must hold to count as the lowest, or as a rise above it."""
 SKIPPED = 30
 """The number of consecutive inner steps without a finite gradient that count as a divergence. Loss scaling skips
 fewer while it finds its scale."""
@@ -40,9 +46,13 @@ class DivergenceDetector:
         vocabulary: The size of the model's vocabulary, or None for a model whose loss has no known scale.
         log: Called with the name and the fields of each event.
         before: The ``diverged`` event that held when the peer last ran. A restart does not repair the weights.
+        lowest: The loss of the last ``lowest_loss`` event, unless the run was rewound or its data has changed since.
     """
 
-    def __init__(self, vocabulary: int | None, log: Callable[..., None], before: dict[str, Any] | None = None) -> None:
+    def __init__(
+        self, vocabulary: int | None, log: Callable[..., None], before: Event | None = None, lowest: float = math.inf
+    ) -> None:
+        self._lowest, self._recent = lowest, deque[float](maxlen=WINDOW)
         self._guess = math.log(vocabulary) if vocabulary else math.inf
         self._limit = MARGIN * self._guess
         self._log = log
@@ -81,6 +91,11 @@ class DivergenceDetector:
         if has_stepped or skipped < self._skipped:
             self._skipped, self._outer_step = skipped, outer_step
         self._work, series = work, skipped - self._skipped
+        if has_stepped and outer_step and loss is not None and self._guess < math.inf:
+            self._recent.append(loss)
+            if len(self._recent) == WINDOW and max(self._recent) < 0.98 * self._lowest:
+                self._lowest = max(self._recent)
+                self._log("lowest_loss", loss=self._lowest)
         if series >= SKIPPED:
             remedy = NODE_REMEDY if outer_step - self._outer_step >= ADVANCED else RUN_REMEDY
             reason = f"the gradients of the last {series} inner steps were NaN or infinite"
@@ -91,9 +106,14 @@ class DivergenceDetector:
             self._high += has_stepped
             if self._high >= REPORTS or is_last:
                 self._tell(now, "loss", outer_step, self._too_high("training", loss), RUN_REMEDY)
+        elif len(self._recent) == WINDOW and is_rising(min(self._recent), self._lowest):
+            reason = f"the training loss has risen from {self._lowest:.3g} to {self._recent[-1]:.3g}"
+            self._tell(now, "loss", outer_step, reason, RUN_REMEDY)
         else:
             self._high = 0
-            if (loss is not None and loss < RECOVERED * self._guess) or (self._told or {}).get("kind") == "not_finite":
+            # A loss that hovers at the limit must not end a divergence.
+            is_low = loss is not None and loss < RECOVERED * self._guess and not is_rising(1.1 * loss, self._lowest)
+            if is_low or (self._told or {}).get("kind") == "not_finite":
                 self._recover(outer_step)
 
     def on_evaluation(self, outer_step: int, loss: float) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any
 import atoll
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.divergence import NODE_REMEDY, DivergenceDetector
+from atoll.node.monitor.events import last_event
 from atoll.node.monitor.health import divergence_of
 from atoll.protocol.averaging.island import Island
 from atoll.protocol.base.errors import NonFinite
@@ -231,7 +233,12 @@ async def divergence_detector(session: Session) -> DivergenceDetector:
     if before and int(before.get("phase") or 0) < session.phase.last_rewind:
         before = {}
         session.event("recovered", outer_step=session.phase.outer_step)
-    return DivergenceDetector(spec_of(session.model).vocabulary, session.event, before)
+    low = await aside(partial(last_event, session.folder / EVENT_FILE, ["lowest_loss"]))
+    since = session.phase.line[int(low.get("phase") or 0) :]
+    is_comparable = since and session.phase.last_rewind <= since[0].number
+    is_comparable = is_comparable and since[0].manifest.data == session.phase.manifest.data
+    lowest = float(low.get("loss") or "inf") if is_comparable else math.inf
+    return DivergenceDetector(spec_of(session.model).vocabulary, session.event, before, lowest)
 
 
 async def _watch_divergence(peer: Peer, detector: DivergenceDetector) -> None:
