@@ -8,6 +8,7 @@ from pathlib import Path
 from atoll.node.sizing import host
 from atoll.node.sizing.device import Settings, device_memory
 from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.archive.quota import wanted_budget
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
@@ -20,8 +21,8 @@ ARCHIVE_MEMORY, OBSERVER_MEMORY = 16, 24
 PROCESSES = 1_200_000_000
 """The bytes of RAM of all processes of a server with an observer, without their tensors."""
 LOGS = 300_000_000
-ARCHIVE_SIZE = 20_000_000_000
-"""The default of ``atoll bootstrap --archive-size``."""
+CPU_PARAMETERS = 20_000_000
+"""Without a plan that names the devices, a model up to this size is taken to be meant for CPUs."""
 
 
 def observer_memory(shape: ModelShape) -> int:
@@ -46,19 +47,20 @@ def disk_error(spare: int, folder: Path) -> ResourceError:
     )
 
 
-def archive_size(spare: int) -> str:
-    """Return the ``--archive-size`` that leaves half of the spare disk space free."""
-    return f"{max(min(spare // 2, ARCHIVE_SIZE) // 10**6, 1)}MB"
+def archive_size(spare: int, parameters: int = 0) -> str:
+    """Return the ``--archive-size`` for so many trained parameters that leaves half of the spare disk space free."""
+    return f"{max(min(spare // 2, wanted_budget(parameters)) // 10**6, 1)}MB"
 
 
-def node_hardware(manifest: Manifest) -> str:
+def node_hardware(manifest: Manifest, *, on_gpu: bool | None = None) -> str:
     """Describe the least that a node needs, for the web page. With stages, that is what the largest one needs."""
     chain = max(manifest.chains, key=lambda one: ModelShape.from_manifest(one).total)
-    shape, settings = ModelShape.from_manifest(chain), host.HostSettings.from_manifest(chain)
+    shape = ModelShape.from_manifest(chain)
+    settings = host.HostSettings.from_manifest(chain, on_gpu=shape.total > CPU_PARAMETERS if on_gpu is None else on_gpu)
     is_pretrained = "weights_hash" in manifest.model or "layer_hashes" in manifest.model
     frugal = Settings(checkpointing=True, optimizer=str(manifest.inner.get("optimizer", "muon")))
     return describe_hardware(
-        device_memory(shape, frugal).total,
+        device_memory(shape, frugal).total if settings.on_gpu else 0,
         host.host_memory(shape, settings, is_pretrained=is_pretrained).total,
         host.disk_space(shape, settings, is_pretrained=is_pretrained).total,
     )

@@ -6,13 +6,35 @@ import math
 import sys
 from collections.abc import Callable, Sequence
 
-from .history import History
+from .history import BUDGET, History
 from .restore_points import Segment
 
 MAX_CHECKPOINTS = 48
 """The most checkpoints that are kept, however small they are."""
+SERIES = 8
+"""The checkpoints that take precedence over averages, because only they reach far back."""
 PROMISE, MOST_DEFERRED = 120.0, 360.0
 """Seconds for which trimming waits after a state was offered, and the most for which repeated offers can defer it."""
+
+
+def wanted_budget(parameters: int) -> int:
+    """Return the bytes in which an archive of a model of this size keeps a whole series, and some averages."""
+    return max(BUDGET, (SERIES + 2) * 8 * parameters)
+
+
+def checkpoints_within(budget: int, size: int) -> int:
+    """Return how many checkpoints of ``size`` bytes are kept: half of the budget, or all of it for a short series."""
+    return min(max(budget // 2 // size, min(budget // size, SERIES)), MAX_CHECKPOINTS) if 2 * size <= budget else 0
+
+
+def kept_steps(count: int, outer_steps: int, every: int) -> list[int]:
+    """Predict the outer steps of the ``count`` checkpoints that are left at the end of a run."""
+    steps, every = list[int](), max(every, outer_steps // 10_000)
+    for step in range(every, outer_steps + 1, every):
+        steps.append(step)
+        if len(steps) > count:
+            del steps[least_needed(steps, every)]
+    return steps
 
 
 def least_needed(steps: Sequence[int], every: int) -> int:
@@ -32,7 +54,7 @@ class RunQuota:
     """The budget of all histories of one chain. What a rewind has abandoned goes first, except for its commits.
 
     Args:
-        budget: The limit in bytes for checkpoints and averages. Checkpoints take at most half of it.
+        budget: The limit in bytes for checkpoints and averages. :func:`checkpoints_within` divides it.
         now: Returns the transport's time. Without it, a :meth:`promise` never ends.
     """
 
@@ -61,7 +83,7 @@ class RunQuota:
         self._deferred_since = min(self._deferred_since, now) if is_deferred else math.inf
         if is_deferred or not ordered:
             return
-        most = min(self.budget // 2 // ordered[0][0].checkpoint_size, MAX_CHECKPOINTS)
+        most = checkpoints_within(self.budget, ordered[0][0].checkpoint_size)
         for _ in range(sum(len(history.checkpoints.all()) for history, _ in ordered) - most):
             self._drop_checkpoint()
         self._drop_averages(sum(history.used for history, _ in ordered) + room - self.budget)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -182,3 +182,25 @@ async def ask_points(transport: Transport, peer: PeerId, outer_step: int | None 
     return await ask(
         transport, peer, PROTOCOL, request, RestorePoints, limit=limit, timeout=PATIENCE, open_timeout=PATIENCE / 6
     )
+
+
+async def ask_ranges(transport: Transport, peers: Iterable[PeerId], timeout: float) -> list[tuple[int, int]]:
+    """Return the ranges of outer steps that the archives among ``peers`` can restore, as far as they answer in time."""
+    asking = (asyncio.wait_for(ask_points(transport, peer), timeout) for peer in peers)
+    answers = [one for one in await asyncio.gather(*asking, return_exceptions=True) if isinstance(one, RestorePoints)]
+    return _joined(pair for one in answers for pair in one.ranges)
+
+
+def _joined(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    joined: list[tuple[int, int]] = []
+    for first, last in sorted(ranges):
+        if joined and first <= joined[-1][1] + 1:
+            joined[-1] = joined[-1][0], max(joined[-1][1], last)
+        else:
+            joined.append((first, last))
+    return joined
+
+
+def describe_ranges(ranges: Iterable[tuple[int, int]]) -> str:
+    """Return inclusive ranges as text, such as ``0, 20 to 35``. Ranges that touch are joined."""
+    return ", ".join(str(first) if first == last else f"{first} to {last}" for first, last in _joined(ranges))

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from atoll.protocol.archive.restore_points import ask_points, segments
+from atoll.protocol.archive.restore_points import describe_ranges as describe_ranges
 from atoll.protocol.base.errors import NetworkError, TransportError, UsageError
 from atoll.protocol.phases.offers import ask_offers
 from atoll.protocol.rules.phases import Phase, base_at
@@ -162,14 +163,3 @@ def agreed(answers: Answers, trusted: Collection[PeerId]) -> dict[int, Base]:
 def likeliest(answers: Answers, trusted: Collection[PeerId]) -> dict[int, Base]:
     """Return, by outer step, the state with most votes. Few peers may have kept an old one, so any number will do."""
     return {base.head.outer_step: base for base, _ in reversed(_votes(answers, trusted).most_common())}
-
-
-def describe_ranges(ranges: Iterable[tuple[int, int]]) -> str:
-    """Return inclusive ranges as text, such as ``0, 20 to 35``. Ranges that touch are joined."""
-    joined: list[list[int]] = []
-    for first, last in sorted(ranges):
-        if joined and first <= joined[-1][1] + 1:
-            joined[-1][1] = max(joined[-1][1], last)
-        else:
-            joined.append([first, last])
-    return ", ".join(str(first) if first == last else f"{first} to {last}" for first, last in joined)
