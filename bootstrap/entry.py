@@ -37,7 +37,7 @@ from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.files import FileServer, files_beside
 from atoll.protocol.watch.options import WatchOptions
 from atoll.protocol.watch.service import Watch
-from atoll.protocol.wire.address import Multiaddr, RunAddress
+from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 from atoll.protocol.wire.identity import Ed25519Signer, open_identity
 from atoll.protocol.wire.peer_records import RecordGate
 from atoll.protocol.wire.transport import PeerId
@@ -70,6 +70,8 @@ REFRESH_WITHIN = 3.0
 """Seconds that a starting peer waits for other peers to tell it of changes to the run."""
 PEERS_WITHIN = 15.0
 """Seconds that a starting peer waits to learn which run the peers of ``--peer`` serve."""
+LOST_AFTER = 60.0
+"""Seconds without an answer from another server, after which the organiser is told how to remove it."""
 
 
 @dataclass(frozen=True)
@@ -135,6 +137,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
     phases = PhaseLog(first, Ed25519Signer.generate())
     with contextlib.suppress(OSError):  # An unusable folder is reported when it is locked.
         phases = PhaseLog.read(run.folder, first, Ed25519Signer.generate())
+    options = replace(options, peers=tuple(p for p in options.peers if peer_of(p) not in phases.newest.servers.removed))
     # A steerable run may have other data by now, or get local data later.
     is_first_data = phases.newest.manifest.data == first.data
     is_waiting = first.access.steerable and first.data.get("source") not in (*LOCAL_SOURCES, "private")
@@ -160,9 +163,9 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         book = PeerBook(run.folder)
         transport = await _open_transport(options, signer, log, book, phases)
         stack.push_async_callback(transport.close)
-        from atoll.protocol.membership.admission import open_admission
+        from atoll.protocol.membership.admission import TicketAdmission, open_admission
         from atoll.protocol.phases.disks import FolderDisks
-        from atoll.protocol.phases.gossip import PhaseGossip
+        from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
         from atoll.protocol.sync.server import serve_manifest
         from atoll.protocol.watch.credit_keeper import CreditKeeper
         from atoll.protocol.watch.proof_keeper import ProofKeeper
@@ -171,6 +174,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         from .run_archive import running
 
         others = [peer for text in options.peers if (peer := Multiaddr.parse(text).peer) is not None]
+        await fetch_phases(transport, phases, ())  # The stored seats may come from servers that the owner has added.
         await open_admission(transport, signer, run.manifest, "bootstrap", others, folder=run.folder, events=log.write)
         await _check_peers(transport, others, log)
         stack.enter_context(on_signals(stop.set))
@@ -185,6 +189,8 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         )
         await stack.enter_async_context(gossip)
         await gossip.refresh(REFRESH_WITHIN)
+        if isinstance(transport.admission, TicketAdmission):
+            await transport.admission.exchange(REFRESH_WITHIN)  # This shows whether the others accept this peer.
         if options.archive is not None:
             await stack.enter_async_context(CreditKeeper(gossip, signer, run.folder, is_archive=True))
         await stack.enter_async_context(ProofKeeper(gossip, signer, run.folder, is_bootstrap=True))
@@ -210,7 +216,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         await serve_manifest(transport, run.toml)
         await files.start()
         own = RunAddress.parse(run_address(run, signer, transport.addresses(), options))
-        address = str(own.with_peers(phases.newest.bootstrap))
+        address = str(phases.newest.address(own))
         log.write(
             "start",
             run=run.manifest.run_id,
@@ -221,13 +227,13 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             addresses=transport.addresses(),
             device="none",
         )
-        log.write("state", state="serving")
+        log.write("state", state="waiting" if transport.admission.is_shut_out else "serving")
         _tell(options, address, signer, watch.url, phases.newest.manifest)
         for line in () if options.as_json else roles.notes:
             _say(line)
         watching = watch.running(
             transport, signer, run.manifest, run.folder, monitor_events(log, _say), str(own),
-            is_data_shared=options.share_data is not None, phases=phases,
+            is_data_shared=options.share_data is not None, phases=phases, restorable=roles.restorable,
         )  # fmt: skip
         await stack.enter_async_context(watching)
         if _only_here(transport.addresses()) and not _only_here(list(options.listen)):
@@ -241,7 +247,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         if paths is not None and is_first_data and is_waiting and not options.as_json:
             _warn(log, "--share-data has nothing to serve until `atoll run set --data` gives the run local files")
         added = {peer for phase in phases.phases for peer in phase.bootstrap}
-        if was := _another_address(run.folder, address, added - set(own.peers)):
+        if was := _another_address(run.folder, address, added - {p for p in own.peers if peer_of(p) == signer.peer_id}):
             _warn(
                 log,
                 f"this peer's address was {was} until now; start it with --listen, --announce and --peer as then, or "
@@ -249,6 +255,8 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             )
         duties: list[Awaitable[object]] = [serving, _progress(transport, log), stop.wait()]
         duties.append(_follow_address(gossip, own, address, options, log))
+        if first.access.steerable:
+            duties.append(_report_lost(transport, phases, own, log))
         if options.relay_rate is not None:
             from .relay import Relay
 
@@ -260,7 +268,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             duties.append(relay.run())
         async with running(*duties) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        log.write("exit", code=ending().code, reason=ending().reason)
+        log.write("exit", code=ending().code, reason=ending().reason, finished=False)
         return ending().code
 
 
@@ -309,7 +317,7 @@ async def _follow_address(
     """Keep the bootstrap peers that the owner signs in the address files. ``address`` is what they hold now."""
     while True:
         phase = gossip.log.newest
-        if address != (address := str(own.with_peers(phase.bootstrap))):
+        if address != (address := str(phase.address(own))):
             _say(f"the owner has changed the bootstrap peers; publish this address: {address}")
             for file in filter(None, (options.run.folder / ADDRESS_FILE, options.address_file)):
                 try:
@@ -317,6 +325,22 @@ async def _follow_address(
                 except OSError as error:
                     _warn(log, f"the new address could not be written to {file}: {error.strerror}")
         await gossip.changed(phase)
+
+
+async def _report_lost(transport: HivemindTransport, phases: PhaseLog, own: RunAddress, log: EventLog) -> None:
+    """Warn once when other servers have stopped answering, with the command that removes them."""
+    heard, told = dict[PeerId, float](), set[PeerId]()
+    while True:
+        await asyncio.sleep(PROGRESS_EVERY)
+        address, now, silent = phases.newest.address(own), transport.now(), transport.unreached()
+        heard = {peer: heard.get(peer, now) if peer in silent else now for peer in address.peer_ids}
+        lost = {peer for peer, at in heard.items() if now - at >= LOST_AFTER}
+        if lost - told and not transport.admission.is_shut_out:
+            gone, left = ([text for text in address.peers if (peer_of(text) in lost) is want] for want in (True, False))
+            remedy = f"atoll run set {address} --key owner.key --peer {','.join(left)}"
+            log.write("warning", message=(cause := f"no answer from the server {', '.join(gone)} for {LOST_AFTER:g} s"))
+            _say(f"warning: {cause}. If it is lost for good, the owner removes it with:\n    {remedy}")
+        told = lost
 
 
 async def wait_for_ports(

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import atoll
-from atoll.protocol.base.errors import VersionError
+from atoll.protocol.base.errors import NetworkError, VersionError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.libp2p.peers.peer_cache import PeerBook
@@ -60,11 +60,31 @@ class Roles:
 
     async def run(self) -> None:
         """Serve until cancelled. Raises :class:`AtollError` if the archive cannot continue."""
-        duties = [self._serve_phases()]
+        admission = self.gossip.transport.admission
+        if admission.is_shut_out:  # Nobody would give it the data or the state.
+            self._announce("this server copies the run once the owner has signed it with `atoll run set --peer`")
+            while admission.is_shut_out:  # noqa: ASYNC110 - a ticket or a transition can end this
+                await asyncio.sleep(0.2)
+            self.log.write("state", state="serving")
+        duties = [self._serve_phases(), self._until_removed()]
         if self.options is not None and self.gossip.log.first.access.steerable:
             duties.append(self._archive_phases(self.options))
         async with running(*duties) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+
+    async def _until_removed(self) -> None:
+        while self.signer.peer_id not in (await self.gossip.changed(self.gossip.log.newest)).servers.removed:
+            pass
+        message = "the owner has removed this server from the run; `atoll run set --peer` adds it again"
+        if self.gossip.transport.admission.is_shut_out:
+            await self.gossip.refresh()  # The owner may have told nobody else.
+            raise NetworkError(message)
+        self.warn(message)
+        await asyncio.Event().wait()
+
+    async def restorable(self) -> list[tuple[int, int]]:
+        """Return the ranges of outer steps to which the archive can rewind the run."""
+        return [] if self.archive is None else (await self.archive.restore_points()).ranges
 
     async def _serve_phases(self) -> None:
         while True:

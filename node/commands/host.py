@@ -58,9 +58,7 @@ def host(
     ] = None,
     http: Annotated[
         str | None,
-        monitoring_option(
-            "--http", "Where to serve the web page, or 'off'.", "[HOST:]PORT", default=f"0.0.0.0:{HTTP_PORT}"
-        ),
+        monitoring_option("--http", "Where to serve the web page, or 'off'.", "[HOST:]PORT", default=f"*:{HTTP_PORT}"),
     ] = None,
     skip_check: Annotated[bool, option("--skip-check", "Do not test the public name and the disk space.")] = False,
     json: JsonOption = False,

@@ -27,6 +27,7 @@ from atoll.node.monitor.run_client import print_warning
 from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.runtime.checkpoint_command import split_command
 from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.archive.quota import SERIES, checkpoints_within
 from atoll.protocol.base import units
 from atoll.protocol.base.child_process import command
 from atoll.protocol.base.disk import temporary_folder
@@ -41,7 +42,8 @@ from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.file_list import SCHEME, split_paths
 from atoll.protocol.sync.files import files_beside
-from atoll.protocol.watch.options import WatchOptions, parse_endpoint
+from atoll.protocol.watch.options import EVERYWHERE, WatchOptions, parse_endpoint
+from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.watch.recruiting import LIMITS, Recruiting, install_command
 from atoll.protocol.wire.address import Multiaddr, RunAddress, announce_addresses, listen_addresses, read_address
 from atoll.protocol.wire.identity import load_identity, open_identity
@@ -176,7 +178,7 @@ class Host:
         if not all(ports):
             raise UsageError(f"--listen needs a fixed port, because it is published; give one such as {PORT}")
         public = public_address(options.get("public_name"), options.get("announce", ()), ports[0])
-        options.setdefault("http", f"{'[::]' if public.host == 'ip6' else '0.0.0.0'}:{HTTP_PORT}")
+        options.setdefault("http", f"{EVERYWHERE}:{HTTP_PORT}")
         announce_addresses(options.get("announce", ()))
         read_caps(options.get("max_upload"), options.get("max_download"))
         read_relay_rate(True, options.get("relay_rate"))
@@ -211,7 +213,10 @@ class Host:
         spare = needs.spare_disk(shape, self._folder.path, has_observer=has_observer, stages=stages)
         if spare < 0 and not self._options.get("skip_check"):
             raise needs.disk_error(spare, self._folder.path)
-        self._settings.options["archive_size"] = needs.archive_size(spare)
+        size = self._settings.options["archive_size"] = needs.archive_size(spare, shape.trained)
+        count = checkpoints_within(units.parse_size(size, "--archive-size"), 8 * shape.trained)
+        if count < SERIES and "archive_size" not in self._options:
+            print_warning(f"this disk has room for only {count} of the {SERIES} old states that a rewind should have")
 
     def _why_no_observer(self, manifest: Manifest) -> str:
         wanted, needed, free = self._options.get("observer"), self._settings.observer_memory, available_memory()
@@ -240,10 +245,12 @@ class Host:
         elif code := self._plan():
             return code
         manifest = load_signed(folder.manifest)
+        copied = PageTexts(folder.path, manifest, Recruiting()).shown  # A further server shows what the others show.
         with looking_in(folder.files):
-            if not is_module(manifest.model):
-                settings.options["hardware"] = needs.node_hardware(manifest)
-        if install := install_command():  # A container has only a copy of this installation.
+            if not is_module(manifest.model) and not copied.hardware:
+                on_gpu = str(given["gpu"]).lower() != "cpu" if "gpu" in given else None
+                settings.options["hardware"] = needs.node_hardware(manifest, on_gpu=on_gpu)
+        if not copied.install and (install := install_command()):  # A container has only a copy of this installation.
             settings.options["install"] = install.rpartition(" ")[2].strip("'")
         settings.run_id = manifest.run_id.hex()
         folder.save(settings)
@@ -297,7 +304,9 @@ class Host:
             print_notes(draft.notes, self._say)
             self._say("signing the run, which downloads the model and reads the data")
             notes = sign_draft(folder.manifest, self._key).notes
-        print_notes(Notes([line for line in notes.lines if line not in draft.notes.lines], notes.warnings), self._say)
+        told = {*draft.notes.warnings, *(f"{folder.manifest}: {one}" for one in draft.notes.warnings)}
+        warnings = [one for one in notes.warnings if one not in told]
+        print_notes(Notes([line for line in notes.lines if line not in draft.notes.lines], warnings), self._say)
         return 0
 
     # --- serving

@@ -302,6 +302,7 @@ def ban(
     json: JsonOption = False,
     wait: WaitOption = WAIT,
     timeout: QueryTimeoutOption = 20.0,
+    close: Annotated[bool, option("--close", "Let their invitations admit nobody new. Other users stay.")] = False,
 ) -> int:
     """Remove peers from a run, with or without tickets. Their nodes exit with code 4.
 
@@ -318,7 +319,7 @@ def ban(
     arguments = locals()
     from atoll.node.organiser.steering.bans import propose_ban
 
-    return _steer(arguments, lambda steering: propose_ban(steering, peers, reason=reason, to=rewind))
+    return _steer(arguments, lambda steering: propose_ban(steering, peers, reason=reason, to=rewind, closes=close))
 
 
 @run_app.command()

@@ -15,6 +15,8 @@ from atoll.protocol.libp2p.transport import HivemindTransport
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.files import fetch_file
+from atoll.protocol.watch.page_texts import PageTexts
+from atoll.protocol.watch.recruiting import Recruiting
 from atoll.protocol.wire.address import Multiaddr, RunAddress
 from atoll.protocol.wire.transport import PeerId
 
@@ -55,9 +57,10 @@ async def copy_run(
         _check_admission(log.newest.manifest, address, own)
         if listen is not None:
             await _check_port(transport)
-        known = address.with_peers(log.newest.bootstrap)
+        known = log.newest.address(address)
         gone = {own, *await transport.first_answers(known.peer_ids, TIMEOUT)}
         peers = [peer for peer in known.peer_ids if peer not in gone]
+        await PageTexts(folder.path, manifest, Recruiting()).fetch(transport, peers)
         await _copy_files(transport, peers, manifest, folder.files, on_manifest, say)
         if manifest.data.get("source") in (*LOCAL_SOURCES, "hub"):
             await fetch_data_list(transport, peers, manifest.data, folder.files)

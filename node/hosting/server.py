@@ -102,6 +102,7 @@ async def _observe(server: Server, address: RunAddress, warn: Callable[[str], No
     folder = server.folder
     while server.observer is not None:
         await _until(lambda: not server.has_tickets or folder.invitation.exists())
+        await _until(lambda: last_event(folder.path / EVENT_FILE, ["state"]).get("state") != "waiting")
         phases, run_once = _phases_written(folder), partial(_observe_once, server, address)
         await keep_running(run_once, RESTART_AFTER, lambda message: warn(f"{message}; --no-observer turns it off"))
         # The run is over, until its owner extends it.

@@ -12,9 +12,11 @@ from urllib.parse import urlsplit
 
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.options import parse_endpoint
-from atoll.protocol.watch.recruiting import has_own_loop, install_command, join_command
-from atoll.protocol.wire.address import Multiaddr, RunAddress
+from atoll.protocol.rules.phases import GRANTERS_PROTOCOL
+from atoll.protocol.watch.options import EVERYWHERE, parse_endpoint
+from atoll.protocol.watch.page_texts import PageTexts
+from atoll.protocol.watch.recruiting import Recruiting, has_own_loop, install_command, join_command
+from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from .folder import DELEGATION_DAYS, HostFolder
@@ -34,11 +36,12 @@ class Summary:
     def fields(self, served: dict[str, Any]) -> dict[str, Any]:
         """Return the output of ``--json``, given that of the bootstrap peer."""
         address, url = served["address"], served.get("url")
-        if url and parse_endpoint(self.options["http"])[0] in ("0.0.0.0", "::"):
+        if url and parse_endpoint(self.options["http"])[0] in ("0.0.0.0", "::", EVERYWHERE):
             url = f"http://{self._host}:{urlsplit(url).port}/"
+        shown = PageTexts(self.folder.path, self.manifest, Recruiting(install=self.options.get("install"))).shown
         return served | {
             "url": url,
-            "install": install_command(self.options.get("install"), is_library=has_own_loop(self.manifest)),
+            "install": install_command(shown.install, is_library=has_own_loop(self.manifest)),
             "join": join_command(self.manifest, self._entry(address), is_data_shared=True),
             "key": self.key and str(self.key),
             "observer": not self.no_observer,
@@ -51,16 +54,18 @@ class Summary:
         address, needed = fields["address"], self.manifest.round.quorum * self.manifest.stages.count
         install = fields["install"] or "pipx install git+URL    # name your git URL or archive with --install"
         ports = [self.public.port] + ([urlsplit(fields["url"]).port] if fields["url"] else [])
+        state = "is online, and this server waits to be added" if fields["sign"] else "is online"
         blocks = [
-            [f"Run {self.manifest.name} ({fields['run_id'][:12]}) is online. It trains with {needed} or more nodes."],
+            [f"Run {self.manifest.name} ({fields['run_id'][:12]}) {state}. It trains with {needed} or more nodes."],
             ["Its web page:", fields["url"]] if fields["url"] else [],
             ["Volunteers run:", install, fields["join"]],
         ]
         if self.manifest.access.admit == "ticket":
             blocks.append(["To make an invitation:", f"atoll ticket issue {address} --key {self._key}"])
         if fields["sign"]:
-            what = "For running nodes to use this server, the owner signs (before the first commit, with `run rewind "
-            blocks.append([f"{what}--to 0` for `run set`):", fields["sign"]])
+            blocks.append(["For the run to use this server, the owner signs:", fields["sign"]])
+            if self.manifest.access.admit == "ticket" and self.manifest.protocol < GRANTERS_PROTOCOL:
+                blocks.append(["Below protocol 5, it accepts only the invitations that are issued for its address."])
         elif self.options.get("peer") and not self.manifest.access.steerable:
             blocks.append(["This run cannot be steered. A node uses this server once it starts with the new address."])
         if not fields["anchors"]:
@@ -95,14 +100,15 @@ class Summary:
 
     def _signature(self, address: RunAddress, own: str) -> str | None:
         """Return the command with which the owner adds this server, unless that is done or impossible."""
-        others = [text for texts in self.options.get("peer", ()) for text in texts.split(",")]
-        if not others or not self.manifest.access.steerable:
+        phase = PhaseLog.read(self.folder.path, self.manifest, Ed25519Signer.generate()).newest
+        given = [text for texts in self.options.get("peer", ()) for text in texts.split(",")]
+        is_further = self.manifest.access.steerable and (given or own in phase.servers.removed)
+        if not is_further or own in map(peer_of, phase.bootstrap):
             return None
-        signed = PhaseLog.read(self.folder.path, self.manifest, Ed25519Signer.generate()).newest.bootstrap
-        if any(Multiaddr.parse(text).peer == own for text in signed):
-            return None
-        everyone = ",".join([*(text for text in address.peers if Multiaddr.parse(text).peer == own), *others])
-        return f"atoll run set {RunAddress(address.run_id, others)} --key {self._key} --peer {everyone}"
+        others = [text for text in given if peer_of(text) not in phase.servers.removed] or phase.bootstrap
+        mine = [text for text in address.peers if peer_of(text) == own] or [f"{self.public}/p2p/{own}"]
+        everyone = ",".join([*mine, *others])
+        return f"atoll run set {RunAddress(address.run_id, others or given)} --key {self._key} --peer {everyone}"
 
     def _entry(self, address: str) -> str:
         return "INVITATION" if self.manifest.access.admit == "ticket" else address

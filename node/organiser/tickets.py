@@ -5,15 +5,15 @@ The run's peers store the tickets, so the owner needs only the key and the run a
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+import shlex
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from atoll.node.monitor.run_client import RunClient
-from atoll.protocol.base.errors import NetworkError, TransportError, UsageError
+from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
 from atoll.protocol.membership.names import fetch_names
@@ -23,7 +23,6 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Signer, load_identity
 from atoll.protocol.wire.ticket import LATEST, Entry, Invitation, make_issue, make_revocation
-from atoll.protocol.wire.transport import PeerId
 
 Row = dict[str, Any]
 """A ticket as ``--json`` prints it."""
@@ -103,21 +102,15 @@ class TicketOffice:
         if not is_named(row := fits[0]) and row["used"] > 1:
             raise UsageError(
                 f"{name!r} is one of {row['used']} peers of ticket {row['id']}, and revoking it removes them all; to "
-                "do that, give the ticket's id, or remove only this peer with `atoll run ban`"
+                "do that, give the ticket's id, or remove only this peer with "
+                f"`atoll run ban ADDRESS --key KEYFILE {shlex.quote(name)}`"
             )
         stored = await self._publish(make_revocation(self.manifest.run_id, self.owner, row["id"]))
         return self._row(row["id"]) | {"stored_by": stored}
 
     async def exchange(self) -> int:
         """Exchange entries with every bootstrap peer, and return how many took part."""
-
-        async def one(peer: PeerId) -> bool:
-            with contextlib.suppress(TransportError):
-                await self.admission.introduce(peer, min(self.timeout, 10.0), compare=True)
-                return True
-            return False
-
-        return sum(await asyncio.gather(*map(one, self.address.peer_ids)))
+        return await self.admission.exchange(min(self.timeout, 10.0))
 
     async def _publish(self, entry: Entry) -> int:
         self.admission.add(entry)
@@ -172,6 +165,8 @@ async def open_office(
                 f'the run {manifest.name} has access.admit = "{manifest.access.admit}" and takes no tickets; make a '
                 "run with `atoll manifest new --admit ticket`"
             )
+        if admission.servers.granters:
+            address = (await client.phases(timeout)).newest.address(address)
         office = TicketOffice(address, manifest, owner, admission, timeout)
         if len(address.peer_ids) > 1:
             await office.exchange()  # Joining has fetched the entries of only one.

@@ -205,7 +205,7 @@ async def open_session(
             from atoll.protocol.libp2p.transport import HivemindTransport
             from atoll.protocol.phases.disks import FolderDisks
             from atoll.protocol.phases.follower import PhaseFollower
-            from atoll.protocol.phases.gossip import PhaseGossip
+            from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
             from atoll.protocol.phases.log import PhaseLog
             from atoll.protocol.watch.credit_keeper import CreditKeeper
             from atoll.protocol.watch.proof_keeper import ProofKeeper
@@ -242,6 +242,10 @@ async def open_session(
                 require_known_model(first.model)
                 if not first.access.steerable or first.data.get("source") == "private":
                     local_data(first)  # Fail before taking a ticket's seat, where no later phase can help.
+            if first.access.admit == "ticket":
+                with contextlib.suppress(OSError):
+                    phases = admitted[0] = PhaseLog.read(folder, first, signer)
+                await fetch_phases(transport, phases, phases.newest.address(run).peer_ids, 5.0)
             await open_admission(
                 transport, signer, first, role, run.peer_ids, invitation=run.invitation, folder=folder,
                 events=log.write, timeout=timeout,

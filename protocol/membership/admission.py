@@ -65,7 +65,7 @@ PUBLIC = frozenset({PROTOCOL, "manifest/1", "phases/1", "/atoll/run/1"})
 """The services that need no ticket."""
 READ_ONLY = frozenset(
     {DHT_READ, "sync/1", "files/1", "watch/1", "anchor/1", "delegated-anchor/1", "archive/1", "clock/1", "dialback/1"}
-    | {"upload/1", "restore/1", "offers/1", "names/1", "credits/1", "proofs/1"}
+    | {"upload/1", "restore/1", "offers/1", "names/1", "credits/1", "proofs/1", "about/1"}
 )
 """The services that a guest may use. Every other service needs a seat."""
 EVERY = 10.0
@@ -104,7 +104,7 @@ def refusal_of(reason: Reason, manifest: Manifest, ticket: Ticket | None) -> Tic
     elif reason == "expired":
         text = f"ticket {ticket.id} expired on {format_time(ticket.expires)}"
     elif ticket.uses:
-        admitted = f"{ticket.uses} other identities" if ticket.uses > 1 else "another identity"
+        admitted = f"{ticket.uses} other identities, or was closed" if ticket.uses > 1 else "another identity"
         text = f"ticket {ticket.id} is used up: it has admitted {admitted}"
         fix = f"start with the --state folder that has used it before, or {fix}"
     else:
@@ -122,7 +122,7 @@ class TicketAdmission(Admission):
         signer: This peer's identity.
         manifest: The run's manifest.
         bootstrap_peers: For a bootstrap peer, the others that its operator named. Otherwise those of the run address,
-            which count only if this peer's ticket names them.
+            which count only if this peer's ticket or the owner's transitions name them.
         file: Stores the entries and this peer's seat.
         events: Receives warnings, and the events ``ticket`` and ``refused``.
     """
@@ -138,7 +138,10 @@ class TicketAdmission(Admission):
         self._manifest = manifest
         self._file = file
         self._events = Refusals(events, transport.now)
-        self.book = TicketBook(manifest.first.run_id, manifest.owner)
+        self.servers = transport.admission.servers
+        self.book = TicketBook(manifest.first.run_id, manifest.owner, lambda: self.servers.granters)
+        self._is_unknown = False
+        """Whether this is a bootstrap peer that another one has refused."""
         self._pass = open_pass(manifest.first.run_id, signer.peer_id, signer.box_pass)
         """The pass with which this peer uses the seat of its box."""
         self._seat: Seat | None = None
@@ -173,7 +176,28 @@ class TicketAdmission(Admission):
     def admits(self, peer: str) -> bool:
         if peer == self._transport.peer_id:
             return self._claim is None or self._seat is not None
-        return self.is_bootstrap(peer) or (self._admits(peer) and self._is_seated(peer))
+        is_removed = peer in self.servers.removed
+        return self.is_bootstrap(peer) or (not is_removed and self._admits(peer) and self._is_seated(peer))
+
+    def is_bootstrap(self, peer: str) -> bool:
+        return super().is_bootstrap(peer) or (peer in self.servers.granters and peer not in self.servers.removed)
+
+    @property
+    def _checkers(self) -> list[PeerId]:
+        """The other bootstrap peers, which are believed about our ticket. Those that answer come first."""
+        peers = dict.fromkeys([*self._bootstrap_peers, *map(PeerId, sorted(self.servers.granters))])
+        others = [peer for peer in peers if peer not in self.servers.removed and peer != self._transport.peer_id]
+        return sorted(others, key=lambda peer: peer not in self._transport.contacts())
+
+    @property
+    def is_shut_out(self) -> bool:
+        own = self._transport.peer_id
+        is_named = self.is_bootstrap(own) or self.book.admits(own, self.now())
+        return own in self.servers.removed or (self._is_unknown and self._manifest.access.steerable and not is_named)
+
+    def is_closed(self, ticket: Ticket) -> bool:
+        """Return whether the owner has banned a ticket's key. Its seats then stay, and no more are granted."""
+        return not self._admits(ticket.key)
 
     def restrict(self, admits: Callable[[str], bool]) -> None:
         """Refuse the peers that ``admits`` rejects, whatever their tickets. This enforces the newest phase's bans."""
@@ -280,7 +304,7 @@ class TicketAdmission(Admission):
             raise refusal_of("missing", self._manifest, None)
         else:
             self._claim, self._wants_seat = make_claim(self._manifest.first.run_id, invitation, own), role == "member"
-            is_named = any(map(invitation.ticket.names, self._bootstrap_peers))
+            is_named = self.servers.granters or any(map(invitation.ticket.names, self._bootstrap_peers))
             if not (is_named and self._is_genuine(self._claim)):
                 raise refusal_of("foreign", self._manifest, invitation.ticket)
         return self._claim
@@ -289,7 +313,7 @@ class TicketAdmission(Admission):
         """Ask the bootstrap peers in turn until one accepts or refuses this peer's claim."""
         ends, reasons = self._transport.now() + timeout, dict[PeerId, str]()
         while True:
-            for peer in self._bootstrap_peers:
+            for peer in self._checkers:
                 try:
                     await self.introduce(peer, min(timeout, PATIENCE), compare=True)
                 except TransportError as error:
@@ -301,9 +325,10 @@ class TicketAdmission(Admission):
             self._note_own_reason()
             self.check()
             if self._transport.now() >= ends:
+                why = "; ".join(reasons.values()) or "the organiser has removed those that it names"
                 raise NetworkError(
-                    f"no bootstrap peer checked the ticket within {timeout:g} s: {'; '.join(reasons.values())}. One of "
-                    "them must be running when a ticket is first used"
+                    f"no bootstrap peer checked the ticket within {timeout:g} s: {why}. "
+                    "One of them must be running when a ticket is first used"
                 )
             await asyncio.sleep(1.0)
 
@@ -357,14 +382,18 @@ class TicketAdmission(Admission):
                 await self._save()
 
     def _take_answer(self, peer: PeerId, answer: Answer) -> None:
-        is_trusted = self._claim is not None and peer in self._bootstrap_peers
+        is_checker = peer in self._checkers
+        is_trusted = is_checker and self._claim is not None
+        if is_checker and self._claim is None:
+            self._is_unknown = answer.refusal is not None and not self._introduced
         if is_trusted:
             self._offset = answer.wall - self._transport.now()
         if answer.revocation is not None:
             self.add(answer.revocation)
         if answer.refusal is not None:
             # Any peer could claim that our ticket has ended. Only our bootstrap peers are believed without evidence.
-            if is_trusted:
+            # A seat is foreign to one that has not heard of its granter yet.
+            if is_trusted and not (answer.refusal == "foreign" and self._seat and self.servers.granters):
                 self._note_own_reason(answer.refusal)
             raise PeerUnreachable(f"{peer} refuses this peer, because {_THEIRS[answer.refusal]}")
         if answer.seat is not None:
@@ -384,7 +413,8 @@ class TicketAdmission(Admission):
             hello = await receive(stream, Hello)
             reason, seat = self._judge(stream.peer, hello)
             if reason is not None:
-                self._events.refuse(stream.peer, _THEIRS[reason], Fault.HOSTILE)
+                # A new server has no ticket, and is refused until the owner has signed it.
+                self._events.refuse(stream.peer, _THEIRS[reason], Fault.GONE if reason == "missing" else Fault.HOSTILE)
                 claim = hello.seat.claim if isinstance(hello.seat, Seat) else hello.claim
                 page = self.book.pages.get(claim.ticket.id) if claim is not None and reason == "revoked" else None
                 await send(stream, Answer(reason, self._wall(), page.revocation if page is not None else None))
@@ -432,13 +462,13 @@ class TicketAdmission(Admission):
 
     def _grant(self, claim: Claim) -> tuple[Reason | None, Seat | None]:
         ticket = claim.ticket
-        if not ticket.names(self._transport.peer_id):
+        if not (ticket.names(self._transport.peer_id) or self._transport.peer_id in self.servers.granters):
             return "foreign", None
         page = self.book.pages.get(ticket.id)
         if page is not None and (held := page.seat_of(claim.peer)) is not None:
             return None, held
         seats = page.seats if page is not None else []
-        if len(seats) >= ticket.uses:
+        if len(seats) >= ticket.uses or self.is_closed(ticket):
             return "overused", None
         # A seat never ranks before a known one, even if this clock is behind that of the other's granter.
         granted = max(int(1000 * self._wall()), seats[-1].granted + 1 if seats else 0)
@@ -457,7 +487,7 @@ class TicketAdmission(Admission):
             self._end_streams()
 
     def _is_genuine(self, item: Claim | Seat) -> bool:
-        return is_genuine(item, self._manifest.first.run_id, self._manifest.owner)
+        return is_genuine(item, self._manifest.first.run_id, self._manifest.owner, self.servers.granters)
 
     # --- spreading and storing entries
 
@@ -476,11 +506,9 @@ class TicketAdmission(Admission):
             self._note_own_reason()
             since = transport.now() - INTRODUCED_FOR
             self._introduced = {peer: at for peer, at in self._introduced.items() if at > since}
-            others = [
-                peer for peer in dict.fromkeys([*transport.contacts(), *self._introduced])
-                if peer not in self._bootstrap_peers and self.admits(peer)
-            ]  # fmt: skip
-            for peer in [*self._bootstrap_peers, *transport.random.sample(others, min(count, len(others)))]:
+            checkers, known = self._checkers, dict.fromkeys([*transport.contacts(), *self._introduced])
+            others = [peer for peer in known if peer not in checkers and self.admits(peer)]
+            for peer in [*checkers, *transport.random.sample(others, min(count, len(others)))]:
                 if peer not in self._comparing and self._refusal is None:
                     self._comparing.add(peer)
                     self._tasks.spawn(self._compare(peer), name=f"tickets with {peer}")
@@ -491,10 +519,16 @@ class TicketAdmission(Admission):
             wait = min(EVERY, self.book.next_expiry(now) - now, own - now if own > now else EVERY)
             count = FANOUT if await self._news.wait(wait) else 1
 
-    async def _compare(self, peer: PeerId) -> None:
+    async def exchange(self, timeout: float = PATIENCE) -> int:
+        """Exchange entries with every other bootstrap peer, and return how many took part."""
+        return sum(await asyncio.gather(*(self._compare(peer, timeout) for peer in self._checkers)))
+
+    async def _compare(self, peer: PeerId, timeout: float = PATIENCE) -> bool:
         try:
             with contextlib.suppress(TransportError):
-                await self.introduce(peer, PATIENCE, compare=True)
+                await self.introduce(peer, timeout, compare=True)
+                return True
+            return False
         finally:
             self._comparing.discard(peer)
 
@@ -527,7 +561,8 @@ async def open_admission(
 ) -> Admission:  # fmt: skip
     """Set ``transport.admission`` to the manifest's access rule, and return it. Closing the transport closes it.
 
-    Call this before serving any protocol. In a run with tickets, it returns once this peer is admitted.
+    Call this before serving any protocol. In a run with tickets, it returns once this peer is admitted. The
+    transport must have the run's phases by then (``fetch_phases``), because they say who may grant seats.
 
     Args:
         transport: The network.
@@ -556,5 +591,5 @@ async def open_admission(
 def ticket_state(admission: TicketAdmission, ticket: Ticket) -> str:
     """Return whether a ticket is ``valid``, ``full``, ``expired`` or ``revoked``."""
     page = admission.book.pages.get(ticket.id)
-    is_full = page is not None and 0 < ticket.uses <= len(page.seats)
+    is_full = admission.is_closed(ticket) or (page is not None and 0 < ticket.uses <= len(page.seats))
     return admission.book.why_ended(ticket, admission.now()) or ("full" if is_full else "valid")

@@ -6,7 +6,7 @@ The contents depend only on which entries were added, not on their order, so pee
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -54,9 +54,11 @@ class TicketBook:
     Args:
         run_id: The run's id.
         owner: The peer id of the run's owner.
+        granters: Returns the bootstrap peers that may grant the seats of every ticket.
     """
 
-    def __init__(self, run_id: bytes, owner: str) -> None:
+    def __init__(self, run_id: bytes, owner: str, granters: Callable[[], frozenset[str]] = frozenset) -> None:
+        self._granters = granters
         self._run_id = run_id
         self._owner = owner
         self.pages: dict[str, Page] = {}
@@ -82,7 +84,8 @@ class TicketBook:
         """
         if _key(entry) in self.entries:
             return False
-        if not is_genuine(entry, self._run_id, self._owner):
+        granter = frozenset([entry.granter] if isinstance(entry, Seat) else ())
+        if not is_genuine(entry, self._run_id, self._owner, granter):
             raise PeerMisbehaved("a ticket entry that this run's owner did not authorise")
         match entry:
             case Revocation():
@@ -111,6 +114,8 @@ class TicketBook:
 
     def _add_seat(self, seat: Seat) -> bool:
         ticket, peer = seat.claim.ticket, seat.claim.peer
+        if not (ticket.names(seat.granter) or seat.granter in self._granters()):
+            return False  # The transition that adds its granter may still be on its way. The seat is then sent again.
         page = self._page(ticket)
         rival = page.seat_of(peer) if self.is_seated(peer, ticket) else None
         if rival is None and len(page.seats) >= ticket.uses:

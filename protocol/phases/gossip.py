@@ -21,7 +21,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.base.refusal_log import Events, Refusals
 from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.address import peer_of
 from atoll.protocol.wire.messages import Digest, Natural, decode, encode
 from atoll.protocol.wire.transition import MAX_SEALED, MAX_TRANSITIONS, Announcement
 from atoll.protocol.wire.transport import Admission, PeerId, Stream, Transport
@@ -101,9 +101,9 @@ def _configure(transport: Transport, log: PhaseLog) -> list[PeerId]:
     transport.add_runs(run for phase in log.phases[-3:] for run in (phase.id, *phase.chain_ids))
     addresses: dict[PeerId, list[str]] = {}
     for text in log.newest.bootstrap:
-        peer = RunAddress(log.first.run_id, [text]).peer_ids[0]
-        addresses.setdefault(peer, []).append(text.removesuffix(f"/p2p/{peer}"))
+        addresses.setdefault(peer_of(text), []).append(text.rpartition("/p2p/")[0])
     transport.set_added_peers(addresses)
+    transport.admission.servers = log.newest.servers
     return list(addresses)
 
 
@@ -213,7 +213,8 @@ class PhaseGossip:
     @property
     def bootstrap(self) -> list[PeerId]:
         """The bootstrap peers of the run address and of the newest phase. Those that answer come first."""
-        peers = [peer for peer in dict.fromkeys([*self._given, *self._added]) if peer != self.transport.peer_id]
+        skipped = self.log.newest.servers.removed | {self.transport.peer_id}
+        peers = [peer for peer in dict.fromkeys([*self._given, *self._added]) if peer not in skipped]
         return sorted(peers, key=lambda peer: peer not in self.transport.contacts())
 
     def peers(self, count: int) -> list[PeerId]:

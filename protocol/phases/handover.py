@@ -154,7 +154,8 @@ class Handover:
     async def obtain(self, phase: Phase) -> None:
         """Wait until this peer has the base of ``phase``, which it has entered."""
         base, silence, now = phase.bases[self._index], phase.manifest.round.silence, self._transport.now
-        began, tried_at, pause, has_warned = now(), now(), silence / 10, False
+        began, tried_at, pause = now(), now(), silence / 10
+        has_warned = not base.head.outer_step  # The initial weights cannot be lost, since every node builds them.
         peers = self._gossip.peers(MAX_DONORS)
         if not self.bases.has(base.digest):
             await self._try(partial(self._build_initial, phase))

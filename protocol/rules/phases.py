@@ -14,11 +14,12 @@ from pydantic import PrivateAttr
 
 from atoll.protocol.base.errors import AddressError, Banned, ManifestError, VersionError
 from atoll.protocol.base.printable import printable
-from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.cursor import Cursor, leased_at
 from atoll.protocol.wire.messages import NO_DIGEST, Head
 from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.transition import MAX_MESSAGE, MAX_TRANSITIONS, Base, Kind, Transition
+from atoll.protocol.wire.transport import Servers
 
 from .field_marks import Fixed, marked
 from .manifest import Manifest
@@ -29,6 +30,8 @@ _STATES: dict[Kind, PhaseState] = {"pause": "paused", "stop": "stopped"}
 
 FIXED = tuple(key for key, _ in marked(Manifest, Fixed))
 """The fields and tables that are the same in all phases. :func:`check_change` has the further rules."""
+GRANTERS_PROTOCOL = 5
+"""From this version on, every bootstrap peer that the owner has signed grants the seats of every ticket."""
 
 
 class PhaseManifest(Manifest):
@@ -51,6 +54,10 @@ class PhaseManifest(Manifest):
     @property
     def bases(self) -> tuple[Base, ...]:
         return self._phase.bases
+
+    @property
+    def granters(self) -> frozenset[str]:
+        return self._phase.servers.granters
 
     @property
     def subfolder(self) -> str:
@@ -105,6 +112,19 @@ class Phase:
     def bootstrap(self) -> tuple[str, ...]:
         """The multiaddresses of the bootstrap peers that the owner has added to those of the run address."""
         return () if self.transition is None else self.transition.bootstrap
+
+    @cached_property
+    def servers(self) -> Servers:
+        """A bootstrap peer is removed if it is banned, or an earlier transition lists it and this one does not."""
+        signed = frozenset(peer_of(text) for phase in self.line for text in phase.bootstrap)
+        removed = signed.difference(map(peer_of, self.bootstrap)).union(self.manifest.access.banned)
+        return Servers(signed if self.first.protocol >= GRANTERS_PROTOCOL else frozenset(), removed)
+
+    def address(self, given: RunAddress) -> RunAddress:
+        """Return an address with the bootstrap peers that the owner has added, and without those that were removed."""
+        kept = [text for text in given.peers if peer_of(text) not in self.servers.removed]
+        peers = kept or self.bootstrap or given.peers
+        return RunAddress(given.run_id, peers, given.invitation).with_peers(self.bootstrap)
 
     @property
     def chain_ids(self) -> tuple[bytes, ...]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import statistics
 import time
 from collections import Counter, deque
@@ -96,6 +97,7 @@ class Board:
         self._peers: list[PeerRow] = []
         self._problems: list[str] = []
         self._lies: list[LieRow] = []
+        self._restorable: list[tuple[int, int]] = []
         self._wishes: dict[str, set[str]] = {}
         """For each present peer, the series that it has reported when there was no room for them."""
         self._reports: dict[tuple[int, str], _Reports] = {}
@@ -109,7 +111,7 @@ class Board:
     def apply(self, update: Update) -> None:
         """Add an update to the view and the history."""
         self._peers, self._updated, self._view = update.peers, self._clock(), None
-        self._problems, self._announcement = update.problems, update.announcement
+        self._problems, self._announcement, self._restorable = update.problems, update.announcement, update.restorable
         self._relay, self._anchor, self._lies = update.relay, update.anchor, update.lies
         self._wishes = {one.peer: self._wishes.get(one.peer, set()) for one in update.peers if one.state in LIVE}
         if len(update.phases) < len(self.history.phases):
@@ -270,9 +272,10 @@ class Board:
         losses = self._losses("train_loss", False) | self._losses("validation_loss", True)
         non_finite = sum(peer.is_finite is False for peer in self._peers)
         diverged = sum(bool(peer.divergence) for peer in self._peers)
-        is_rising = any(_is_rising(losses[name], losses[f"best_{name}"]) for name in ("train_loss", "validation_loss"))
+        has_risen = any(is_rising(losses[name], losses[f"best_{name}"]) for name in ("train_loss", "validation_loss"))
         standings = self.history.standings()
         names = {peer: row.name for peer, row in contributors.items()} | {one.peer: one.name for one in self._peers}
+        known = self._credits().names | names if self.history.phases else {}
         clipped, banned = offenders(standings, names)[:OFFENDERS], frozenset(run.banned)
         riders = self.history.free_riders()
         found = suspects(self._lies, riders, clipped, names=names, banned=banned, removal=run.removal)
@@ -288,7 +291,7 @@ class Board:
             "seconds_per_outer_step": _rounded(step_seconds), "eta_seconds": _rounded(remaining),
             "last_step_time": round(last.time, 1) if self._pace else None, **losses,
             "non_finite_peers": non_finite, "diverged_peers": diverged,
-            "diverging": is_rising or self.history.is_diverged or 2 * non_finite > max(len(live), 1),
+            "diverging": has_risen or self.history.is_diverged or 2 * non_finite > max(len(live), 1),
             "next_round": None if is_finished else self._next_round(live), "nodes": len(live), "quorum": run.quorum,
             "aborted_rounds": self.history.failure_count(), "join": run.join,
             "peer_count": len(peers), "peers": peers, "contributor_count": len(contributors),
@@ -298,12 +301,12 @@ class Board:
             "about": self._about(live, step_seconds),
             "pace_setter": next(({"peer": one.peer, "name": one.name} for one in live if one.peer == pacer), None),
             "slow_nodes": sum(peer.link is not None and peer.link.is_slow for peer in live),
-            "relay": msgspec.to_builtins(self._relay), "anchored_step": self._anchor,
+            "relay": msgspec.to_builtins(self._relay), "anchored_step": self._anchor, "restorable": self._restorable,
             "versions": dict(Counter(peer.version for peer in self._peers if peer.version).most_common(VERSIONS)),
             "metrics": [{"name": name, "outer_step": at[0], "value": at[1]} for name, at in latest.items() if at],
             "metric_version": self._metric_version,
             "offenders": clipped, "suspects": found[:OFFENDERS],
-            "phase": len(self.history.phases), "phases": list(map(_phase, self.history.phases[-PHASES:])),
+            "phase": len(self.history.phases), "phases": [_phase(one, known) for one in self.history.phases[-PHASES:]],
             "announcement": msgspec.to_builtins(self._announcement),
             "curve_version": self._curve_version, "updated": round(self._updated, 1),
         }  # fmt: skip
@@ -356,6 +359,8 @@ class Board:
 
     def _next_round(self, live: list[PeerRow]) -> str:
         """Return a sentence that says what the next round is waiting for."""
+        if self.run.is_shut_out:
+            return "This server shows the run once the organiser has signed it."
         if self._halt is not None:
             return "The run is paused until its organiser resumes it."
         if self._problems:
@@ -412,9 +417,12 @@ def _peer(peer: PeerRow, contributor: Contributor | None, standing: Standing | N
     }  # fmt: skip
 
 
-def _phase(phase: PhaseRow) -> dict[str, Any]:
-    names = ("number", "status", "action", "outer_step", "tokens", "time", "summary")
-    return {name: getattr(phase, name) for name in names}
+def _phase(phase: PhaseRow, names: dict[str, str]) -> dict[str, Any]:
+    def name(short: re.Match[str]) -> str:
+        return next((name for peer, name in names.items() if name and peer.endswith(short[1])), short[0])
+
+    fields = {key: getattr(phase, key) for key in ("number", "status", "action", "outer_step", "tokens", "time")}
+    return fields | {"summary": re.sub(r"…(\w{6})\b", name, phase.summary)}
 
 
 def _leaderboard(
@@ -431,7 +439,8 @@ def _leaderboard(
     ]
 
 
-def _is_rising(loss: float | None, best: float | None) -> bool:
+def is_rising(loss: float | None, best: float | None) -> bool:
+    """Return whether a loss is so far above its lowest value that it counts as diverging."""
     return loss is not None and best is not None and loss > max(DIVERGED_FACTOR * best, best + DIVERGED_NATS)
 
 

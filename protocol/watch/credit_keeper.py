@@ -54,7 +54,7 @@ class CreditKeeper:
         gossip: The run's open gossip, which also gives the transport and the events.
         signer: Verifies peer records.
         folder: The peer's state folder.
-        is_archive: Whether tokens are only counted from stored commits, and never taken from another peer.
+        is_archive: Whether missing tokens are taken only from the other bootstrap peers, and never from nodes.
     """
 
     def __init__(self, gossip: PhaseGossip, signer: Signer, folder: Path, *, is_archive: bool = False) -> None:
@@ -122,9 +122,11 @@ class CreditKeeper:
         if own.missing or own.unnamed:
             records = await records_of(transport, self._signer, self._log.newest)
             asked = await ask_credits(transport, ledger, own, self._gossip.bootstrap, records)
+            if self._is_archive and asked.tallies != own.tallies:
+                asked.tallies = (await ask_credits(transport, ledger, own, self._gossip.bootstrap, ())).tallies
             names = {peer: name for peer, name in asked.names.items() if peer not in own.names}
             await aside(lambda: NameBook(self._folder).add(names))
-            own = own if self._is_archive else asked
+            own = asked
         await self._save(own.tallies)
 
     def _admits(self, peer: PeerId) -> bool:

@@ -17,6 +17,8 @@ from .recruiting import Recruiting
 LOOPBACK = "127.0.0.1"
 OFF = "off"
 """The value of ``--http`` that turns the page off."""
+EVERYWHERE = "*"
+"""The host that stands for all addresses of this machine, in both IP versions if it has them."""
 
 
 @dataclass(frozen=True)
@@ -83,13 +85,15 @@ def listen(text: str) -> socket.socket:
         ResourceError: The port is taken or cannot be used.
     """
     host, port = parse_endpoint(text)
+    is_dual = host == EVERYWHERE and socket.has_dualstack_ipv6()
+    host = "::" if is_dual else "0.0.0.0" if host == EVERYWHERE else host
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         raise UsageError(f"the host {host!r} of --http is unknown; use an address of this machine") from None
     family, *_, address = min(found, key=lambda entry: entry[0] != socket.AF_INET)
     try:
-        return socket.create_server(address, family=family, backlog=512)
+        return socket.create_server(address, family=family, backlog=512, dualstack_ipv6=is_dual)
     except OSError as error:
         cause = {
             errno.EADDRINUSE: f"port {port} is already in use; choose another with --http, or 0 for any free port",
@@ -102,5 +106,6 @@ def listen(text: str) -> socket.socket:
 def url_of(listener: socket.socket) -> str:
     """Return the URL at which a browser on this machine reaches a listening socket."""
     host, port = listener.getsockname()[:2]
-    host = {"0.0.0.0": LOOPBACK, "::": "::1"}.get(host, host)
+    is_dual = host == "::" and not listener.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
+    host = {"0.0.0.0": LOOPBACK, "::": LOOPBACK if is_dual else "::1"}.get(host, host)
     return f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/"

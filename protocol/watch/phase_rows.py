@@ -9,6 +9,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.wire.address import peer_of
 
 from .updates import AnnouncementRow, PhaseRow
 
@@ -19,8 +20,17 @@ _HIDDEN = ("owner", "signature", "state.theta0", "stages.theta0", "state.layers"
 """The fields that are no settings."""
 _DERIVED = ("round.weight_cap", "round.first_lease", "round.max_lease", "data.count", "data.python", "codec.version")
 _OF_NEW_DATA = ("data.path", "data.source", "data.revision")
-_PRIVATE = ("data.path", "data.val_path", "access.peers", "bootstrap")
-"""The values that a summary leaves out, because a public page shows it."""
+_PRIVATE = {"data.path": "new data", "data.val_path": "new validation data", "access.peers": "a new access list"}
+"""What a summary says in place of these values, because a public page shows it."""
+_WORDS = {
+    "inner.lr": "learning rate",
+    "inner.adamw_lr": "AdamW learning rate",
+    "outer.lr": "outer learning rate",
+    "round.every": "round length",
+    "round.silence": "failure timeout",
+    "codec.name": "compression",
+}
+"""The settings that their keys do not describe."""
 
 Changes = dict[str, dict[str, Any]]
 """For each field's dotted name, its values ``before`` and ``after``. A missing value is None."""
@@ -59,6 +69,19 @@ def describe_change(key: str, pair: Mapping[str, Any], longest: int = LONGEST_VA
     return f"{key}: " + " -> ".join("none" if x is None else printable(str(x), longest) for x in (before, after))
 
 
+def _in_words(key: str, before: Any, after: Any) -> list[str]:
+    """Describe one change for onlookers. A peer appears as the end of its id, for which the page puts its name."""
+    if key in ("bootstrap", "access.banned"):
+        old, new = (set(map(peer_of, texts or ())) for texts in (before, after))
+        verbs = ("added the server", "removed the server") if key == "bootstrap" else ("banned", "lifted the ban of")
+        found = [(verb, sorted(peers)) for verb, peers in zip(verbs, (new - old, old - new), strict=True) if peers]
+        return [f"{verb} {', '.join(f'…{peer[-6:]}' for peer in peers)}" for verb, peers in found]
+    table, _, name = key.rpartition(".")
+    words = _WORDS.get(key) or (f"{table} " * (table in ("outer", "codec", "data")) + name).replace("_", " ")
+    values = ["none" if x is None else ("off", "on")[x] if isinstance(x, bool) else str(x) for x in (before, after)]
+    return [_PRIVATE.get(key) or f"{words} from " + " to ".join(printable(x, LONGEST_VALUE) for x in values)]
+
+
 def describe_action(kind: str, outer_step: int) -> str:
     """Return what a transition has done, such as ``paused at outer step 12``."""
     return f"{'rewound to' if kind == 'rewind' else f'{_VERBS.get(kind, kind)} at'} outer step {outer_step}"
@@ -75,7 +98,7 @@ def phase_row(phase: Phase) -> PhaseRow:
         if key == "data.files":
             parts.append("new data")
         elif key not in skipped and not key.startswith("inner.schedule_"):
-            parts.append(f"new {key}" if key in _PRIVATE else describe_change(key, pair))
+            parts += _in_words(key, **pair)
     return PhaseRow(
         number=phase.number,
         id=phase.id.hex(),

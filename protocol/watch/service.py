@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Self
@@ -22,7 +22,7 @@ from atoll.protocol.membership.names import serve_names
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.deadline import encoded_size
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Member
 from atoll.protocol.wire.passes import Passes
@@ -31,6 +31,7 @@ from atoll.protocol.wire.transport import PeerId, Transport
 from .feed import Feed
 from .lies import LieRow, earliest, lies_by_peer, read_lies
 from .options import WatchOptions, listen, url_of
+from .page_texts import PageTexts
 from .poller import Poller
 from .recruiting import (
     Recruiting,
@@ -52,7 +53,7 @@ RESTART_AFTER = (2.0, 300.0)
 MAX_BACKLOG = 1 << 24
 """Updates are dropped while the monitor process has this many bytes left to read."""
 LIES_EVERY = 10.0
-"""Seconds between two looks for proofs of lies."""
+"""Seconds between two looks for proofs of lies, the texts of other servers and the states of the archive."""
 CLOSE_WITHIN = 30.0
 CLOSE_AFTER_SIGNAL = 2.0
 """Seconds for the monitor process to finish after a signal. Ctrl-C has to end a peer within ten seconds."""
@@ -77,6 +78,7 @@ class Watch:
         self._latest: dict[tuple[str, int], dict[str, Any]] = {}
         """The peer's newest events about its relay and the anchors, by kind and stage."""
         self._lies: list[LieRow] = []
+        self._restorable: list[tuple[int, int]] = []
 
     def on_event(self, event: dict[str, Any]) -> None:
         """Take note of one of the peer's own events. Pass this method to its event log as ``echo``."""
@@ -94,6 +96,7 @@ class Watch:
     async def running(
         self, transport: Transport, signer: Signer, manifest: Manifest, folder: Path, log: Events, address: str, *,
         feed: Feed | None = None, is_data_shared: bool = False, phases: PhaseLog | None = None,
+        restorable: Callable[[], Awaitable[list[tuple[int, int]]]] | None = None,
     ) -> AsyncIterator[None]:  # fmt: skip
         """Monitor the run for the duration of the block. A failure of the monitoring only causes a warning.
 
@@ -109,22 +112,43 @@ class Watch:
             feed: The peer's own feed, or None for a bootstrap peer.
             is_data_shared: Whether nodes receive the run's data from peers, and so join without ``--data``.
             phases: The run's transitions and announcements, which the caller keeps up to date.
+            restorable: Returns the ranges of outer steps that the peer's archive can restore.
         """
         options, run = self._options, RunAddress.parse(address)
         options.recruiting.check(manifest)
         await serve_names(transport, folder, may_watch(manifest, phases, run, transport.passes))
+        texts = PageTexts(folder, manifest, options.recruiting)
+        if feed is None:
+            await texts.serve(transport)
         if not options.is_enabled:
             yield
             return
         poller = Poller(transport, signer, manifest, feed, phases)
-        invitation = invited.invitation if (invited := options.recruiting.invited()) is not None else None
+
+        def current() -> RunAddress:
+            return run if phases is None else phases.newest.address(run)
 
         def describe() -> RunInfo:
-            state = None
-            if invitation is not None and isinstance(transport.admission, TicketAdmission):
-                state = ticket_state(transport.admission, invitation.ticket)
-            joined = RunAddress(run.run_id, run.peers, invitation).with_peers(phases.newest.bootstrap if phases else ())
-            return describe_run(poller.manifest, joined.with_secret(), is_data_shared, options.recruiting, state)
+            shown, admission, joined, state = texts.shown, transport.admission, current(), None
+            invited = shown.invited()
+            if isinstance(admission, TicketAdmission) and invited is not None and invited.invitation is not None:
+                ticket, granters = invited.invitation.ticket, admission.servers.granters
+                if peers := [text for text in joined.peers if ticket.names(peer_of(text)) or peer_of(text) in granters]:
+                    joined, state = RunAddress(run.run_id, peers, invited.invitation), ticket_state(admission, ticket)
+            info = describe_run(poller.manifest, joined.with_secret(), is_data_shared, shown, state)
+            return msgspec.structs.replace(info, is_shut_out=admission.is_shut_out)
+
+        async def look_around() -> None:
+            told: dict[PeerId, list[LieRow]] = {}
+            while True:
+                if restorable is not None:
+                    self._restorable = await restorable()
+                if feed is None:
+                    await texts.fetch(transport, current().peer_ids)
+                told |= await lies_by_peer(transport, current().peer_ids)
+                own = await transport.offload_writing(read_lies, folder)
+                self._lies = earliest([*own, *(lie for lies in told.values() for lie in lies)])
+                await asyncio.sleep(LIES_EVERY)
 
         settings = Settings(
             describe(), os.fsencode(folder), signer.peer_id,
@@ -133,7 +157,7 @@ class Watch:
         )  # fmt: skip
 
         def on_update(update: Update) -> None:
-            update.run, update.lies = describe(), self._lies
+            update.run, update.lies, update.restorable = describe(), self._lies, self._restorable
             update.anchor = self._anchored_step(poller.manifest)
             if (relay := self._latest.get(("relay", 0))) is not None:
                 update.relay = msgspec.convert(relay, RelayRow)
@@ -141,7 +165,7 @@ class Watch:
 
         supervising = asyncio.create_task(self._supervise(settings, folder / LOG_FILE, log))
         polling = asyncio.create_task(self._poll(poller, on_update, log))
-        asking = asyncio.create_task(self._follow_lies(transport, folder, run, phases))
+        asking = asyncio.create_task(look_around())
         if self.url is not None:
             log("web", source=SOURCE, url=self.url)
         try:
@@ -161,15 +185,6 @@ class Watch:
         anchors = [self._latest.get(("anchor", chain.index), {}) for chain in manifest.chains]
         steps = [one["outer_step"] for one in anchors if one and (one.get("phase") or 0) == manifest.phase]
         return min(steps) if len(steps) == len(anchors) else None
-
-    async def _follow_lies(self, transport: Transport, folder: Path, run: RunAddress, phases: PhaseLog | None) -> None:
-        """Keep the list of the lies that this peer or a bootstrap peer has a proof of."""
-        told: dict[PeerId, list[LieRow]] = {}
-        while True:
-            told |= await lies_by_peer(transport, run.with_peers(phases.newest.bootstrap if phases else ()).peer_ids)
-            own = await transport.offload_writing(read_lies, folder)
-            self._lies = earliest([*own, *(lie for lies in told.values() for lie in lies)])
-            await asyncio.sleep(LIES_EVERY)
 
     async def _poll(self, poller: Poller, on_update: Callable[[Update], None], log: Events) -> None:
         while True:
@@ -232,11 +247,10 @@ def may_watch(
     manifest: Manifest, phases: PhaseLog | None, run: RunAddress, passes: Passes | None = None
 ) -> Callable[[PeerId], bool]:
     """Return the test for who gets reports and names: bootstrap peers do, even if an access list omits them."""
-    bootstrap_peers = frozenset(run.peer_ids)
 
     def admits(peer: PeerId) -> bool:
-        added = any(text.endswith(f"/p2p/{peer}") for text in phases.newest.bootstrap) if phases else False
-        return (phases or manifest).admits(peer, passes) or peer in bootstrap_peers or added
+        is_admitted = (phases or manifest).admits(peer, passes)
+        return is_admitted or peer in (phases.newest.address(run) if phases else run).peer_ids
 
     return admits
 

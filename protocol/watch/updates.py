@@ -41,6 +41,8 @@ class RunInfo(msgspec.Struct, frozen=True):
     banned: tuple[str, ...] = ()
     removal: str | None = None
     """The command that removes the peer whose id is appended to it."""
+    is_shut_out: bool = False
+    """Whether this is a server that the run's peers do not answer, because the owner has not signed it."""
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -201,6 +203,8 @@ class Update(msgspec.Struct):
     """The outer step up to which the organiser has anchored all chains."""
     lies: list[LieRow] = []
     """All lies that have been proven."""
+    restorable: list[tuple[int, int]] = []
+    """The ranges of outer steps to which this peer's archive can rewind the run."""
 
 
 class Notice(msgspec.Struct, frozen=True):

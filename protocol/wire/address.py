@@ -261,6 +261,11 @@ class RunAddress:
         return tuple(dict.fromkeys(peer for peer in ids if peer is not None))
 
 
+def peer_of(text: str) -> PeerId:
+    """Return the peer id at the end of a bootstrap peer's multiaddress."""
+    return PeerId(text.rpartition("/p2p/")[2])
+
+
 @lru_cache(maxsize=512)
 def is_multiaddr(text: str) -> bool:
     """Return whether ``text`` is a multiaddress that a peer can dial."""

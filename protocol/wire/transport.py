@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from enum import Enum
 from functools import cached_property
-from typing import NewType, ParamSpec, TypeVar
+from typing import NamedTuple, NewType, ParamSpec, TypeVar
 
 from atoll.protocol.base.rates import UNCAPPED, Caps
 
@@ -127,6 +127,15 @@ DHT_READ, DHT_WRITE = "dht/read", "dht/write"
 """The names under which the DHT asks :meth:`Admission.allows`. To write is also to be a DHT node."""
 
 
+class Servers(NamedTuple):
+    """What the owner's transitions say about the run's bootstrap peers."""
+
+    granters: frozenset[str] = frozenset()
+    """Those whose seats are valid for every ticket. The seats of one that was removed stay valid."""
+    removed: frozenset[str] = frozenset()
+    """Those that no longer count, even if a run address or a ticket names them."""
+
+
 class Admission:
     """Decides which peers take part in the run at this moment. Ask it each time, because the answer can change.
 
@@ -140,6 +149,7 @@ class Admission:
 
     seat = b""
     """The proof of admission that this peer puts into rosters, which is empty in a run without tickets."""
+    servers = Servers()
 
     def __init__(
         self, admits: Callable[[str], bool] = lambda peer: True, bootstrap_peers: Iterable[PeerId] = ()
@@ -149,8 +159,13 @@ class Admission:
         self._added_peers: list[PeerId] = []
 
     def is_bootstrap(self, peer: str) -> bool:
-        """Return whether the run address or the owner's newest transition names ``peer`` as a bootstrap peer."""
-        return peer in self._bootstrap_peers or peer in self._added_peers
+        """Return whether the run address or the owner's newest transition names ``peer``, unless it was removed."""
+        return peer not in self.servers.removed and (peer in self._bootstrap_peers or peer in self._added_peers)
+
+    @property
+    def is_shut_out(self) -> bool:
+        """Whether this is a bootstrap peer that the others refuse, because the owner has not signed it."""
+        return False
 
     def admits(self, peer: str) -> bool:
         """Return whether ``peer`` may take part now."""

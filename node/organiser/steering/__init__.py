@@ -27,7 +27,7 @@ from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
 from atoll.protocol.watch.phase_rows import settings_of
-from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.identity import Signer, load_identity
 from atoll.protocol.wire.peer_records import Record
@@ -112,7 +112,7 @@ class Steering:
 
     def bootstrap(self, added: Iterable[str] | None = None) -> list[PeerId]:
         """Return the bootstrap peers of the address, and those of the newest phase or else ``added``."""
-        found = list(self._address.peer_ids)
+        found = [peer for peer in self._address.peer_ids if peer not in self._log.newest.servers.removed]
         for text in added or self._log.newest.bootstrap:
             found += RunAddress(self._address.run_id, [text]).peer_ids
             self._transport.learn(found[-1], [text.rpartition("/p2p/")[0]])
@@ -258,7 +258,11 @@ class Steering:
         values, settings = change.values(phase.manifest), settings or await self._revised(change)
         bases, reached = await self._bases(to)
         proposal = Proposal(phase, kind, status, bases, reached, settings, values.keys(), change.peers or None)
+        if change.peers:
+            await self._replace_servers(proposal, settings, change.peers)
         proposal.check(self._transport.wall())
+        if to is None and not reached:
+            proposal.notes.append("no peer shows a commit. If nodes that are offline have made some, start one first")
         known = unused_settings(phase.manifest)
         proposal.warnings += [warning for warning in unused_settings(settings) if warning not in known]
         if (weakness := weak_quorum(settings)) and not weak_quorum(phase.manifest):
@@ -271,16 +275,24 @@ class Steering:
         )
         if nodes < settings.round.quorum and proposal.changes().keys() & QUORUM_KEYS:
             proposal.warnings.append(f"a round needs {settings.round.quorum} peers, and {nodes} are present")
-        if change.peers:
-            peers = self.bootstrap(change.peers)[len(self._address.peer_ids) :]
-            heard = await fetch_phases(self._transport, self._log, peers, self._timeout)
-            proposal.warnings += [f"the bootstrap peer {peer} does not answer" for peer in peers if peer not in heard]
         if proposal.has_new_data:
             peers = self.bootstrap(change.peers)
             proposal.warnings += await check_sharing(self._transport, self._owner, settings, peers)
             if not settings.data.get("val_path"):
                 proposal.warnings.append("the validation data changes too, so the losses before and after differ")
         return proposal
+
+    async def _replace_servers(self, proposal: Proposal, settings: Manifest, texts: Sequence[str]) -> None:
+        """Say what a new list of bootstrap peers removes. A lost one that no list has named can only be banned."""
+        listed, signed = set(map(peer_of, texts)), set(map(peer_of, proposal.phase.bootstrap))
+        peers = dict.fromkeys([*self.bootstrap(), *self.bootstrap(texts)])
+        heard = await fetch_phases(self._transport, self._log, peers, min(self._timeout, 10.0))
+        lost = [peer for peer in peers if peer not in (*heard, *listed, *signed)]
+        banned = [peer for peer in (*settings.access.banned, *lost) if peer not in listed]
+        proposal.settings = settings.replace(access={"banned": banned})
+        proposal.warnings += [f"the bootstrap peer {peer} does not answer" for peer in sorted(listed - heard.keys())]
+        for peer in (*sorted(signed - listed), *lost):
+            proposal.notes.append(f"remove the server {peer}, which {'is running' if peer in heard else 'is silent'}")
 
     async def _bases(self, to: int | None) -> tuple[list[Base], int | None]:
         """Return the states at outer step ``to``, or else the newest ones, and the step that the run has reached."""
@@ -324,8 +336,7 @@ class Steering:
             return False
         known = await fetch_names(self._transport, self.bootstrap(), min(self._timeout, 10.0))
         absent = known.keys() - {record.peer for record in self.records} - {*self.bootstrap(), *self._distrusted}
-        # A bootstrap peer that knows nobody may have lost its folder. Only a ban is too urgent to allow for that.
-        return bool(known or self._distrusted) and len(absent) < self._log.newest.manifest.round.quorum
+        return len(absent) < self._log.newest.manifest.round.quorum
 
     async def _doubt(self, bases: list[Base]) -> str:
         """Return why these may not be the run's newest states, whose work would then be lost, or else nothing."""

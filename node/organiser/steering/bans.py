@@ -13,9 +13,10 @@ from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.base.printable import printable, repair_text
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
 from atoll.protocol.membership.names import fetch_names
-from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.phases import GRANTERS_PROTOCOL, Phase
 from atoll.protocol.watch.lies import LieRow, ask_lies
 from atoll.protocol.wire.identity import is_peer_id
+from atoll.protocol.wire.ticket import Ticket
 from atoll.protocol.wire.transition import MAX_MESSAGE
 
 from ..verify import verify_chains
@@ -58,9 +59,12 @@ def _label(peer: str, names: Mapping[str, str]) -> str:
 
 
 async def propose_ban(
-    steering: Steering, wanted: Sequence[str], *, reason: str = "", to: int | None = None
+    steering: Steering, wanted: Sequence[str], *, reason: str = "", to: int | None = None, closes: bool = False
 ) -> Proposal:
-    """Propose to ban peers or their boxes, and with ``to`` to rewind to that step. It raises like :class:`Steering`."""
+    """Propose to ban peers or their boxes. It raises like :class:`Steering`.
+
+    With ``to``, the run is rewound to that step. With ``closes``, the peers' invitations admit no more identities.
+    """
     reason = " ".join(repair_text(reason).split())
     if len(reason) > MAX_MESSAGE or not reason.isprintable():
         raise UsageError(f"--reason has at most {MAX_MESSAGE} printable characters; shorten or retype it")
@@ -80,17 +84,22 @@ async def propose_ban(
                 f"{_label(peer, names)} is the owner or a bootstrap peer of the run, and cannot be banned; `atoll run "
                 "set --peer` replaces bootstrap peers"
             )
-    if not (peers := [peer for peer in peers if peer not in banned]):
+    if closes and phase.first.protocol < GRANTERS_PROTOCOL:
+        raise UsageError("--close needs a run with protocol 5; `atoll ticket revoke` ends the whole invitation")
+    tickets = _open_tickets(steering, peers)
+    closed = [ticket.key for ticket in tickets if closes]
+    if not (peers := [peer for peer in peers if peer not in banned]) and not closed:
         raise UsageError("every peer that you name is banned already; `atoll run bans` lists them")
     steps = sorted(((step, peer) for one in reports for peer, step in one.first_steps.items()), reverse=True)
     first_steps = {peer: step for step, peer in steps if peer in peers}
-    proposal = await steering.set_bans([*banned, *peers], to)
+    proposal = await steering.set_bans([*banned, *peers, *closed], to)
     proposal.reason = reason
     proposal.notes += [f"ban {_label(peer, names)}" for peer in peers]
+    proposal.notes += [f"close ticket {ticket.id}; its other users stay" for ticket in tickets if closes]
     for peer in peers:
         if peer not in names and peer not in first_steps:
             proposal.warnings.append(f"no peer of the run is known to have the id {peer}")
-    ways_back = _ways_back(steering, phase, peers, names)
+    ways_back = _ways_back(phase, {} if closes else tickets, names)
     proposal.warnings += ways_back
     lie_steps = _lie_steps(phase, lies)
     proposal.fields = {
@@ -104,7 +113,8 @@ async def propose_ban(
     }
     lied = min((lie_steps[peer] for peer in peers if peer in lie_steps), default=None)
     is_complete = bool(reports) and all(report.is_complete for report in reports)
-    await _advise(steering, proposal, min(first_steps.values(), default=None), lied, is_complete)
+    if peers:
+        await _advise(steering, proposal, min(first_steps.values(), default=None), lied, is_complete)
     return proposal
 
 
@@ -122,24 +132,31 @@ async def propose_unban(steering: Steering, wanted: Sequence[str]) -> Proposal:
     return proposal
 
 
-def _ways_back(steering: Steering, phase: Phase, peers: Collection[str], names: Mapping[str, str]) -> list[str]:
+def _open_tickets(steering: Steering, peers: Collection[str]) -> dict[Ticket, tuple[list[str], int]]:
+    """Return the tickets of ``peers`` that still admit newcomers, each with those holders and the uses left."""
+    admission, found = steering.client.transport.admission, {}
+    if isinstance(admission, TicketAdmission):
+        for page in admission.book.pages.values():
+            holders = [peer for peer in peers if page.seat_of(peer) is not None]
+            if holders and page.ticket is not None and ticket_state(admission, page.ticket) == "valid":
+                found[page.ticket] = holders, page.ticket.uses - len(page.seats)
+    return found
+
+
+def _ways_back(phase: Phase, tickets: Mapping[Ticket, tuple[list[str], int]], names: Mapping[str, str]) -> list[str]:
     """Return a warning for each way in which the banned volunteers can return under new identities."""
     if phase.manifest.access.admit == "open":
         return [
             "anybody can join this run, so a banned volunteer can return under a new identity. Only an access list "
             "(`atoll run set access.admit=list access.peers=…`) or a run with tickets prevents that"
         ]
-    admission, found = steering.client.transport.admission, []
-    if isinstance(admission, TicketAdmission):
-        for page in admission.book.pages.values():
-            holders = [_label(peer, names) for peer in peers if page.seat_of(peer) is not None]
-            if holders and page.ticket is not None and ticket_state(admission, page.ticket) == "valid":
-                found.append(
-                    f"the invitation of {', '.join(holders)} has {several(page.ticket.uses - len(page.seats), 'use')} "
-                    "left, so its holder can return under a new identity. `atoll ticket revoke ADDRESS "
-                    f"{page.ticket.id}` prevents that, but removes everybody who has used it"
-                )
-    return found
+    close = "; --close prevents it too, and keeps the others" * (phase.first.protocol >= GRANTERS_PROTOCOL)
+    return [
+        f"the invitation of {', '.join(_label(peer, names) for peer in holders)} has {several(left, 'use')} left, so "
+        f"its holder can return under a new identity. `atoll ticket revoke ADDRESS {ticket.id}` prevents that, but "
+        f"removes everybody who has used it{close}"
+        for ticket, (holders, left) in tickets.items()
+    ]
 
 
 async def _reports(steering: Steering) -> list[Report]:

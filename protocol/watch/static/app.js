@@ -98,6 +98,13 @@ function drawJoining(run) {
     : "This run admits only peers that its organiser has approved.");
 }
 
+function describeRewind(run) {
+  const steps = run.restorable.map(([first, last]) => (first === last ? whole(first) : `${whole(first)}–${whole(last)}`));
+  const oldest = run.restorable.find(([, last]) => last > 0);
+  const age = oldest && run.seconds_per_outer_step * (run.outer_step - oldest[0]);
+  return `To outer steps ${steps.join(", ")}.${age > 0 ? ` Step ${whole(oldest[0])} is ${duration(age)} of training ago.` : ""}`;
+}
+
 function drawOperations(run) {
   const { relay } = run;
   const traffic = relay?.limit ? `${rate(relay.rate ?? 0)} of ${rate(relay.limit)}` : null;
@@ -108,6 +115,7 @@ function drawOperations(run) {
   setRows("operations", facts([
     ["Relay", load ? html("div", {}, ...load.filter(Boolean).map((line) => html("div", {}, line))) : "None on this peer"],
     ["Anchor", run.anchored_step == null ? "None yet" : `Outer step ${whole(run.anchored_step)} (${whole(behind)} behind)`],
+    ["Rewind", run.restorable.length && describeRewind(run)],
     ["Versions", versions.length && html("div", {}, ...versions)],
   ]));
 }
