@@ -78,7 +78,7 @@ def issue(
     timeout: TimeoutOption = 20.0,
     speed: Annotated[
         int,
-        option("--speed", "Count up to N times the median node's work. Only for nodes that you trust.", min=1, max=4),
+        option("--speed", "Give up to N times the median node's weight. Only for nodes that you trust.", min=1),
     ] = 1,
 ) -> int:
     """Issue a ticket, and print the invitation with which a volunteer joins.
