@@ -580,8 +580,14 @@ class Manifest(Section):
             if not self.has_boxes or (found := open_pass(self.first.run_id, member.peer, shown)) is None:
                 return False
             box = found.box
-        is_seated = is_seat_of(seat, box, self.first.run_id, self.owner) if self.access.admit == "ticket" else not seat
+        has_tickets = self.access.admit == "ticket"
+        is_seated = is_seat_of(seat, box, self.first.run_id, self.owner, self.granters) if has_tickets else not seat
         return is_seated and self._admits(member.peer, box)
+
+    @property
+    def granters(self) -> frozenset[str]:
+        """The bootstrap peers whose seats are valid for every ticket. Only later phases have any."""
+        return frozenset()
 
     def _admits(self, peer: str, box: str) -> bool:
         is_listed = self.access.admit != "list" or peer in self._admitted or box in self._admitted

@@ -1,8 +1,8 @@
 """Tickets, the proofs that are made with them, and invitations (docs/spec/tickets.md).
 
 Three signatures admit an identity to a run. The owner signs a :class:`Ticket`, which names a key. Whoever holds that
-key signs a :class:`Claim` for one peer id. A bootstrap peer that the ticket names signs a :class:`Seat`, which dates
-the claim. No check in this module reads a clock, so all peers agree on its result at all times.
+key signs a :class:`Claim` for one peer id. A bootstrap peer that the ticket or a transition names signs a
+:class:`Seat`, which dates the claim. No check here reads a clock, so all peers agree on its result at all times.
 """
 
 from __future__ import annotations
@@ -177,8 +177,8 @@ def make_revocation(run_id: bytes, owner: Signer, ticket_id: str) -> Revocation:
 
 
 @lru_cache(maxsize=8192)
-def is_genuine(item: _Signed, run_id: bytes, owner: str) -> bool:
-    """Return whether every signature in ``item`` is valid and leads back to the owner of this run."""
+def is_genuine(item: _Signed, run_id: bytes, owner: str, granters: frozenset[str] = frozenset()) -> bool:
+    """Return whether every signature in ``item`` leads back to the run's owner, or a seat's to one of ``granters``."""
     signer = owner
     match item:
         case Claim():
@@ -186,8 +186,8 @@ def is_genuine(item: _Signed, run_id: bytes, owner: str) -> bool:
                 return False
             signer = item.ticket.key
         case Seat():
-            ticket = item.claim.ticket
-            if not (ticket.uses and ticket.names(item.granter) and is_genuine(item.claim, run_id, owner)):
+            may_grant = item.claim.ticket.names(item.granter) or item.granter in granters
+            if not (item.claim.ticket.uses and may_grant and is_genuine(item.claim, run_id, owner)):
                 return False
             signer = item.granter
         case Issue():
@@ -199,13 +199,13 @@ def is_genuine(item: _Signed, run_id: bytes, owner: str) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def is_seat_of(data: bytes, peer: str, run_id: bytes, owner: str) -> bool:
+def is_seat_of(data: bytes, peer: str, run_id: bytes, owner: str, granters: frozenset[str] = frozenset()) -> bool:
     """Return whether ``data`` is the canonical encoding of a genuine seat of ``peer``."""
     try:
         seat = decode(data, Seat)
     except PeerMisbehaved:
         return False
-    return seat.claim.peer == peer and encode(seat) == data and is_genuine(seat, run_id, owner)
+    return seat.claim.peer == peer and encode(seat) == data and is_genuine(seat, run_id, owner, granters)
 
 
 def member_speed(allowance: int, member: Member) -> int:
