@@ -254,9 +254,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
                 "publish the new one",
             )
         duties: list[Awaitable[object]] = [serving, _progress(transport, log), stop.wait()]
-        duties.append(_follow_address(gossip, own, address, options, log))
-        if first.access.steerable:
-            duties.append(_report_lost(transport, phases, own, log))
+        duties += [_follow_address(gossip, own, address, options, log), _report_lost(transport, phases, own, log)]
         if options.relay_rate is not None:
             from .relay import Relay
 
@@ -335,7 +333,7 @@ async def _report_lost(transport: HivemindTransport, phases: PhaseLog, own: RunA
         address, now, silent = phases.newest.address(own), transport.now(), transport.unreached()
         heard = {peer: heard.get(peer, now) if peer in silent else now for peer in address.peer_ids}
         lost = {peer for peer, at in heard.items() if now - at >= LOST_AFTER}
-        if lost - told and not transport.admission.is_shut_out:
+        if lost - told and phases.first.access.steerable and not transport.admission.is_shut_out:
             gone, left = ([text for text in address.peers if (peer_of(text) in lost) is want] for want in (True, False))
             remedy = f"atoll run set {address} --key owner.key --peer {','.join(left)}"
             log.write("warning", message=(cause := f"no answer from the server {', '.join(gone)} for {LOST_AFTER:g} s"))

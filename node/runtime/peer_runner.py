@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
@@ -235,9 +234,8 @@ async def divergence_detector(session: Session) -> DivergenceDetector:
         session.event("recovered", outer_step=session.phase.outer_step)
     low = await aside(partial(last_event, session.folder / EVENT_FILE, ["lowest_loss"]))
     since = session.phase.line[int(low.get("phase") or 0) :]
-    is_comparable = since and session.phase.last_rewind <= since[0].number
-    is_comparable = is_comparable and since[0].manifest.data == session.phase.manifest.data
-    lowest = float(low.get("loss") or "inf") if is_comparable else math.inf
+    holds = since and since[-1].last_rewind <= since[0].number and since[0].manifest.data == since[-1].manifest.data
+    lowest = float((holds and low.get("loss")) or "inf")
     return DivergenceDetector(spec_of(session.model).vocabulary, session.event, before, lowest)
 
 

@@ -188,19 +188,15 @@ async def ask_ranges(transport: Transport, peers: Iterable[PeerId], timeout: flo
     """Return the ranges of outer steps that the archives among ``peers`` can restore, as far as they answer in time."""
     asking = (asyncio.wait_for(ask_points(transport, peer), timeout) for peer in peers)
     answers = [one for one in await asyncio.gather(*asking, return_exceptions=True) if isinstance(one, RestorePoints)]
-    return _joined(pair for one in answers for pair in one.ranges)
-
-
-def _joined(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    joined: list[tuple[int, int]] = []
-    for first, last in sorted(ranges):
-        if joined and first <= joined[-1][1] + 1:
-            joined[-1] = joined[-1][0], max(joined[-1][1], last)
-        else:
-            joined.append((first, last))
-    return joined
+    return sorted({pair for one in answers for pair in one.ranges})
 
 
 def describe_ranges(ranges: Iterable[tuple[int, int]]) -> str:
     """Return inclusive ranges as text, such as ``0, 20 to 35``. Ranges that touch are joined."""
-    return ", ".join(str(first) if first == last else f"{first} to {last}" for first, last in _joined(ranges))
+    joined: list[list[int]] = []
+    for first, last in sorted(ranges):
+        if joined and first <= joined[-1][1] + 1:
+            joined[-1][1] = max(joined[-1][1], last)
+        else:
+            joined.append([first, last])
+    return ", ".join(str(first) if first == last else f"{first} to {last}" for first, last in joined)

@@ -179,9 +179,6 @@ class TicketAdmission(Admission):
         is_removed = peer in self.servers.removed
         return self.is_bootstrap(peer) or (not is_removed and self._admits(peer) and self._is_seated(peer))
 
-    def is_bootstrap(self, peer: str) -> bool:
-        return super().is_bootstrap(peer) or (peer in self.servers.granters and peer not in self.servers.removed)
-
     @property
     def _checkers(self) -> list[PeerId]:
         """The other bootstrap peers, which are believed about our ticket. Those that answer come first."""
@@ -195,9 +192,10 @@ class TicketAdmission(Admission):
         is_named = self.is_bootstrap(own) or self.book.admits(own, self.now())
         return own in self.servers.removed or (self._is_unknown and self._manifest.access.steerable and not is_named)
 
-    def is_closed(self, ticket: Ticket) -> bool:
-        """Return whether the owner has banned a ticket's key. Its seats then stay, and no more are granted."""
-        return not self._admits(ticket.key)
+    def is_full(self, ticket: Ticket) -> bool:
+        """Return whether a ticket's seats are taken, or the owner has closed it by banning its key."""
+        page = self.book.pages.get(ticket.id)
+        return len(page.seats if page else ()) >= ticket.uses or not self._admits(ticket.key)
 
     def restrict(self, admits: Callable[[str], bool]) -> None:
         """Refuse the peers that ``admits`` rejects, whatever their tickets. This enforces the newest phase's bans."""
@@ -468,7 +466,7 @@ class TicketAdmission(Admission):
         if page is not None and (held := page.seat_of(claim.peer)) is not None:
             return None, held
         seats = page.seats if page is not None else []
-        if len(seats) >= ticket.uses or self.is_closed(ticket):
+        if self.is_full(ticket):
             return "overused", None
         # A seat never ranks before a known one, even if this clock is behind that of the other's granter.
         granted = max(int(1000 * self._wall()), seats[-1].granted + 1 if seats else 0)
@@ -590,6 +588,5 @@ async def open_admission(
 
 def ticket_state(admission: TicketAdmission, ticket: Ticket) -> str:
     """Return whether a ticket is ``valid``, ``full``, ``expired`` or ``revoked``."""
-    page = admission.book.pages.get(ticket.id)
-    is_full = admission.is_closed(ticket) or (page is not None and 0 < ticket.uses <= len(page.seats))
+    is_full = ticket.uses and admission.is_full(ticket)
     return admission.book.why_ended(ticket, admission.now()) or ("full" if is_full else "valid")

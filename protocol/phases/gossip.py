@@ -96,15 +96,14 @@ async def fetch_phases(
     return found
 
 
-def _configure(transport: Transport, log: PhaseLog) -> list[PeerId]:
-    """Tell the transport the chains and bootstrap peers of the newest phases, and return those peers."""
+def _configure(transport: Transport, log: PhaseLog) -> None:
+    """Tell the transport the chains and bootstrap peers of the newest phases."""
     transport.add_runs(run for phase in log.phases[-3:] for run in (phase.id, *phase.chain_ids))
     addresses: dict[PeerId, list[str]] = {}
     for text in log.newest.bootstrap:
         addresses.setdefault(peer_of(text), []).append(text.rpartition("/p2p/")[0])
     transport.set_added_peers(addresses)
     transport.admission.servers = log.newest.servers
-    return list(addresses)
 
 
 def _summary(log: PhaseLog) -> Summary:
@@ -178,7 +177,6 @@ class PhaseGossip:
         self._disks = disks
         self._disk: Disk | None = None
         self._given = list(bootstrap)
-        self._added: list[PeerId] = []
         self._heard: dict[PeerId, None] = {}
         self._asking: set[PeerId] = set()
         self._told: set[Announcement] = set()
@@ -214,8 +212,10 @@ class PhaseGossip:
     def bootstrap(self) -> list[PeerId]:
         """The bootstrap peers of the run address and of the newest phase. Those that answer come first."""
         skipped = self.log.newest.servers.removed | {self.transport.peer_id}
-        peers = [peer for peer in dict.fromkeys([*self._given, *self._added]) if peer not in skipped]
-        return sorted(peers, key=lambda peer: peer not in self.transport.contacts())
+        peers = dict.fromkeys([*self._given, *map(peer_of, self.log.newest.bootstrap)])
+        return sorted(
+            (peer for peer in peers if peer not in skipped), key=lambda peer: peer not in self.transport.contacts()
+        )
 
     def peers(self, count: int) -> list[PeerId]:
         """Return the bootstrap peers, and at most ``count`` others at random."""
@@ -261,7 +261,7 @@ class PhaseGossip:
         digest = _summary(self.log).digest
         if digest != self._noted:
             self._noted = digest
-            self._added = _configure(self.transport, self.log)
+            _configure(self.transport, self.log)
             for told in self.log.announcements:
                 if told not in self._told:
                     self.events("announcement", text=printable(told.text), min_version=told.min_version, at=told.time)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
 from atoll.protocol.base.disk import REFUSED
-from atoll.protocol.base.errors import AtollError, TransportError
+from atoll.protocol.base.errors import AtollError, StateError, TransportError
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.pipeline.network import ScopedTransport, phase_prefix
@@ -80,7 +80,8 @@ class Handover:
         try:
             await asyncio.shield(running)
         except (AtollError, OSError) as error:
-            self._warn(f"the state of the previous phase could not be used: {error}")
+            if self._log.newest.outer_step or type(error) is not StateError:  # An archive lacks the initial weights.
+                self._warn(f"the state of the previous phase could not be used: {error}")
         finally:
             # Even if this task is cancelled, the thread must end before the next phase closes its store.
             await asyncio.gather(running, return_exceptions=True)

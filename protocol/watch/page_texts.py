@@ -29,8 +29,7 @@ class PageTexts:
     """A server's ``own`` options, and those of other servers, which its state folder keeps after they are gone."""
 
     def __init__(self, folder: Path, manifest: Manifest, own: Recruiting) -> None:
-        self._path, self._manifest, self._own = folder / FILE, manifest, own
-        self._copied: Texts = {}
+        self._path, self._manifest, self._own, self._copied = folder / FILE, manifest, own, Texts()
         with contextlib.suppress(OSError, ValueError, AtollError):
             self._copied = self._checked(msgspec.json.decode(self._path.read_bytes(), type=Texts))
 

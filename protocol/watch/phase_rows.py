@@ -30,7 +30,6 @@ _WORDS = {
     "round.silence": "failure timeout",
     "codec.name": "compression",
 }
-"""The settings that their keys do not describe."""
 
 Changes = dict[str, dict[str, Any]]
 """For each field's dotted name, its values ``before`` and ``after``. A missing value is None."""

@@ -130,8 +130,7 @@ class Watch:
 
         def describe() -> RunInfo:
             shown, admission, joined, state = texts.shown, transport.admission, current(), None
-            invited = shown.invited()
-            if isinstance(admission, TicketAdmission) and invited is not None and invited.invitation is not None:
+            if isinstance(admission, TicketAdmission) and (invited := shown.invited()) and invited.invitation:
                 ticket, granters = invited.invitation.ticket, admission.servers.granters
                 if peers := [text for text in joined.peers if ticket.names(peer_of(text)) or peer_of(text) in granters]:
                     joined, state = RunAddress(run.run_id, peers, invited.invitation), ticket_state(admission, ticket)

@@ -160,7 +160,8 @@ class Admission:
 
     def is_bootstrap(self, peer: str) -> bool:
         """Return whether the run address or the owner's newest transition names ``peer``, unless it was removed."""
-        return peer not in self.servers.removed and (peer in self._bootstrap_peers or peer in self._added_peers)
+        is_named = peer in self._bootstrap_peers or peer in self._added_peers or peer in self.servers.granters
+        return is_named and peer not in self.servers.removed
 
     @property
     def is_shut_out(self) -> bool:

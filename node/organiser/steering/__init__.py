@@ -114,7 +114,7 @@ class Steering:
         """Return the bootstrap peers of the address, and those of the newest phase or else ``added``."""
         found = [peer for peer in self._address.peer_ids if peer not in self._log.newest.servers.removed]
         for text in added or self._log.newest.bootstrap:
-            found += RunAddress(self._address.run_id, [text]).peer_ids
+            found.append(peer_of(text))
             self._transport.learn(found[-1], [text.rpartition("/p2p/")[0]])
         return list(dict.fromkeys(found))
 

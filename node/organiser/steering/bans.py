@@ -61,10 +61,7 @@ def _label(peer: str, names: Mapping[str, str]) -> str:
 async def propose_ban(
     steering: Steering, wanted: Sequence[str], *, reason: str = "", to: int | None = None, closes: bool = False
 ) -> Proposal:
-    """Propose to ban peers or their boxes. It raises like :class:`Steering`.
-
-    With ``to``, the run is rewound to that step. With ``closes``, the peers' invitations admit no more identities.
-    """
+    """Propose to ban peers or their boxes, to rewind ``to`` a step, and with ``closes`` to close their tickets."""
     reason = " ".join(repair_text(reason).split())
     if len(reason) > MAX_MESSAGE or not reason.isprintable():
         raise UsageError(f"--reason has at most {MAX_MESSAGE} printable characters; shorten or retype it")

@@ -1,9 +1,6 @@
 """The README's commands on servers and volunteers in network namespaces, and the loss of either server."""
 
 import json
-import os
-import re
-import shlex
 import signal
 import subprocess
 import sys
@@ -17,37 +14,13 @@ from tests.support.hosting import SMALL, corpus
 
 from ..harness import LEAVE, START, Process, disagreements, place
 from ..namespaces import Internet
+from .onlooker import FETCH, commit_together, printed
 
 pytestmark = [
     pytest.mark.real,
     pytest.mark.slow,
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs network namespaces"),
 ]
-
-FETCH = "import sys, urllib.request as r; print(r.build_opener(r.ProxyHandler({})).open(sys.argv[1]).read().decode())"
-
-
-def printed(process, beginning):
-    """Wait for the indented line that begins so, and return its words."""
-    pattern = rf"^    ({beginning}.*)\n"
-    found = process.wait(beginning, lambda: re.search(pattern, process.out.read_text(), re.MULTILINE))
-    return shlex.split(found[1])
-
-
-def commit_together(nodes):
-    """Wait for a commit with work of all these nodes that is made from now on."""
-    began = time.time()
-
-    def found():
-        assert all(node.code is None for node in nodes), "\n".join(node.story() for node in nodes)
-        commits = [event for event in nodes[0].all("commit", averaged=True) if event["t"] > began + 2]
-        return any(all(event["contributors"].get(node.peer) for node in nodes) for event in commits)
-
-    for node in nodes:  # Trainers would otherwise take the cores from the processes that are starting.
-        node.wait_for("start")
-        os.setpriority(os.PRIO_PROCESS, node.trainer(), 10)
-    nodes[0].wait(f"a commit of {[node.name for node in nodes]}", found)
-    return time.time() - began
 
 
 @pytest.mark.early

@@ -9,10 +9,11 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from atoll.bootstrap.archive import DELEGATION_FILE, ArchiveOptions
+from atoll.bootstrap.archive import DELEGATION_FILE, ArchiveOptions, parse_size
 from atoll.bootstrap.divergence import has_diverged
+from atoll.node.hosting.needs import archive_size
 from atoll.node.organiser import verify
-from atoll.protocol.archive.quota import least_needed
+from atoll.protocol.archive.quota import checkpoints_within, kept_steps, least_needed
 from atoll.protocol.phases.gossip import fetch_phases
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.pipeline.census import read_records
@@ -248,3 +249,12 @@ def test_a_run_with_tickets_is_archived_and_rewound(tmp_path):
     run.play(main)
     report = run.verified().report
     assert (report.problems, report.is_complete, len(report.phases)) == ([], True, 2)
+
+
+@pytest.mark.parametrize(("spare", "count"), [(10**12, 8), (10**11, 6), (5 * 10**10, 3)])
+def test_the_archive_of_a_1b_model_can_undo_a_night(spare, count):
+    assert checkpoints_within(parse_size(archive_size(spare, 10**9)), 8 * 10**9 + 1000) == count
+    for now in range(170, 2000, 70):  # A checkpoint every 10 outer steps is one every two hours.
+        ages = [now - step for step in kept_steps(count, now, 10)]
+        assert max(ages) >= 50
+        assert count < 6 or min(age for age in ages if age >= 50) <= 250

@@ -9,7 +9,7 @@ from atoll.node.organiser import verify
 from atoll.node.organiser.steering.bans import find_peer, propose_ban, propose_unban
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.runtime.checks.doctor import _check_ban
-from atoll.protocol.base.errors import Banned, NetworkError, UsageError
+from atoll.protocol.base.errors import Banned, NetworkError, TicketRefused, UsageError
 from atoll.protocol.rules.phases import check_not_banned
 from atoll.protocol.watch.lies import LieRow
 from atoll.protocol.wire.box import make_pass, remember_box
@@ -202,3 +202,25 @@ def test_a_peer_is_found_as_status_shows_it(text):
 def test_an_unclear_name_is_refused(text, error):
     with pytest.raises(UsageError, match=error):
         find_peer(text, {A: "", B: A[-6:]}, "")
+
+
+def test_a_closed_invitation_keeps_its_other_users_and_admits_nobody_new():
+    async def scenario(terminal):
+        run, public = terminal.run, terminal.run.root.issue(uses=5)
+        run.root.issue = lambda: public
+        for name in ("p0", "p1", "p2"):
+            run.add(name)
+        await terminal.reach(2)
+        done = await terminal.do(propose_ban, ["p2"], closes=True)
+        assert (done["can_return"], done["warnings"]) == (False, [])
+        run.root.admissions["bootstrap"].restrict(run.log.admits)  # This bootstrap peer follows no phases.
+        run.root.invitations["again"] = public
+
+        async def again(transport):
+            with pytest.raises(TicketRefused, match="or was closed"):
+                await run.root.admit("again", transport)
+
+        await run.network.host("again").run(again)
+        await terminal.reach(done["outer_step"] + 2)
+
+    play(manifest(budget=LONG).replace(protocol=5), scenario, nodes=0, admit="ticket")

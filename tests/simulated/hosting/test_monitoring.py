@@ -199,3 +199,23 @@ def test_the_summary_of_stages_names_offenders_the_anchor_and_bootstrap_peers_an
     console = Console(file=io.StringIO(), width=200)
     console.print(render(summary({}, {}), 0.0))
     assert "seed" in console.file.getvalue()
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_the_page_drops_a_killed_node_like_the_nodes_but_not_one_that_only_it_cannot_reach(is_killed):
+    run = WatchedRun(staged_manifest(**ONE_LANE))
+
+    async def main():
+        board, _ = start_page(run.network, run.manifest)
+        for name in "abc":
+            run.add(name)
+        await reach(run, 2)
+        assert board.view()["nodes"] == 3
+        if is_killed:
+            run.crash("b")
+        else:
+            run.network.cut(["b"], ["monitor"])
+        await asyncio.sleep(run.manifest.round.silence + 3 if is_killed else 30)
+        assert board.view()["nodes"] == 3 - is_killed
+
+    run.network.run(main())

@@ -7,10 +7,12 @@ import shutil
 import numpy as np
 import pytest
 
+import atoll
 from atoll.__main__ import run
 from atoll.node.models import export
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
+from atoll.node.models.huggingface import hf
 from atoll.node.organiser.drafts.new_draft import make_draft
 from atoll.node.planning.machines import GPUS, Machine
 from atoll.node.planning.planner import PlanOptions, plan_for_host
@@ -69,3 +71,20 @@ def test_a_hosted_run_takes_a_tokenizer_validation_data_and_earlier_weights(mode
     capsys.readouterr()
     assert run(["plan", "--init-from", "saved", "--tokens", "1M", "--up", "1Gbit", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["parameters"] == params.size
+
+
+@pytest.mark.slow
+def test_a_cpu_run_asks_for_no_gpu_and_each_warning_is_printed_once(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "corpus").mkdir()
+    (tmp_path / "corpus" / "a.txt").write_text(tiny_models.sentences(400, seed=1))
+    hosted("--preset demo --gpu cpu", "s")
+    assert capsys.readouterr().err.count("the run passes over its data") == 1
+    options = json.loads((tmp_path / "s" / "host.json").read_text())["options"]
+    assert ("RAM" in options["hardware"], "GPU" in options["hardware"]) == (True, False)
+
+
+def test_the_cache_of_model_files_needs_no_installed_atoll(monkeypatch):
+    """The image of ``--service compose`` has only its sources."""
+    monkeypatch.setattr("importlib.metadata.version", {"transformers": "5", "peft": "1"}.__getitem__)
+    assert hf._versions.__wrapped__() == [atoll.__version__, "5", "1"]

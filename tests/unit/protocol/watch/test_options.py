@@ -42,3 +42,11 @@ def test_loggers_are_checked_before_anything_starts(tmp_path, monkeypatch):
 def test_nothing_is_enabled_by_default():
     assert not WatchOptions().is_enabled
     assert not WatchOptions("off").is_enabled
+
+
+def test_a_star_listens_on_both_ip_versions():
+    with options.listen("*:0") as listener:
+        port = listener.getsockname()[1]
+        assert options.url_of(listener) == f"http://127.0.0.1:{port}/"
+        for host in ["127.0.0.1"] + ["::1"] * socket.has_dualstack_ipv6():
+            socket.create_connection((host, port), 5).close()

@@ -1,0 +1,143 @@
+"""Servers that the owner adds and removes: whose seats count, and who is still believed."""
+
+import asyncio
+
+from atoll.node.organiser.steering import Steering
+from atoll.node.organiser.steering.changes import Change
+from atoll.protocol.base.errors import NetworkError
+from atoll.protocol.membership.admission import EVERY, open_admission
+from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
+from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.rules.phases import base_at
+from atoll.protocol.sim.network import SimNetwork
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Member
+from atoll.protocol.wire.ticket import LATEST, Invitation, make_revocation
+from atoll.protocol.wire.transition import seal
+
+from ..support.terminal import nothing_aside, play  # noqa: F401
+from ..support.threads import no_threads  # noqa: F401
+from ..swarm import manifest
+from ..tickets import BOOTSTRAP, OWNER, SECOND
+
+LONG = {"rounds": 10_000}
+
+
+def multiaddress(signer):
+    return f"/ip4/127.0.0.1/tcp/1/p2p/{signer.peer_id}"
+
+
+class Servers:
+    """Two servers of a run with tickets, of which the second waits for the owner."""
+
+    def __init__(self, protocol=5):
+        self.run = manifest(access={"admit": "ticket", "steerable": True}).replace(protocol=protocol).sign(OWNER)
+        self.network, self.gossips, self.admissions = SimNetwork(seed=1), {}, {}
+
+    async def start(self):
+        for name, signer, others in (("first", BOOTSTRAP, []), ("second", SECOND, [BOOTSTRAP.peer_id])):
+            await self._enter(name, signer, "bootstrap", others)
+        await asyncio.sleep(1)
+
+    async def _enter(self, name, signer, role, peers, invitation=None):
+        async def program(transport):
+            log = PhaseLog(self.run, OWNER)
+            await fetch_phases(transport, log, peers, 2.0)
+            try:
+                admission = await open_admission(
+                    transport, signer, self.run, role, peers, invitation=invitation, timeout=5
+                )
+            except NetworkError as error:
+                self.admissions[name] = error
+                return
+            self.gossips[name] = await PhaseGossip(transport, log, bootstrap=peers).__aenter__()
+            self.admissions[name] = admission
+
+        await self.network.host(name, peer_id=signer.peer_id).run(program)
+        return self.admissions[name]
+
+    def invite(self, uses):
+        return Invitation.issue(self.run.run_id, OWNER, [BOOTSTRAP.peer_id], uses=uses, expires=LATEST)
+
+    async def join(self, name, invitation):
+        peers = [BOOTSTRAP.peer_id, SECOND.peer_id]
+        return await self._enter(name, FastSigner(f"sim-{name}"), "member", peers, invitation)
+
+    async def sign(self, *servers):
+        phase = self.gossips["second"].log.newest
+        bases = [base_at(self.run, GENESIS, NO_DIGEST, 0, 0)]
+        sealed = seal(phase.next_transition("set", bases, now=1, bootstrap=list(map(multiaddress, servers))), OWNER)
+        await self.network.hosts["second"].run(lambda _: self.gossips["second"].publish(sealed))
+        await asyncio.sleep(3 * EVERY)
+        return self.gossips["second"].log.newest
+
+
+def member(name, admission):
+    return Member(f"sim-{name}", bytes(16) + admission.seat, 1, 1, 0, 0.0, 0.0, True)
+
+
+def test_a_signed_server_honours_earlier_tickets_with_their_uses_and_revocations():
+    servers = Servers()
+
+    async def story():
+        await servers.start()
+        public, revoked = servers.invite(2), servers.invite(2)
+        servers.admissions["first"].add(make_revocation(servers.run.run_id, OWNER, revoked.ticket.id))
+        ada = await servers.join("ada", public)
+        assert [servers.admissions[name].is_shut_out for name in ("first", "second")] == [False, True]
+        phase = await servers.sign(SECOND, BOOTSTRAP)
+        assert not servers.admissions["second"].is_shut_out
+        servers.network.hosts["first"].crash()
+        bob = await servers.join("bob", public)
+        assert (await servers.join("eve", public)).reason == "overused"
+        assert (await servers.join("kim", revoked)).reason == "revoked"
+        await asyncio.sleep(EVERY)
+        assert ada.admits("sim-bob")
+        assert [one.admits_member(member("bob", bob)) for one in (servers.run, phase.manifest)] == [False, True]
+
+    servers.network.run(story())
+
+
+def test_a_removed_server_is_no_longer_believed_and_its_seats_stay():
+    servers = Servers()
+
+    async def story():
+        await servers.start()
+        public = servers.invite(2)
+        ada = await servers.join("ada", public)
+        address = (await servers.sign(SECOND, BOOTSTRAP)).address(RunAddress(bytes(32), [multiaddress(BOOTSTRAP)]))
+        assert address.peer_ids == (BOOTSTRAP.peer_id, SECOND.peer_id)
+        phase = await servers.sign(SECOND)
+        assert phase.address(address).peer_ids == (SECOND.peer_id,)
+        assert servers.gossips["ada"].bootstrap == [SECOND.peer_id]
+        assert (ada.admits(BOOTSTRAP.peer_id), ada.is_bootstrap(BOOTSTRAP.peer_id)) == (False, False)
+        assert servers.admissions["first"].is_shut_out
+        assert phase.manifest.admits_member(member("ada", ada))
+        assert SECOND.peer_id.encode() in (await servers.join("bob", public)).seat
+        ada.check()
+
+    servers.network.run(story())
+
+
+def test_below_protocol_5_only_the_servers_of_a_ticket_grant_its_seats():
+    servers = Servers(protocol=4)
+
+    async def story():
+        await servers.start()
+        await servers.sign(SECOND, BOOTSTRAP)
+        servers.network.hosts["first"].crash()
+        assert "no bootstrap peer checked the ticket" in str(await servers.join("ada", servers.invite(1)))
+
+    servers.network.run(story())
+
+
+def test_a_lost_server_that_was_never_listed_is_removed_until_it_is_listed():
+    async def scenario(terminal):
+        await terminal.reach(2)
+        for listed, removed in (([SECOND], {BOOTSTRAP.peer_id}), ([SECOND, BOOTSTRAP], set())):
+            await terminal.do(Steering.set, Change(peers=tuple(map(multiaddress, listed))))
+            assert terminal.run.log.newest.servers.removed == removed
+            assert (f"remove the server {BOOTSTRAP.peer_id}, which is silent" in terminal.lines) == bool(removed)
+
+    play(manifest(budget=LONG), scenario)
