@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from atoll.node.training.microbatch import FIRST_TRY, longer
@@ -36,7 +37,7 @@ from .channel import (
 )
 from .leases import Leases, Orders, Tally
 from .restarts import Restarts
-from .watchdog import Seen, answer_within
+from .watchdog import Seen
 
 Answer = Frozen | Moved | Placed
 
@@ -99,6 +100,10 @@ class Supervisor(BaseSupervisor):
         self.wanted = asyncio.Event()
         """Cleared while no child should run (see :meth:`rest`)."""
         self.wanted.set()
+        self.is_parked = False
+        """Whether the island does without a child until the next one is ready."""
+        self.optimizer: Path | None = None
+        """The file from which the next child takes its optimizer's state."""
         self.ready_since = 0.0
         """The ``time.monotonic()`` at which the first child was ready, or 0 before that."""
         self.write_lock = asyncio.Lock()
@@ -126,10 +131,10 @@ class Supervisor(BaseSupervisor):
 
     def rest(self) -> None:
         """Kill the child, and start no other until ``wanted`` is set again."""
-        self._orders.is_training = False
         self.wanted.clear()
-        if self.failure is None:
-            self._end_at_once(ResourceError("the run is over, and the trainer has ended"), 0.0, 0.0)
+        if self.failure is None or (self._child is not None and self._ended_here is None):
+            why = "the node rests" if self.is_parked else "the run is over"
+            self._end_at_once(ResourceError(f"{why}, and the trainer has ended"), 0.0, 0.0)
 
     async def close(self) -> None:
         self._orders.is_training = False
@@ -145,12 +150,13 @@ class Supervisor(BaseSupervisor):
         Raises:
             ResourceError: There is no child, it dies, or it does not answer in time and is killed.
         """
-        self.wanted.set()
+        if not self.is_parked:
+            self.wanted.set()
         if self.failure is not None:
-            await self._wait_settled()
+            await self.wait_settled()
             raise _gone(self.failure or ResourceError("it is being restarted"))
         counters = self._memory.read()
-        step = counters.step_time
+        step, kind = counters.step_time, type(order).__name__.lower()
         running = time.monotonic() - counters.begun if counters.begun else 0.0
         if counters.stepping > self._stepped_before:
             limit = FREEZE_TIMEOUT + FREEZE_STEPS * step + self._watchdog.more + more
@@ -160,12 +166,11 @@ class Supervisor(BaseSupervisor):
         self._answer, self._asked = asyncio.get_running_loop().create_future(), order.number
         self.send(order)
         try:
-            return await answer_within(self._answer, limit)
-        except TimeoutError:
+            return await self.answer(self._answer, kind, limit)
+        except TimeoutError as late:
+            limit, pace = late.args[0], f"a step takes {step:.2f} s" if step else "it has not finished a step yet"
             error = ResourceError(
-                f"the trainer did not answer a {type(order).__name__.lower()} within {limit:.0f} s (a step takes "
-                f"{step:.2f} s); "
-                "it was killed and is being restarted"
+                f"the trainer did not answer a {kind} within {limit:.0f} s ({pace}); it is restarted with more time"
             )
             self._answer = None  # Nothing awaits this future any more.
             await self.stop_child(error, limit, limit)
@@ -182,14 +187,14 @@ class Supervisor(BaseSupervisor):
         The next child's orders depend on those losses. The arguments are those of :meth:`_end_at_once`.
         """
         self._end_at_once(why, hung, limit)
-        await self._wait_settled()
+        await self.wait_settled()
 
     @property
     def is_unsettled(self) -> bool:
         """Whether a child was killed and the leases and counters do not reflect that yet."""
         return self._ended_here is not None and not self._settled.is_set()
 
-    async def _wait_settled(self) -> None:
+    async def wait_settled(self) -> None:
         """Wait up to ``CLOSE_TIMEOUT`` seconds for the leases and counters to reflect a killed child."""
         if self.is_unsettled:
             with contextlib.suppress(TimeoutError):
@@ -205,9 +210,10 @@ class Supervisor(BaseSupervisor):
         usable = self._leases.usable()
         ought = (
             self._orders.is_training
+            and not self.is_parked
             and self._answer is None
             and self.failure is None
-            and (usable >= self._batch or counters.begun + counters.ran > 0)
+            and (usable >= self._leases.batch or counters.begun + counters.ran > 0)
             and (self._orders.until is None or counters.steps < self._orders.until)
         )
         return Seen(self._memory.writes, ought, counters.stepping, counters.took)
@@ -304,6 +310,10 @@ class Supervisor(BaseSupervisor):
             self._memory.write(counters)
             self._tally.is_owned, self._stepped_before = False, counters.stepping
             await super()._on_ready(ready)
+            self.is_parked &= not self.wanted.is_set()
+            if self.optimizer is not None and self.optimizer.exists():
+                self.send(Perform(-1, "load_optimizer", [str(self.optimizer)]))
+            self.optimizer = None
             self._leases.grant_all()
             if self._orders.is_training:
                 self.send(Resume(counters.spent, True, self._orders.outer_step, self._orders.until))
@@ -323,7 +333,7 @@ class Supervisor(BaseSupervisor):
         self._settled.set()
         now = self._memory.read()
         # The interrupted step drew its samples but appears in no counter.
-        cut = self._batch if before.begun or before.ran else 0
+        cut = self._leases.last_batch if before.begun or before.ran else 0
         return before.steps - now.steps, before.tokens - now.tokens, before.units - now.units + cut
 
 
