@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import atoll
-from atoll.protocol.base.errors import NetworkError, VersionError
+from atoll.protocol.base.errors import AtollError, NetworkError, VersionError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.libp2p.peers.peer_cache import PeerBook
@@ -73,8 +73,8 @@ class Roles:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
 
     async def _until_removed(self) -> None:
-        while self.signer.peer_id not in (await self.gossip.changed(self.gossip.log.newest)).servers.removed:
-            pass
+        while self.signer.peer_id not in self.gossip.log.newest.servers.removed:
+            await self.gossip.changed(self.gossip.log.newest)
         message = "the owner has removed this server from the run; `atoll run set --peer` adds it again"
         if self.gossip.transport.admission.is_shut_out:
             await self.gossip.refresh()  # The owner may have told nobody else.
@@ -84,7 +84,9 @@ class Roles:
 
     async def restorable(self) -> list[tuple[int, int]]:
         """Return the ranges of outer steps to which the archive can rewind the run."""
-        return [] if self.archive is None else (await self.archive.restore_points()).ranges
+        with contextlib.suppress(AtollError, OSError):  # The archive itself reports a damaged history.
+            return [] if self.archive is None else (await self.archive.restore_points()).ranges
+        return []
 
     async def _serve_phases(self) -> None:
         while True:

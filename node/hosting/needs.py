@@ -21,8 +21,7 @@ ARCHIVE_MEMORY, OBSERVER_MEMORY = 16, 24
 PROCESSES = 1_200_000_000
 """The bytes of RAM of all processes of a server with an observer, without their tensors."""
 LOGS = 300_000_000
-CPU_PARAMETERS = 20_000_000
-"""Without a plan that names the devices, a model up to this size is taken to be meant for CPUs."""
+CPU_PARAMETERS = 20_000_000  # The largest model that is taken to be meant for CPUs, if no plan names the devices.
 
 
 def observer_memory(shape: ModelShape) -> int:

@@ -54,9 +54,8 @@ class Summary:
         address, needed = fields["address"], self.manifest.round.quorum * self.manifest.stages.count
         install = fields["install"] or "pipx install git+URL    # name your git URL or archive with --install"
         ports = [self.public.port] + ([urlsplit(fields["url"]).port] if fields["url"] else [])
-        state = "is online, and this server waits to be added" if fields["sign"] else "is online"
         blocks = [
-            [f"Run {self.manifest.name} ({fields['run_id'][:12]}) {state}. It trains with {needed} or more nodes."],
+            [f"Run {self.manifest.name} ({fields['run_id'][:12]}) is online. It trains with {needed} or more nodes."],
             ["Its web page:", fields["url"]] if fields["url"] else [],
             ["Volunteers run:", install, fields["join"]],
         ]

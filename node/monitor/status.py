@@ -16,6 +16,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from atoll.protocol.archive.restore_points import describe_ranges
 from atoll.protocol.base.errors import NetworkError, StateError
 from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
 from atoll.protocol.base.printable import printable
@@ -125,6 +126,8 @@ def steering_notices(snapshot: Snapshot) -> list[str]:
     if snapshot.phase is not None and snapshot.phase.number:
         state = f"the run is {snapshot.state}; " if snapshot.is_halted else ""
         lines.append(f"{state}phase {snapshot.phase.number}: {phase_row(snapshot.phase).summary}")
+    if snapshot.restorable and snapshot.best.outer_step:
+        lines.append(f"the archive can rewind the run to outer steps {describe_ranges(snapshot.restorable)}")
     if (told := snapshot.announcement) is not None:
         lines.append(describe_announcement(msgspec.structs.asdict(told)))
         records = {record.peer: record for one in (snapshot, *snapshot.stages) for record in one.records}.values()

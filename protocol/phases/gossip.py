@@ -211,11 +211,9 @@ class PhaseGossip:
     @property
     def bootstrap(self) -> list[PeerId]:
         """The bootstrap peers of the run address and of the newest phase. Those that answer come first."""
-        skipped = self.log.newest.servers.removed | {self.transport.peer_id}
         peers = dict.fromkeys([*self._given, *map(peer_of, self.log.newest.bootstrap)])
-        return sorted(
-            (peer for peer in peers if peer not in skipped), key=lambda peer: peer not in self.transport.contacts()
-        )
+        others = [one for one in peers if one != self.transport.peer_id and one not in self.log.newest.servers.removed]
+        return sorted(others, key=lambda peer: peer not in self.transport.contacts())
 
     def peers(self, count: int) -> list[PeerId]:
         """Return the bootstrap peers, and at most ``count`` others at random."""

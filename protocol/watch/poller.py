@@ -14,7 +14,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from atoll.protocol.base.aio import Wakeup
-from atoll.protocol.base.errors import StreamClosed, TransportError
+from atoll.protocol.base.errors import PeerMisbehaved, StreamClosed, TransportError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.membership.directory import MAX_KNOWN, READ_SHARE
@@ -68,6 +68,8 @@ class _Polled:
     request: GetReport = GetReport()  # noqa: RUF009 - It is frozen.
     """Asks for what is new since the last status with details."""
     released_until: float = -math.inf
+    silent_since: float = math.inf
+    """The Unix time since which it cannot be reached, if it has answered before."""
 
 
 class Poller:
@@ -248,9 +250,13 @@ class Poller:
             # Only members know how long a round took, so they get one poll's time to deliver a commit first.
             is_new = polled.status is None or not better(polled.status.head, follower.tip)
             polled.status, polled.answered = replace(status, notes=[]), self._transport.now()
+            polled.silent_since = math.inf
             if status.state != "observing" or not is_new or is_last:
                 self._add(follower, await follower.watch(status.head, partial(self._page, peer)))
-        except (TransportError, TimeoutError):
+        except (TransportError, TimeoutError) as error:
+            # A peer that is too busy for monitors closes the stream.
+            if -math.inf < polled.answered < polled.asked and not isinstance(error, StreamClosed | PeerMisbehaved):
+                polled.silent_since = min(polled.silent_since, self._transport.wall())
             if peer != self._transport.peer_id:
                 self._backoff.add(peer)
         else:
@@ -313,7 +319,10 @@ class Poller:
         status, record = self._current(polled), self._records[peer][1] if peer in self._records else None
         if record is not None and record.expires < self._transport.wall():
             record = None
-        if (told := status or record) is None:
+        # Like the nodes, give up a peer after the failure timeout. A later record shows that only our link has failed.
+        is_silent = self._transport.now() - polled.answered > self._manifest.round.silence
+        is_gone = is_silent and (0.0 if record is None else record.issued) <= polled.silent_since < math.inf
+        if (told := status or record) is None or is_gone:
             return None
         # The status of a node of version 0.2.0 has no head in a later stage.
         head = record.head if record and record.head.outer_step > told.head.outer_step else told.head

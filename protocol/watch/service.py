@@ -140,10 +140,8 @@ class Watch:
         async def look_around() -> None:
             told: dict[PeerId, list[LieRow]] = {}
             while True:
-                if restorable is not None:
-                    self._restorable = await restorable()
-                if feed is None:
-                    await texts.fetch(transport, current().peer_ids)
+                self._restorable = [] if restorable is None else await restorable()
+                await texts.fetch(transport, current().peer_ids if feed is None else ())
                 told |= await lies_by_peer(transport, current().peer_ids)
                 own = await transport.offload_writing(read_lies, folder)
                 self._lies = earliest([*own, *(lie for lies in told.values() for lie in lies)])

@@ -291,8 +291,8 @@ class Steering:
         banned = [peer for peer in (*settings.access.banned, *lost) if peer not in listed]
         proposal.settings = settings.replace(access={"banned": banned})
         proposal.warnings += [f"the bootstrap peer {peer} does not answer" for peer in sorted(listed - heard.keys())]
-        for peer in (*sorted(signed - listed), *lost):
-            proposal.notes.append(f"remove the server {peer}, which {'is running' if peer in heard else 'is silent'}")
+        proposal.notes += [f"remove the server {peer}" for peer in (*sorted(signed - listed), *lost)]
+        proposal.warnings += [f"{peer} is running; list it to keep it" for peer in (signed - listed) & heard.keys()]
 
     async def _bases(self, to: int | None) -> tuple[list[Base], int | None]:
         """Return the states at outer step ``to``, or else the newest ones, and the step that the run has reached."""

@@ -110,8 +110,7 @@ async def propose_ban(
     }
     lied = min((lie_steps[peer] for peer in peers if peer in lie_steps), default=None)
     is_complete = bool(reports) and all(report.is_complete for report in reports)
-    if peers:
-        await _advise(steering, proposal, min(first_steps.values(), default=None), lied, is_complete)
+    await _advise(steering, proposal, min(first_steps.values(), default=None), lied, is_complete)
     return proposal
 
 
@@ -180,7 +179,7 @@ async def _advise(
 ) -> None:
     """Tell the organiser how to undo what the peers have done, given the steps before their first commit and lie."""
     reached, notes = proposal.outer_step, proposal.notes
-    if not reached:
+    if not reached or not proposal.fields["peers"]:
         return
     older = "" if is_complete else ", as far as the commits that could be fetched show"
     if first is not None and first < reached:

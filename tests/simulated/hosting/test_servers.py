@@ -138,6 +138,6 @@ def test_a_lost_server_that_was_never_listed_is_removed_until_it_is_listed():
         for listed, removed in (([SECOND], {BOOTSTRAP.peer_id}), ([SECOND, BOOTSTRAP], set())):
             await terminal.do(Steering.set, Change(peers=tuple(map(multiaddress, listed))))
             assert terminal.run.log.newest.servers.removed == removed
-            assert (f"remove the server {BOOTSTRAP.peer_id}, which is silent" in terminal.lines) == bool(removed)
+            assert (f"remove the server {BOOTSTRAP.peer_id}" in terminal.lines) == bool(removed)
 
     play(manifest(budget=LONG), scenario)
