@@ -37,7 +37,7 @@ from atoll.protocol.wire.transport import PeerId
 from ..drafts.protection import weak_quorum
 from ..drafts.unused_settings import unused_settings
 from .base_choice import BaseFinder
-from .changes import Change, revise
+from .changes import Change, revise, with_same_budget
 from .data_handover import check_sharing, hand_over
 from .proposal import Message, Proposal, Upload
 
@@ -188,8 +188,8 @@ class Steering:
 
     def _tokens_per_round(self, settings: Manifest) -> tuple[float, str]:
         rules = settings.round
-        if rules.by == "tokens":
-            return rules.every, ""
+        if settings.round_tokens:
+            return settings.round_tokens, ""
         if rules.by == "time" or is_module(settings.model):
             raise UsageError("the manifest does not say how many tokens a round of this run has; give --rounds")
         nodes = min(max(len(self._nodes(self._records)) // settings.stages.count, rules.quorum), rules.max_group)
@@ -257,6 +257,7 @@ class Steering:
         phase = self._log.newest
         values, settings = change.values(phase.manifest), settings or await self._revised(change)
         bases, reached = await self._bases(to)
+        settings = with_same_budget(phase.manifest, settings, values.keys(), bases[0].head.outer_step)
         proposal = Proposal(phase, kind, status, bases, reached, settings, values.keys(), change.peers or None)
         if change.peers:
             await self._replace_servers(proposal, settings, change.peers)
