@@ -21,8 +21,7 @@ from .recruiting import Recruiting
 
 PROTOCOL, FILE = "about/1", "about.json"
 MAX_SERVERS, MAX_BYTES, TIMEOUT = 32, 1 << 20, 5.0
-Texts = dict[Peer, Recruiting]
-"""The options that each server was given, with the newest answer at the end."""
+Texts = dict[Peer, Recruiting]  # The options that each server was given, with the newest answer at the end.
 
 
 class PageTexts:
@@ -48,9 +47,9 @@ class PageTexts:
         """Start answering. Only bootstrap peers get an invitation, because the page may not be public."""
 
         async def reply(peer: PeerId, request: None) -> bytes:
-            texts = self._copied | {transport.peer_id: self._own}
-            is_server = transport.admission.is_bootstrap(peer)
-            return encode(texts if is_server else {key: replace(one, invitation=None) for key, one in texts.items()})
+            if transport.admission.is_bootstrap(peer):
+                return encode(self._copied | {transport.peer_id: self._own})
+            return encode({transport.peer_id: replace(self.shown, invitation=None)})  # A full answer replaces this.
 
         await serve_requests(transport, PROTOCOL, None, reply, admits=anybody, limit=0, timeout=TIMEOUT)
 

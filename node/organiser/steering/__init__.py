@@ -398,7 +398,8 @@ class Steering:
             raise UsageError("another change was signed at the same time, and has won; see `atoll run history`")
         say(f"signed phase {phase.number} at outer step {phase.outer_step}; {several(len(given), 'peer')} took it")
         nodes = frozenset(peer for peer in nodes if phase.manifest.admits(peer, self._transport.passes))
-        followed = await self._wait_for(nodes, phase, wait)
+        observers = {record.peer for record in self.records if record.state == "observing"}  # They join a phase too.
+        followed = await self._wait_for(nodes, phase, wait) - observers
         rest = "; the others follow when they hear of it, and `atoll status` shows them" if nodes - followed else ""
         say(f"{len(followed)} of {several(len(nodes | followed), 'node')} followed{rest}")
         return fields | {"given_to": len(given), "nodes": len(nodes | followed), "followed": len(followed)}

@@ -38,6 +38,7 @@ def test_texts_outlive_their_server_and_only_servers_get_the_invitation(tmp_path
     assert copy(tmp_path, "first", first, "second") == first
     assert (tmp_path / "second" / FILE).stat().st_mode & 0o077 == 0
     own = Recruiting(contact="b@example.org")
+    assert copy(tmp_path, "second", own, "third", is_signed=False) == Recruiting("Sailors", "b@example.org")
     assert copy(tmp_path, "second", own, "third") == Recruiting("Sailors", "b@example.org", invitation=PUBLIC)
 
 
