@@ -342,6 +342,9 @@ class Board:
                 bandwidth += f"; {up} up and {down} down keep up with the other nodes"
             elif step_seconds:
                 bandwidth += f", which averages {format_rate(about.round_bytes / step_seconds)} at the present pace"
+            if step_seconds:
+                daily = human_bytes(2 * about.round_bytes * 86400 / step_seconds)
+                bandwidth += f". That is up to {daily} a day; --max-traffic caps a month"
             if any(peer.stage is not None for peer in live):
                 bandwidth += ". The activations between the stages come on top"
         return msgspec.structs.asdict(about) | {"hardware": hardware, "bandwidth": bandwidth}
@@ -368,6 +371,8 @@ class Board:
         if len(live) < self.run.quorum:
             starting = sum(peer.state in ("starting", "joining") for peer in self._peers)
             more = f", and {starting} more {'is' if starting == 1 else 'are'} starting" if starting else ""
+            if paused := sum(peer.state == "paused" for peer in self._peers):
+                more += f", and {paused} {'is' if paused == 1 else 'are'} paused"
             if self.run.is_steerable and self.run.quorum > 2:
                 more += f"; start more nodes, or {quorum_remedy(len(live))}"
             return f"Waiting for nodes: {missing(len(live), self.run.quorum)}{more}."
