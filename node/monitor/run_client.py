@@ -110,6 +110,8 @@ class Snapshot:
     riders: Mapping[str, Riding] = field(default_factory=dict)
     names: Mapping[str, str] = field(default_factory=dict)
     """The names that the bootstrap peers remember. They are fetched only if a liar is absent."""
+    restorable: Sequence[tuple[int, int]] = ()
+    """The ranges of outer steps to which the archives can rewind the run."""
 
     @property
     def suspects(self) -> list[Suspect]:
@@ -174,7 +176,7 @@ class Snapshot:
 
     def to_json(self, now: float) -> dict[str, Any]:
         fields = self._own_json(now) | {"state": self.state, "announcement": msgspec.to_builtins(self.announcement)}
-        fields["phase"] = self.phase and self.phase.number
+        fields |= {"phase": self.phase and self.phase.number, "restorable": self.restorable}
         fields |= {"suspects": self.suspects, "banned": self.phase and list(self.phase.manifest.access.banned)}
         if self.census is not None:
             stages = [stage._own_json(now) for stage in self.stages]
@@ -377,6 +379,9 @@ class RunClient:
             if owner.peer_id != manifest.owner:
                 return  # The caller reports the wrong key.
             invitation = Invitation.issue(address.run_id, owner, address.peer_ids, uses=0, expires=LATEST)
+        if manifest.access.admit == "ticket":
+            with contextlib.suppress(NetworkError):  # The phases say which bootstrap peers check tickets.
+                await self.phases(timeout)
         await open_admission(
             self._transport, self._signer, manifest, "guest", address.peer_ids, invitation=invitation, timeout=timeout
         )
@@ -384,6 +389,7 @@ class RunClient:
 
     async def read(self, timeout: float) -> Snapshot:
         """Read all valid peer records of the newest phase, waiting up to ``timeout`` seconds for the first."""
+        from atoll.protocol.archive.restore_points import ask_ranges
         from atoll.protocol.pipeline.census import read_records, take_census
         from atoll.protocol.watch.phase_rows import announcement_row
         from atoll.protocol.watch.poller import bootstrap_records
@@ -420,6 +426,8 @@ class RunClient:
             is_absent = {lie.peer for lie in lies} - {record.peer for record in records}
             names = await fetch_names(self._transport, self.bootstrap, POLL_TIMEOUT) if is_absent else {}
             snapshot = replace(snapshot, phase=phase, announcement=announcement_row(self._log), lies=lies, names=names)
+            archives = self.bootstrap if snapshot.is_steerable else ()
+            snapshot = replace(snapshot, restorable=await ask_ranges(self._transport, archives, POLL_TIMEOUT))
         elif manifest is not None:
             print_warning("no peer told whether the run has been changed, so this shows its first phase")
         if census is None:
@@ -430,9 +438,8 @@ class RunClient:
 
     @property
     def bootstrap(self) -> list[PeerId]:
-        """The bootstrap peers of the address, and those that the owner is known to have added."""
-        added = () if self._log is None else self._log.newest.bootstrap
-        return [*self._address.peer_ids, *(RunAddress(self._address.run_id, [text]).peer_ids[0] for text in added)]
+        """The bootstrap peers of the address, and the owner's known changes to them."""
+        return list((self._address if self._log is None else self._log.newest.address(self._address)).peer_ids)
 
     async def _lies(self) -> list[LieRow]:
         is_checked = self._log is not None and any(one.manifest.round.is_checked for one in self._log.phases)
