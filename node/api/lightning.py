@@ -10,6 +10,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.installation import pip_install
 
 from .callback import RunCallback
 from .seeding import reseed_loaders
@@ -45,7 +46,7 @@ class LightningCallback(RunCallback, _Callback):  # type: ignore[misc]
 
     def __init__(self, address: str, *, reseed: bool = True, **options: Any) -> None:
         if _lightning is None:
-            raise UsageError("LightningCallback needs Lightning; install it with `pip install lightning`")
+            raise UsageError(f"LightningCallback needs Lightning; install it with `{pip_install('lightning')}`")
         super().__init__(address, reseed=reseed, **options)
         self._global_step = self._samples = 0
         self._losses: list[Any] = []

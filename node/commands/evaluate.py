@@ -15,6 +15,7 @@ import typer
 
 from atoll.options import option
 from atoll.protocol.base.errors import AtollError, ConfigError, ResourceError, UsageError
+from atoll.protocol.base.installation import pip_install
 
 from .options.arguments import DeviceOption
 
@@ -41,9 +42,7 @@ def evaluate(
     if not (tasks or questions) or (questions is not None and not os.path.isfile(questions)):
         raise UsageError("name tasks of the harness with --tasks hellaswag,piqa, or an existing file with --questions")
     if importlib.util.find_spec("lm_eval") is None:
-        raise ResourceError(
-            "this command needs lm-evaluation-harness; run `pip install lm-eval` in atoll's environment"
-        )
+        raise ResourceError(f"this command needs lm-evaluation-harness; run `{pip_install('lm-eval')}`")
     chosen: list[Any] = [name.strip() for name in tasks.split(",")] if tasks else []
     try:
         with contextlib.redirect_stdout(sys.stderr):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import fields
 from types import SimpleNamespace
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import typer
 
-from atoll.node.islands.ranks.world_options import DEFAULT_TIMEOUT, Endpoint, WorldOptions
+from atoll.node.islands.ranks.world_options import DEFAULT_TIMEOUT, Endpoint, WorldOptions, read_nnodes
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.joining import DEFAULT_LISTEN, read_address, run_state, where_to_listen
 from atoll.node.runtime.options import Encode, Finish, NodeOptions, Offload
@@ -45,6 +45,7 @@ from .options.arguments import (
     device_option,
 )
 from .options.device_options import CompileOption, DeviceMemoryOption
+from .options.inherited import as_words, defaults_of
 from .options.stage_options import StageOption
 from .options.watch_options import TensorboardOption, WandbOption
 from .options.world_options import (
@@ -103,7 +104,7 @@ def node(
     wandb: WandbOption = None,
     gpus: GpusOption = None,
     processes: ProcessesOption = 1,
-    nnodes: NnodesOption = 1,
+    nnodes: NnodesOption = "1",
     node_rank: NodeRankOption = None,
     rdzv_endpoint: RdzvEndpointOption = None,
     rdzv_id: RdzvIdOption = "",
@@ -118,6 +119,9 @@ def node(
     ] = None,
     max_traffic: Annotated[
         float | None, network_option("--max-traffic", "Pause before a month's traffic exceeds this.", "GB", min=0.001)
+    ] = None,
+    service: Annotated[
+        Literal["systemd"] | None, option("--service", "Write a user unit that runs this command after every boot.")
     ] = None,
 ) -> int:
     """Join a run and train on this machine.
@@ -143,6 +147,15 @@ def node(
     """
     options = node_options(locals())
     ctx.obj["state"] = options.state
+    if service is not None:
+        from atoll.node.hosting.service import write_user_unit
+        from atoll.protocol.wire.address import RunAddress
+
+        usual = defaults_of(node) | {"service": service}
+        words = as_words(ctx.command, {key: value for key, value in ctx.params.items() if value != usual.get(key)})
+        unit = write_user_unit(RunAddress.parse(options.address).run_id.hex(), [*words, "--", address])
+        typer.echo(f"Wrote {unit.file}. Start it with:\n  {unit.start}\nFollow it with:\n  {unit.logs}")
+        return 0
     from atoll.node.runtime.daemon import run_node
 
     return run_to_end(run_node(options), service=True)
@@ -155,8 +168,9 @@ def node_options(arguments: Mapping[str, Any]) -> NodeOptions:
 
     given = SimpleNamespace(**arguments)
     endpoint = Endpoint.parse(given.rdzv_endpoint) if given.rdzv_endpoint is not None else None
+    least, most = read_nnodes(given.nnodes)
     world = WorldOptions(
-        given.gpus, given.processes, given.nnodes, given.node_rank, endpoint, given.rdzv_id, given.rdzv_timeout
+        given.gpus, given.processes, most, given.node_rank, endpoint, given.rdzv_id, given.rdzv_timeout, least
     )
     address, data = "" if given.address is None else read_address(given.address), given.data
     world.check(given.device, given.encode)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from atoll.node.models.data_config import DataConfig
 from atoll.node.models.hub import REPOSITORY, REVISION, hub_errors, retried
 from atoll.protocol.base.errors import DataError, NetworkError
+from atoll.protocol.base.installation import hf
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import SCHEME as SCHEME
 from atoll.protocol.sync.file_list import Piece, hash_range, split_paths
@@ -126,7 +127,7 @@ def _check_listing(config: DataConfig, files: Sequence[Candidate], *, is_gated: 
     if masked is not None:
         raise DataError(
             f"the Hub does not reveal the hash of {printable(masked.name)} in {repository_of(config).repository}, so "
-            "the data cannot be pinned; if it is gated, accept its terms and log in with `hf auth login`, and "
+            f"the data cannot be pinned; if it is gated, accept its terms and log in with {hf('auth login')}, and "
             "otherwise check the mirror in HF_ENDPOINT"
         )
 

@@ -1,4 +1,4 @@
-"""Writes the files with which systemd or Docker Compose resumes a server: ``atoll host --service``."""
+"""Writes the files with which systemd or Docker Compose resumes a server or a node, for ``--service``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import re
 import shlex
 import shutil
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple
@@ -59,6 +59,23 @@ RestrictSUIDSGID=yes
 WantedBy=multi-user.target
 """
 
+USER_UNIT = """\
+[Unit]
+Description=atoll node of run {run}
+StartLimitIntervalSec=0
+[Service]
+Environment={environment}
+WorkingDirectory={directory}
+ExecStart={start}
+Restart=on-failure
+RestartSec=30
+RestartPreventExitStatus=2 3 5 8
+KillMode=mixed
+OOMPolicy=continue
+[Install]
+WantedBy=default.target
+"""
+
 COMPOSE = """\
 # Written by `atoll host --service compose`. The server's options are in host.json in this folder.
 name: {name}
@@ -106,21 +123,38 @@ class Service(NamedTuple):
     logs: str
 
 
+def _quoted(text: object) -> str:
+    return json.dumps(str(text), ensure_ascii=False).replace("%", "%%")
+
+
+def _unit(template: str, run_id: str, words: list[str], variables: Iterable[str], **more: str) -> str:
+    directory, start = os.getcwd(), command("atoll", *(word.replace("$", "$$") for word in words))
+    directory = "-" + (directory if directory.isprintable() else "/").replace("%", "%%")
+    kept = " ".join(_quoted(f"{key}={os.environ[key]}") for key in variables if key in os.environ)
+    start_line = " ".join(map(_quoted, start))
+    return template.format(run=run_id[:12], environment=kept, directory=directory, start=start_line, **more)
+
+
+def write_user_unit(run_id: str, words: list[str]) -> Service:
+    """Write a user unit that runs ``atoll node`` with these arguments. It is private, as they may hold a ticket."""
+    name, home = f"atoll-node-{run_id[:12]}", os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
+    file = Path(home, "systemd", "user", f"{name}.service")
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch(0o600)
+        file.write_text(_unit(USER_UNIT, run_id, ["node", *words], (*VARIABLES, "CUDA_VISIBLE_DEVICES")))
+    except OSError as error:
+        raise ResourceError(
+            f"cannot write {file}: {error.strerror}; check the folder, or set XDG_CONFIG_HOME"
+        ) from None
+    start = f"systemctl --user daemon-reload && systemctl --user enable --now {name} && loginctl enable-linger"
+    return Service(file, start, f"journalctl --user -f -u {name}")
+
+
 def write_unit(folder: HostFolder, run_id: str) -> Service:
     """Write a systemd unit that runs this installation of atoll as this user, in the current directory."""
-
-    def quoted(text: object) -> str:
-        return json.dumps(str(text), ensure_ascii=False).replace("%", "%%")
-
-    name, directory = f"atoll-{run_id[:12]}", os.getcwd()
-    text = UNIT.format(
-        run=run_id[:12],
-        folder=quoted(folder.path),
-        user=getpass.getuser(),
-        environment=" ".join(quoted(f"{key}={os.environ[key]}") for key in VARIABLES if key in os.environ),
-        directory="-" + (directory if directory.isprintable() else "/").replace("%", "%%"),
-        start=" ".join(map(quoted, command("atoll", "host", "--state", str(folder.path).replace("$", "$$")))),
-    )
+    name, words = f"atoll-{run_id[:12]}", ["host", "--state", str(folder.path)]
+    text = _unit(UNIT, run_id, words, VARIABLES, folder=_quoted(folder.path), user=getpass.getuser())
     file = folder.write(f"{name}.service", text)
     start = f"sudo cp {shlex.quote(str(file))} /etc/systemd/system/ && sudo systemctl enable --now {name}"
     return Service(file, start, f"sudo journalctl -f -u {name}")

@@ -33,6 +33,8 @@ from .trainer.leases import Leases, Orders, Spending, Tally
 from .trainer.supervisor import IN_VAIN, Hooks, Supervisor
 from .trainer_config import TrainerConfig, takes_config
 
+COPY_EVERY, COPY_SHARE = 10.0, 0.01
+"""The fewest seconds between two copies of a world's weights to the host, and the most of its time that they take."""
 Order = TypeVar("Order", bound=Callable[..., Any])
 
 
@@ -149,7 +151,29 @@ class TrainerProcess(Island):
             ResourceError: The child was restarted too many times in a row.
             AtollError: The child reported an error that a restart cannot fix, such as missing data.
         """
-        raise await self._supervisor.given_up()
+        supervisor, pause = self._supervisor, COPY_EVERY
+        while isinstance(supervisor, WorldSupervisor):
+            with contextlib.suppress(TimeoutError):
+                raise await asyncio.wait_for(supervisor.given_up(), pause)
+            pause = max(COPY_EVERY, await self._secure(regroup=await supervisor.can_grow()) / COPY_SHARE)
+        raise await supervisor.given_up()
+
+    @_in_turn
+    async def _secure(self, *, regroup: bool) -> float:
+        """Copy a world's weights to the host, where they survive a lost rank, and return the seconds that this took.
+
+        With ``regroup``, new ranks then continue from them.
+        """
+        if self.is_paused or not self._supervisor.is_connected:
+            return 0.0
+        took, orders = await self._store(), self._orders
+        if regroup:
+            self._supervisor.is_parked = True
+            await self._end_child()
+            self.unpark()
+        elif orders.is_training:
+            self._supervisor.send(Resume(orders.next_number(), False, orders.outer_step, orders.until))
+        return took
 
     def progress(self) -> Progress:
         counters = self._tally.read()
@@ -355,13 +379,23 @@ class TrainerProcess(Island):
         self._orders.is_training = False
         self._supervisor.rest()
 
+    async def _store(self) -> float:
+        """Stop a child that trains, without the peer's knowledge. Return the seconds that copying its weights took."""
+        with contextlib.suppress(ResourceError):  # The weights that have survived the child are used instead.
+            if self._orders.is_training:
+                answer = await self._freeze(Freeze(self._orders.next_number()))
+                self._tally.base = self._tally.read()
+                return answer.stopped
+        return 0.0
+
     @_in_turn
     async def _stop_stepping(self) -> None:
-        with contextlib.suppress(ResourceError):  # The weights that have survived the child are handed in.
-            if self._orders.is_training:
-                await self._freeze(Freeze(self._orders.next_number()))
-                self._tally.base = self._tally.read()
+        await self._store()
         self._supervisor.is_parked = True
+
+    async def _end_child(self) -> None:
+        self._supervisor.rest()
+        await self._supervisor.wait_settled()
 
     async def leave_encoder(self) -> None:
         """Move the local weights from a device that encodes into ``local``. No round may be using the encoder."""
@@ -380,8 +414,7 @@ class TrainerProcess(Island):
         with contextlib.suppress(ResourceError):
             await self.save_optimizer(optimizer)
         self._supervisor.optimizer = optimizer
-        self._supervisor.rest()
-        await self._supervisor.wait_settled()
+        await self._end_child()
 
     def unpark(self) -> None:
         """Start a child that continues where :meth:`park` has stopped."""

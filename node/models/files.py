@@ -24,6 +24,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 
 from atoll.protocol.base.errors import ConfigError, DiskFull, ResourceError, StateError
+from atoll.protocol.base.installation import hf
 
 from .hub import OnProgress, cache_home, check_space, download_files, list_files
 from .layer_files import SINGLE_WEIGHTS as SINGLE_WEIGHTS
@@ -172,7 +173,7 @@ def obtain(pin: Pin, on_progress: OnProgress | None = None) -> None:
     if found != pin.digest:
         raise ConfigError(
             f"the {pin.part} files of {pin.repository} differ from the ones that the run pins; remove the model from "
-            f"the Hugging Face cache with `hf cache rm model/{pin.repository}`, and check HF_ENDPOINT"
+            f"the Hugging Face cache with {hf(f'cache rm model/{pin.repository}')}, and check HF_ENDPOINT"
         )
 
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from atoll.protocol.base.errors import AtollError, ConfigError, DiskFull, NetworkError, ResourceError
+from atoll.protocol.base.installation import hf
 from atoll.protocol.base.state_folder import state_home
 
 REPOSITORY = r"^[A-Za-z0-9][\w.-]{0,95}(/[A-Za-z0-9][\w.-]{0,95})?$"
@@ -75,7 +76,7 @@ def hub_errors(
     """
     from huggingface_hub import constants, errors
 
-    login = "log in with `hf auth login` or set HF_TOKEN"
+    login = f"log in with {hf('auth login')} or set HF_TOKEN"
     try:
         yield
     except errors.GatedRepoError:
@@ -169,7 +170,7 @@ def read_range(repository: str, revision: str, name: str, wanted: range, write: 
 
     refusal = NetworkError(
         f"{constants.ENDPOINT} does not serve parts of files, which a stage needs; choose another mirror with "
-        f"HF_ENDPOINT, or get the whole model with `hf download {repository} --revision {revision}`"
+        f"HF_ENDPOINT, or get the whole model with {hf(f'download {repository} --revision {revision}')}"
     )
 
     class Sink(io.BytesIO):

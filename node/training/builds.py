@@ -6,9 +6,11 @@ import shutil
 import subprocess
 from typing import NamedTuple
 
+from atoll.protocol.base.installation import WHEELS as WHEELS
+from atoll.protocol.base.installation import pip_install
+
 SMI_TIMEOUT = 10.0
 """Seconds that ``nvidia-smi`` may take. It hangs when a card has failed."""
-WHEELS = "https://download.pytorch.org/whl"
 
 
 class Card(NamedTuple):
@@ -59,7 +61,7 @@ def matching_build(version: str, driver: str, capability: tuple[int, int] | None
     capabilities from 5.0 to 9.0.
 
     Args:
-        version: The version of torch, which is kept.
+        version: The installed version of torch. The tested one replaces it, because it has both builds.
         driver: The driver's version, or an empty string if it is unknown.
         capability: The card's compute capability, or None if it is unknown.
     """
@@ -73,6 +75,4 @@ def matching_build(version: str, driver: str, capability: tuple[int, int] | None
         is_new = capability >= (10, 0)
     build, least = ("cu130", 580) if is_new else ("cu126", 525)
     update = f"update the NVIDIA driver to {least} or newer, and " if series is not None and series < least else ""
-    # Without the suffix, pip would consider the installed build good enough.
-    wheel = f"torch=={version.partition('+')[0]}+{build}"
-    return f"{update}install the matching build: pip install {wheel} --index-url {WHEELS}/{build}"
+    return f"{update}install the matching build: {pip_install('torch', build)}"

@@ -15,6 +15,7 @@ from atoll.node.sizing.device import RUNTIME, Fit, Precision
 from atoll.node.sizing.shape import ModelShape
 
 from .device import dtype_name, free_memory, training_precision
+from .options import DESKTOP
 
 CONTEXT = RUNTIME // 2
 """The bytes that a process is assumed to take on a card by asking how many are free."""
@@ -23,6 +24,15 @@ CONTEXT = RUNTIME // 2
 def has_8bit_state(inner: InnerConfig, device: torch.device) -> bool:
     """Return whether the optimizer's state can be kept in 8 bits. For AdamW, that takes bitsandbytes."""
     return Hardware(device.type).has_8bit_state(inner.optimizer)
+
+
+def cap_allocator(device: torch.device, capacity: int) -> None:
+    """Make this process run out of memory at ``capacity`` bytes of a GPU. WSL2 and macOS would spill into RAM."""
+    if device.type == "cuda":
+        total = torch.cuda.get_device_properties(device).total_memory
+        torch.cuda.set_per_process_memory_fraction(min(max(capacity - CONTEXT, 0) / total, 1.0), device)
+    elif device.type == "mps":  # Zero would mean no limit.
+        torch.mps.set_per_process_memory_fraction(min(max(capacity, 1) / torch.mps.recommended_max_memory(), 1.0))
 
 
 def fit_device(
@@ -49,7 +59,7 @@ def fit_device(
     """
     free = free_memory(device)
     if free is not None and device.type == "cuda":
-        free += CONTEXT
+        free += CONTEXT - DESKTOP * (limit is None)
     card = Hardware(device.type, free, cast(Precision, dtype_name(training_precision(device))))
     run = Workload(inner.batch, inner.optimizer, micro_batch, in_flight, encoding_vectors, snapshot_share)
     found = choose_fit(run, replace(ModelShape.from_spec(spec), is_packed=is_packed), card, limit=limit, shards=shards)

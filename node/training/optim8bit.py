@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from atoll.node.models.config import InnerConfig
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.installation import pip_install
 
 LEAST = 4096
 """bitsandbytes keeps 32-bit state for tensors with fewer elements than this."""
@@ -75,6 +76,6 @@ def _library() -> Any:
     except ImportError as error:
         raise ResourceError(
             f'inner.optimizer = "adamw8bit" needs the library bitsandbytes, which cannot be used here ({error}); '
-            "install it with: pip install 'atoll[bitsandbytes]'"
+            f"install it with: {pip_install('bitsandbytes>=0.50')}"
         ) from None
     return bitsandbytes

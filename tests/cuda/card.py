@@ -52,6 +52,7 @@ class Card:
     def replace(self, precision="bfloat16", memory=80e9, *, has_values=True):
         """Become another card. Without values, tensors are only sizes, so a model of any size takes no RAM or time."""
         self.capability, self.memory = CAPABILITIES[precision], int(memory)
+        self.fraction = 1.0
         self.backing = torch.device("cpu" if has_values else "meta")
         self.measure()
 
@@ -67,7 +68,7 @@ class Card:
         key, size = storage._cdata, storage.nbytes()
         if key in self._storages:
             return
-        if self.used + size > self.memory:
+        if self.used + size > self.fraction * self.memory:
             raise torch.OutOfMemoryError(f"CUDA out of memory. Tried to allocate {size} bytes")
         self._storages.add(key)
         self.used += size

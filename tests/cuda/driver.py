@@ -86,6 +86,7 @@ def plug_in(precision):
         get_device_capability=lambda device=None: card.capability,
         get_rng_state=lambda device=None: torch.get_rng_state(),  # The CPU draws the card's random numbers.
         mem_get_info=lambda device=None: (card.memory - card.used, card.memory),
+        set_per_process_memory_fraction=lambda fraction, device=None: setattr(card, "fraction", fraction),
         reset_peak_memory_stats=reset_peak,
         synchronize=lambda device=None: Stream().synchronize(),
         cudart=lambda: locking,

@@ -22,9 +22,9 @@ DeviceMemoryOption = Annotated[
     float | None,
     device_option(
         "--device-memory",
-        "The memory to use on each device, such as 8GiB.",
+        "The most memory to use on each device, such as 8GiB.",
         "GB",
-        default="all that is free on a GPU",
+        default="what is free on a GPU, less 512MiB",
         callback=_gigabytes,
     ),
 ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Annotated
 
-from atoll.node.islands.ranks.world_options import DEFAULT_PORT, MAX_MACHINES, MAX_PROCESSES
+from atoll.node.islands.ranks.world_options import DEFAULT_PORT, MAX_PROCESSES
 from atoll.options import option
 
 _option = partial(option, env=True, group="Several GPUs or machines")
@@ -24,7 +24,7 @@ ProcessesOption = Annotated[
     int, _option("--processes", "With --device cpu: the processes that stand for GPUs.", min=1, max=MAX_PROCESSES)
 ]
 NnodesOption = Annotated[
-    int, _option("--nnodes", "The number of your machines that train together as one peer.", min=1, max=MAX_MACHINES)
+    str, _option("--nnodes", "The number of your machines that train together as one peer.", "N|MIN:MAX")
 ]
 NodeRankOption = Annotated[
     int | None,

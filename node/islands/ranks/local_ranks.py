@@ -17,6 +17,7 @@ import msgspec
 from atoll.node.training.options import ranked_gpus
 from atoll.protocol.base.child_process import ChildProcess, exit_text
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.installation import TESTED_TORCH, pip_install
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import aside
 
@@ -98,7 +99,7 @@ def sharding_devices(
     if not can_shard and max(options.gpus or 1, options.processes, options.machines) > 1:
         raise ResourceError(
             f"sharding needs torch {SHARDING_TORCH[0]}.{SHARDING_TORCH[1]} or newer, but {version} is installed; "
-            "upgrade torch, or use one device"
+            f"upgrade torch with `{pip_install(f'torch=={TESTED_TORCH}')}`, or use one device"
         )
     if device not in ("auto", "cuda") or len(offered) == 1:
         return offered
@@ -113,6 +114,16 @@ def sharding_devices(
                 "between GPUs without a direct link; give it 1 GiB, for example with `docker run --shm-size 1g`"
             )
     return offered
+
+
+async def working(devices: Sequence[str]) -> list[str]:
+    """Return those of several GPUs that torch still finds, and that have room. It is empty if torch does not answer."""
+    if len(devices) == 1 or devices[0] == "cpu":
+        return list(devices)
+    with contextlib.suppress(ResourceError):
+        found = suitable_gpus(await aside(survey_devices))[0]
+        return [device for device in devices if int(device.partition(":")[2]) in found]
+    return []
 
 
 def _may_have_several_gpus() -> bool:

@@ -19,7 +19,7 @@ from atoll.protocol.base.shutdown import aside
 
 from ..trainer.base_supervisor import Log
 from ..trainer.channel import Failed, error_named
-from .local_ranks import LocalRanks, setups_of
+from .local_ranks import LocalRanks, setups_of, working
 from .rendezvous import (
     HELLO_TIMEOUT,
     MAX_LINE,
@@ -60,7 +60,7 @@ class Member:
         assert options.endpoint is not None
         assert options.machine is not None
         self._endpoint, self._timeout = options.endpoint, options.timeout
-        self._devices, self._threads, self._log = devices, threads, log
+        self._offered, self._devices, self._threads, self._log = devices, devices, threads, log
         self._hello = Hello(
             run, options.id, versions(), options.machines, options.machine, "cpu" if devices[0] == "cpu" else "cuda",
             len(devices),
@@ -135,7 +135,8 @@ class Member:
                 except AtollError as error:
                     connection.send(Failed(type(error).__name__, str(error)))
                     raise
-                connection.send(Prepared())
+                self._devices = await working(self._offered) or self._devices
+                connection.send(Prepared(len(self._devices)))
             elif isinstance(message, Start) and message.setup.rank is not None:
                 await self._ranks.stop()
                 rank = msgspec.structs.replace(

@@ -29,6 +29,7 @@ from ..trainer.channel import Failed, Rank, Setup
 from .local_ranks import OnFailure
 from .world_options import MAX_PROCESSES, Endpoint, WorldOptions
 
+LOOPBACK = "127.0.0.1"
 MAX_LINE = 1 << 20
 HELLO_TIMEOUT = 10.0
 """Seconds within which a new connection has to introduce itself."""
@@ -36,6 +37,8 @@ REPORT_EVERY = 30.0
 """Seconds between two reports that machines are missing."""
 SILENCE = 30
 """Seconds after which a machine that does not acknowledge packets counts as lost."""
+LAST_CALL = 30.0
+"""Seconds for which an island that has enough machines waits for the rest before it first starts."""
 PIECE = 1 << 20
 """The bytes of a file that are sent at a time."""
 
@@ -76,6 +79,9 @@ class File(msgspec.Struct, tag="file", frozen=True):
 
 class Prepared(msgspec.Struct, tag="prepared", frozen=True):
     """Member → machine 0: the model is here, and no rank is running."""
+
+    ranks: Annotated[int, msgspec.Meta(ge=0, le=MAX_PROCESSES)] = 0
+    """The number of its devices that still work, or 0 for as many as before."""
 
 
 class Start(msgspec.Struct, tag="start", frozen=True):
@@ -178,7 +184,7 @@ def _listen_at(endpoint: Endpoint) -> socket.socket:
     return listen(host, endpoint.port)
 
 
-@dataclass
+@dataclass(eq=False)
 class _Member:
     connection: Connection
     ranks: int
@@ -203,6 +209,9 @@ class Rendezvous:
         self._server: asyncio.Server | None = None
         self._handlers: dict[asyncio.Task[Any], asyncio.StreamWriter] = {}
         self._members: dict[int, _Member] = {}
+        self.team: dict[int, _Member] = {}
+        """The members of the current world."""
+        self._last_call = LAST_CALL
         self._changed = asyncio.Event()
         self._files: set[str] = set()
         """The hashes of the files that members may ask for."""
@@ -232,15 +241,15 @@ class Rendezvous:
     @property
     def ranks(self) -> int:
         """The number of ranks on the other machines."""
-        return sum(member.ranks for member in self._members.values())
+        return sum(member.ranks for member in self.team.values())
 
     @property
     def own_address(self) -> str:
         """The address at which the last machine, which is rarely this one again, has reached this one."""
-        return self._members[max(self._members)].connection.own_address
+        return self.team[max(self.team)].connection.own_address if self.team else self.host.replace("0.0.0.0", LOOPBACK)
 
     async def gather(self, model: dict[str, Any], log: Log) -> None:
-        """Wait until every machine is connected and has the files of ``model``.
+        """Wait until enough machines are connected and have the files of ``model``, and make them the team.
 
         Raises:
             NetworkError: That did not happen within the timeout.
@@ -249,7 +258,11 @@ class Rendezvous:
         self._files = {digest for pin in pins for digest in (pin.digest, *(file.sha256 for file in listing(pin)))}
         options, now = self._options, asyncio.get_running_loop().time
         deadline, sent, report = now() + options.timeout, self._sent, now() + 1.0
+        last_call, most_missing = now() + self._last_call, options.machines - (options.least or options.machines)
         while missing := self._prepare(model):
+            is_awaited = now() < last_call or any(self.team.get(n, n) is self._members.get(n) for n in missing)
+            if len(missing) <= most_missing and (not is_awaited or now() >= deadline):
+                break
             if self._sent > sent:
                 deadline, sent = now() + options.timeout, self._sent
             state = (
@@ -267,9 +280,14 @@ class Rendezvous:
                 log("island", {"message": f"waiting at {options.endpoint}: {state}"})
             self._changed.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(min(deadline, report)):
+                async with asyncio.timeout_at(min(deadline, report, now() + 1.0)):
                     await self._changed.wait()
-        self._problem = ""
+        self._problem, self._last_call = "", 0.0
+        self.team = {number: member for number, member in self._members.items() if member.is_prepared}
+
+    def has_newcomer(self, model: dict[str, Any]) -> bool:
+        """Return whether a machine outside the team is ready to join it."""
+        return self._options.machines - len(self._prepare(model)) > 1 + len(self.team)
 
     def _prepare(self, model: dict[str, Any]) -> list[int]:
         """Tell new members to prepare, and return the numbers of the machines that are not ready."""
@@ -289,7 +307,7 @@ class Rendezvous:
             on_failure: Called when the first rank or machine is lost.
         """
         self._on_failure, number = on_failure, first.number
-        for _, member in sorted(self._members.items()):
+        for _, member in sorted(self.team.items()):
             rank = msgspec.structs.replace(first, number=number, local_size=member.ranks)
             member.connection.send(Start(msgspec.structs.replace(setup, rank=rank)))
             number += member.ranks
@@ -299,7 +317,7 @@ class Rendezvous:
         if self._on_failure is None:
             return
         self._on_failure = None
-        for member in self._members.values():
+        for member in self.team.values():
             member.is_asked = member.is_prepared = False
             member.connection.send(Stop())
 
@@ -363,21 +381,21 @@ class Rendezvous:
                 if isinstance(message, Want) and message.digest in self._files:
                     await self._send_file(member.connection, message.digest)
                 elif isinstance(message, Prepared):
-                    member.is_prepared = member.is_asked
+                    member.is_prepared, member.ranks = member.is_asked, message.ranks or member.ranks
                     self._changed.set()
                 elif isinstance(message, Failed):
                     text = f"on machine {number}, {printable(message.message)}"
-                    self._fail(Failed(printable(message.kind, 80), text, message.memory))
+                    self._fail(member, Failed(printable(message.kind, 80), text, message.memory))
                 else:
                     return
         finally:
             del self._members[number]
             self._changed.set()
             if self._on_failure is not None:
-                self._on_failure(Failed("ResourceError", f"the connection to machine {number} was lost"))
+                self._fail(member, Failed("ResourceError", f"the connection to machine {number} was lost"))
 
-    def _fail(self, failure: Failed) -> None:
-        if self._on_failure is not None:
+    def _fail(self, member: _Member, failure: Failed) -> None:
+        if self._on_failure is not None and member in self.team.values():
             self._on_failure(failure)
         else:
             self._problem = failure.message

@@ -1,7 +1,7 @@
 """Keeps a trainer running that consists of several ranks, on one machine or several.
 
 Rank 0 is the ordinary trainer child, so it alone receives orders and touches the shared memory. The other ranks (see
-:mod:`.rank`) follow it. A world cannot lose a rank, so every failure ends all ranks, and new ones are started.
+:mod:`.rank`) follow it. Every failure ends all ranks, and new ones start on the devices and machines that are left.
 """
 
 from __future__ import annotations
@@ -18,13 +18,12 @@ from atoll.protocol.base.errors import AtollError
 from ..trainer.channel import Failed, Rank, Ready, error_named
 from ..trainer.supervisor import Supervisor
 from ..trainer.watchdog import SLOWEST_COPY, Share, share_of
-from .local_ranks import LocalRanks, setups_of
-from .rendezvous import Bye, Rendezvous, interface_of, listen
+from .local_ranks import LocalRanks, setups_of, working
+from .rendezvous import LOOPBACK, Bye, Rendezvous, interface_of, listen
 from .world_options import WorldOptions
 
 SLOWEST_LINK = 50e6
 """The lowest assumed speed, in bytes per second, at which weights move between machines."""
-LOOPBACK = "127.0.0.1"
 
 
 class World:
@@ -71,7 +70,7 @@ class WorldSupervisor(Supervisor):
         self._world, self._ranks = world, LocalRanks()
         self._lost: Failed | None = None
         """The failure of another rank that ended the current world."""
-        self._fallbacks = Fallbacks()
+        self._fallbacks, self._devices = Fallbacks(), world.devices
         speed = SLOWEST_COPY if world.rendezvous is None else SLOWEST_LINK
         # An order that collects the weights may have to wait for one that distributes them.
         self._watchdog.more = 2 * 4 * self.setup.parameters / speed
@@ -81,8 +80,17 @@ class WorldSupervisor(Supervisor):
         """The process ids of this machine's ranks."""
         return [self.pid, *self._ranks.pids] if self.pid is not None else []
 
+    async def can_grow(self) -> bool:
+        """Return whether a machine or a device has come that the running ranks lack."""
+        world = self._world
+        if world.rendezvous is not None and self.is_connected and world.rendezvous.has_newcomer(self.setup.model):
+            return True
+        return len(self._devices) < len(world.devices) and not set(await working(world.devices)) <= set(self._devices)
+
     async def _run_child(self) -> tuple[AtollError, bool]:
-        devices, rendezvous = self._world.devices, self._world.rendezvous
+        if self._restarts.was_ready:
+            self._devices = await working(self._world.devices) or self._devices
+        devices, rendezvous = self._devices, self._world.rendezvous
         self._lost = None
         if rendezvous is not None:
             try:
@@ -94,6 +102,8 @@ class WorldSupervisor(Supervisor):
         with listen(rendezvous.host if rendezvous is not None else LOOPBACK) as store:
             address = rendezvous.own_address if rendezvous is not None else LOOPBACK
             size = len(devices) + (rendezvous.ranks if rendezvous is not None else 0)
+            if self.setup.rank is not None and size != self.setup.rank.size:
+                self._restarts.forgive()
             port, has_trained = store.getsockname()[1], self._memory.read().stepping > 0
             first = Rank(0, size, 0, len(devices), address, port, interface_of(address), self._fallbacks, has_trained)
             self._change(device=devices[0], rank=msgspec.structs.replace(first, listener=store.fileno()))
@@ -142,8 +152,8 @@ class WorldSupervisor(Supervisor):
 
     def _describe(self, ready: Ready) -> dict[str, Any]:
         assert self.setup.rank is not None
-        size, machines = self.setup.rank.size, self._world.machines
-        where = f"{machines} machines" if machines > 1 else ", ".join(dict.fromkeys(self._world.devices))
+        size, machines = self.setup.rank.size, 1 + (len(self._world.rendezvous.team) if self._world.rendezvous else 0)
+        where = f"{machines} machines" if machines > 1 else ", ".join(dict.fromkeys(self._devices))
         self._log("island", {"message": f"training as one peer with {size} ranks on {where}", "pids": self.pids})
         if self._batch % size and not self.restarts:
             self._warn(

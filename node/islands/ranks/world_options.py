@@ -18,6 +18,14 @@ MAX_ID = 200
 """The most characters in a rendezvous id."""
 
 
+def read_nnodes(text: str | int) -> tuple[int, int]:
+    """Read ``N`` or ``MIN:MAX``, and return the fewest and the most machines. Raises :class:`UsageError`."""
+    found = re.fullmatch(r"(\d{1,4})(?::(\d{1,4}))?", str(text).strip(), re.ASCII)
+    if found is None or not 0 < int(found[1]) <= int(found[2] or found[1]) <= MAX_MACHINES:
+        raise UsageError(f"--nnodes takes a number or MIN:MAX from 1 to {MAX_MACHINES}, not {str(text)[:40]!r}")
+    return int(found[1]), int(found[2] or found[1])
+
+
 class Endpoint(NamedTuple):
     """A host name or IP address, and a TCP port."""
 
@@ -58,6 +66,8 @@ class WorldOptions:
     """A name that all machines of the island must give."""
     timeout: float = DEFAULT_TIMEOUT
     """Seconds that the machines wait for each other."""
+    least: int | None = None
+    """The fewest machines with which the island trains. None means all."""
 
     @property
     def is_member(self) -> bool:

@@ -18,7 +18,7 @@ from atoll.node.models.spec import ModelSpec
 from atoll.node.models.staged import StagedSpec
 from atoll.node.sizing.device import DoesNotFit, Fit
 from atoll.node.sizing.shape import is_packed
-from atoll.node.training.fitting import fit_device
+from atoll.node.training.fitting import cap_allocator, fit_device
 from atoll.node.training.optim import progress_of_run
 from atoll.node.training.stage_learner import StageLearner
 from atoll.protocol.base.errors import ResourceError
@@ -66,6 +66,7 @@ def fit_trainer(
         if has_trained:
             raise torch.OutOfMemoryError(f"out of memory: {error}") from None
         raise ResourceError(str(error)) from None
+    cap_allocator(device, fit.capacity)
     is_crowded = vectors > fit.settings.encoding_vectors
     return fit, f"{device} has no room for the {4 * vectors} bytes per parameter that it takes" if is_crowded else ""
 

@@ -29,6 +29,10 @@ class Restarts:
         self.recompute = False
         """Whether a stage ran out of memory while it kept its activations."""
         self.watchdog = Watchdog()
+        self.forgive()
+
+    def forgive(self) -> None:
+        """Forget the failures so far, because their cause is gone."""
         self._in_a_row = self._counted = self._shortages = 0
 
     def count(self, failure: AtollError, lived: float, *, is_shrunk: bool, is_waiting: bool) -> AtollError | None:
@@ -41,7 +45,7 @@ class Restarts:
             is_waiting: Whether memory is missing that an earlier child had.
         """
         if lived > HEALTHY:
-            self._in_a_row = self._counted = self._shortages = 0
+            self.forgive()
         self._in_a_row += 1
         self._shortages += is_waiting
         self._counted += not is_shrunk and not is_waiting

@@ -17,7 +17,7 @@ from atoll.node.training.microbatch import FIRST_TRY, longer
 from atoll.protocol.base.errors import AtollError, ResourceError
 
 from ..shared_memory import Counters, SharedMemory
-from .base_supervisor import CLOSE_TIMEOUT, BaseSupervisor, Log, Method
+from .base_supervisor import CLOSE_TIMEOUT, BaseSupervisor, Method
 from .channel import (
     Commit,
     Encoded,
@@ -81,21 +81,9 @@ class Supervisor(BaseSupervisor):
         tally: Tally,
         orders: Orders,
         hooks: Hooks,
-        *,
-        batch: int,
-        total_parameters: int,
-        is_pretrained: bool,
-        log: Log,
+        **rest: Any,
     ) -> None:
-        super().__init__(
-            setup,
-            memory,
-            Restarts(),
-            batch=batch,
-            total_parameters=total_parameters,
-            is_pretrained=is_pretrained,
-            log=log,
-        )
+        super().__init__(setup, memory, Restarts(), **rest)
         self._leases, self._tally, self._orders, self._hooks = leases, tally, orders, hooks
         self.wanted = asyncio.Event()
         """Cleared while no child should run (see :meth:`rest`)."""

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 from atoll.protocol.base.errors import AtollError, ConfigError, ResourceError
+from atoll.protocol.base.installation import pip_install
 
 from ..files import read_settings
 from ..layer_files import EMBEDDING, HEAD, Span, layer_of
@@ -95,7 +96,7 @@ def load_pretrained(
             _allow_partial_blocks()
         if four_bit_on is not None:
             if importlib.util.find_spec("bitsandbytes") is None:
-                raise ResourceError("this run holds its base model in 4 bits; run `pip install bitsandbytes` to join")
+                raise ResourceError(f"this run's base model is in 4 bits; run `{pip_install('bitsandbytes')}` to join")
             quantization = BitsAndBytesConfig(
                 load_in_4bit=True,
                 bnb_4bit_quant_type="nf4",
@@ -262,8 +263,7 @@ def _loading() -> Iterator[None]:
             found := re.search(r"(?:pip install|module named) '?(\w[\w-]*)", str(error))
         ):
             raise ConfigError(
-                f"this model needs the package {found[1]}; run `pip install {found[1]}` in atoll's environment, on "
-                "every machine of the run"
+                f"this model needs the package {found[1]}; run `{pip_install(found[1])}` on every machine of the run"
             ) from None
         reason = " ".join(str(error).split())[:300]
         raise ConfigError(f"transformers cannot load the model ({type(error).__name__}: {reason})") from None

@@ -12,11 +12,12 @@ from atoll.node.models.files import SINGLE_WEIGHTS, read_settings
 from atoll.node.models.hub import REPOSITORY, hub_errors
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG
 from atoll.protocol.base.errors import NetworkError, UsageError
+from atoll.protocol.base.installation import hf
 from atoll.protocol.base.printable import printable
 
 REPLACED = ("model*.safetensors", "model.safetensors.index.json", "config.json", "adapter_*")
 """The files of an earlier upload that are deleted. They would be loaded instead of new ones in another format."""
-_LOG_IN = "log in with `hf auth login`, or set HF_TOKEN to a token with write access"
+_LOG_IN = f"log in with {hf('auth login')}, or set HF_TOKEN to a token with write access"
 
 
 def check_upload(name: str) -> None:

@@ -50,6 +50,7 @@ from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import check_not_banned
 from atoll.protocol.watch.phase_rows import announcement_row, phase_row
+from atoll.protocol.watch.service import _round_bytes
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity
 
@@ -316,6 +317,7 @@ async def _check_network(options: NodeOptions, scratch: Path, report: Report, *,
             report.add(finding := await _check_ticket(client, address, log.first, options, scratch))
             is_admitted = finding.status == "ok"
         report.add(await _check_clock(client.transport))
+        report.add(await _check_traffic(client, manifest, options.timeout))
         report.add(await _check_reachability(client.transport, options, can_listen=can_listen))
         if is_admitted:
             peers = [*address.with_peers(log.newest.bootstrap).peer_ids, *client.transport.contacts()]
@@ -399,6 +401,18 @@ async def _check_files(check: FileCheck, manifest: Manifest, options: NodeOption
         except AtollError as error:
             failure = Finding.of_error("data", error)
     return report.add(failure)
+
+
+async def _check_traffic(client: RunClient, manifest: Manifest, timeout: float) -> Finding:
+    """Say what a day costs, at the speed of the present nodes."""
+    each, rules, steps = 2 * _round_bytes(manifest), manifest.round, []
+    with contextlib.suppress(AtollError):
+        snapshot = await client.read(timeout)
+        steps = sorted(r.step_time for one in (snapshot, *snapshot.stages) for r in one.records if r.step_time > 1e-6)
+    seconds = manifest.schedule.seconds if rules.by == "time" else 0.0
+    seconds = seconds or (steps[len(steps) // 2] * rules.inner_steps / rules.fragments if steps else 0.0)
+    day = f", or {human_bytes(each * 86400 / seconds)} a day" if seconds else ""
+    return Finding("traffic", "ok", f"up to {human_bytes(each)} a round{day}; --max-traffic caps a month")
 
 
 async def _check_clock(transport: HivemindTransport) -> Finding:

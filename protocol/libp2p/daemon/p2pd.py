@@ -56,9 +56,20 @@ _P2P_CODE = b"\xa5\x03"
 """The varint 421, which is the code of the multiaddress component ``/p2p/``."""
 
 _DIE_WITH_PARENT = """
-import ctypes, os, sys
-ctypes.CDLL(None).prctl(1, 9)
-if os.getppid() != int(sys.argv[1]):
+import ctypes, os, sys, time
+parent, daemon = int(sys.argv[1]), os.getpid()
+if sys.argv.pop(2) == "True":
+    ctypes.CDLL(None).prctl(1, 9)
+elif not os.fork():
+    os.closerange(0, 3)
+    try:
+        while os.getppid() == daemon:
+            os.kill(parent, 0)
+            time.sleep(0.5)
+    except OSError:
+        os.kill(daemon, 9)
+    os._exit(0)
+if os.getppid() != parent:
     os._exit(1)
 try:
     open("/proc/self/oom_score_adj", "w").write("1000")
@@ -67,12 +78,12 @@ except OSError:
 try:
     if os.sched_getscheduler(0) == os.SCHED_OTHER:
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-except OSError:
+except (OSError, AttributeError):
     pass
 os.execv(sys.argv[2], sys.argv[2:])
 """
 """PR_SET_PDEATHSIG in the child, then the daemon in its place. A process of its own costs 20 ms and, unlike
-``preexec_fn``, forks neither our threads nor our page tables.
+``preexec_fn``, forks neither our threads nor our page tables. Without ``prctl``, a fork of it watches the parent.
 
 For want of memory the kernel kills it first: it is back in a second, and its libp2p keeps what strangers tell it,
 without a limit.
@@ -316,9 +327,8 @@ class Daemon:
         """
         control = folder.socket("p2pd")
         _unlink(control)
-        command = [str(P2PD), *options.arguments(control)]
-        if HAS_PRCTL:
-            command = [sys.executable, "-I", "-S", "-c", _DIE_WITH_PARENT, str(os.getpid()), *command]
+        launcher = [sys.executable, "-I", "-S", "-c", _DIE_WITH_PARENT, str(os.getpid()), str(HAS_PRCTL)]
+        command = [*launcher, str(P2PD), *options.arguments(control)]
         # The peer needs more CPU time for each byte than the daemon, whose spare threads would only wake one another.
         threads = {"GOMAXPROCS": str(max(cores() // 2, 1))}
         try:

@@ -1,0 +1,36 @@
+"""Spells the commands that a message recommends, for the way in which this copy of atoll was installed."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import sys
+from pathlib import Path
+
+TESTED_TORCH = "2.13.0"
+"""The release in constraints.txt. It has the builds ``cu126`` and ``cu130``, and from 2.15 on there is no ``cu126``."""
+WHEELS = "https://download.pytorch.org/whl"
+IN_IMAGE = Path("/usr/local/bin/atoll-entrypoint")
+
+
+def pip_install(package: str, build: str = "") -> str:
+    """Return the command that installs a package into atoll's environment, or a ``build`` of the tested torch."""
+    home, index = Path(sys.prefix), f"{WHEELS}/{build}"
+    if IN_IMAGE.exists() and build:
+        settings = f"--build-arg TORCH_INDEX_URL={index} --build-arg CUDA={build}"
+        return f"docker build -f docker/Dockerfile -t atoll:local {settings} ."
+    if IN_IMAGE.exists():
+        layer = f"FROM atoll:local\\nUSER 0\\nRUN pip install {package}\\nUSER 10001:10001\\n"
+        return f"printf {shlex.quote(layer)} | docker build -t atoll:local -"
+    words = [sys.executable, "-m", "pip", "install"]
+    if (home / "pipx_metadata.json").exists():
+        words = ["pipx", "runpip", home.name, "install"]
+    elif (home / "pyvenv.cfg").exists() and b"\nuv = " in (home / "pyvenv.cfg").read_bytes():
+        words = ["uv", "pip", "install", "--python", sys.executable]
+    # Without the suffix, pip would consider the installed build good enough.
+    return shlex.join([*words, *([f"{package}=={TESTED_TORCH}+{build}", "--index-url", index] if build else [package])])
+
+
+def hf(arguments: str) -> str:
+    """Return a command of Hugging Face's ``hf`` in backticks. pipx and uv do not put that program on the PATH."""
+    return f"`{'hf' if shutil.which('hf') else shlex.quote(str(Path(sys.executable).with_name('hf')))} {arguments}`"
