@@ -52,7 +52,7 @@ class Summary:
     def lines(self, fields: dict[str, Any]) -> list[str]:
         """Return the text for the result of :meth:`fields`."""
         address, needed = fields["address"], self.manifest.round.quorum * self.manifest.stages.count
-        install = fields["install"] or "pipx install git+URL    # name your git URL or archive with --install"
+        install = fields["install"] or "pipx install 'atoll[tested] @ git+URL'    # name your URL with --install"
         ports = [self.public.port] + ([urlsplit(fields["url"]).port] if fields["url"] else [])
         blocks = [
             [f"Run {self.manifest.name} ({fields['run_id'][:12]}) is online. It trains with {needed} or more nodes."],

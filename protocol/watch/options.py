@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from atoll.protocol.base.errors import ResourceError, UsageError
+from atoll.protocol.base.installation import pip_install
 
 from .recruiting import Recruiting
 
@@ -62,7 +63,7 @@ class WatchOptions:
                 raise UsageError("a --wandb project has at most 128 characters and none of / \\ # ? % :")
             # wandb creates a folder of the same name, which Python would find as a package without an origin.
             if (spec := find_spec("wandb")) is None or spec.origin is None:
-                raise UsageError("--wandb needs the wandb package; install it with `pip install wandb`")
+                raise UsageError(f"--wandb needs the wandb package; install it with `{pip_install('wandb')}`")
 
 
 def parse_endpoint(text: str) -> tuple[str, int]:

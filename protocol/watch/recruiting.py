@@ -82,8 +82,8 @@ def install_command(url: str | None = None, *, is_library: bool = False) -> str 
     if url is None:
         return None
     is_archive = re.search(r"\.(zip|whl|tar\.gz|tgz|tar)$", urlsplit(url).path) is not None
-    tool = "pip" if is_library else "pipx"
-    return f"{tool} install {shlex.quote(url if is_archive or url.startswith('git+') else f'git+{url}')}"
+    source = url if is_archive or url.startswith("git+") else f"git+{url}"
+    return shlex.join(["pip", "install", source] if is_library else ["pipx", "install", f"atoll[tested] @ {source}"])
 
 
 @cache

@@ -21,9 +21,12 @@ PLAIN = str(ADDRESS)
 @pytest.mark.parametrize(
     ("url", "command"),
     [
-        ("https://example.org/me/atoll", "pipx install git+https://example.org/me/atoll"),
-        ("git+https://example.org/atoll.git@v1", "pipx install git+https://example.org/atoll.git@v1"),
-        ("https://example.org/a.tar.gz?x=1&y=$(z)", "pipx install 'https://example.org/a.tar.gz?x=1&y=$(z)'"),
+        ("https://example.org/me/atoll", "pipx install 'atoll[tested] @ git+https://example.org/me/atoll'"),
+        ("git+https://example.org/atoll.git@v1", "pipx install 'atoll[tested] @ git+https://example.org/atoll.git@v1'"),
+        (
+            "https://example.org/a.tar.gz?x=1&y=$(z)",
+            "pipx install 'atoll[tested] @ https://example.org/a.tar.gz?x=1&y=$(z)'",
+        ),
     ],
 )
 def test_the_install_command(url, command):
@@ -36,7 +39,7 @@ def test_the_install_command(url, command):
     [
         (
             {"url": "https://example.org/a.git", "vcs_info": {"commit_id": "ab"}},
-            "pipx install git+https://example.org/a.git@ab",
+            "pipx install 'atoll[tested] @ git+https://example.org/a.git@ab'",
         ),
         ({"url": "https://me:secret@example.org/a.zip"}, None),
         ({"url": "https://example.org/a.zip?token=secret"}, None),
