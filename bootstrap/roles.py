@@ -15,6 +15,7 @@ from atoll.protocol.base.errors import AtollError, NetworkError, VersionError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.libp2p.peers.peer_cache import PeerBook
+from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.membership.names import NameBook
 from atoll.protocol.phases.disks import FolderDisks
@@ -158,6 +159,9 @@ class Roles:
                 records |= archive.records
             self.book.note({peer: record.addresses for peer, record in records.items() if record.reachable})
             names.note(records.values())
+            if isinstance(admission := self.gossip.transport.admission, TicketAdmission):  # A ban can name a ticket.
+                tickets = [page.ticket for page in admission.book.pages.values() if page.ticket is not None]
+                names.add({t.key: f"newcomers of ticket {t.id}" for t in tickets if t.key in admission.servers.removed})
             await asyncio.sleep(PUBLISH_EVERY)
 
     async def _archive_phases(self, options: ArchiveOptions) -> None:

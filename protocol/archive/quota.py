@@ -11,8 +11,7 @@ from .restore_points import Segment
 
 MAX_CHECKPOINTS = 48
 """The most checkpoints that are kept, however small they are."""
-SERIES = 8
-"""The checkpoints that take precedence over averages, because only they reach far back."""
+SERIES = 8  # The checkpoints that take precedence over averages, because only they reach far back.
 PROMISE, MOST_DEFERRED = 120.0, 360.0
 """Seconds for which trimming waits after a state was offered, and the most for which repeated offers can defer it."""
 

@@ -140,8 +140,7 @@ class TicketAdmission(Admission):
         self._events = Refusals(events, transport.now)
         self.servers = transport.admission.servers
         self.book = TicketBook(manifest.first.run_id, manifest.owner, lambda: self.servers.granters)
-        self._is_unknown = False
-        """Whether this is a bootstrap peer that another one has refused."""
+        self._is_unknown = False  # Whether this is a bootstrap peer that another one has refused.
         self._pass = open_pass(manifest.first.run_id, signer.peer_id, signer.box_pass)
         """The pass with which this peer uses the seat of its box."""
         self._seat: Seat | None = None
@@ -176,8 +175,8 @@ class TicketAdmission(Admission):
     def admits(self, peer: str) -> bool:
         if peer == self._transport.peer_id:
             return self._claim is None or self._seat is not None
-        is_removed = peer in self.servers.removed
-        return self.is_bootstrap(peer) or (not is_removed and self._admits(peer) and self._is_seated(peer))
+        is_allowed = peer not in self.servers.removed and self._admits(peer)
+        return self.is_bootstrap(peer) or (is_allowed and self._is_seated(peer))
 
     @property
     def _checkers(self) -> list[PeerId]:

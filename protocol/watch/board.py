@@ -275,7 +275,7 @@ class Board:
         has_risen = any(is_rising(losses[name], losses[f"best_{name}"]) for name in ("train_loss", "validation_loss"))
         standings = self.history.standings()
         names = {peer: row.name for peer, row in contributors.items()} | {one.peer: one.name for one in self._peers}
-        known = self._credits().names | names if self.history.phases else {}
+        known = {f"…{peer[-6:]}": name for peer, name in (self._credits().names | names).items()}
         clipped, banned = offenders(standings, names)[:OFFENDERS], frozenset(run.banned)
         riders = self.history.free_riders()
         found = suspects(self._lies, riders, clipped, names=names, banned=banned, removal=run.removal)
@@ -423,11 +423,8 @@ def _peer(peer: PeerRow, contributor: Contributor | None, standing: Standing | N
 
 
 def _phase(phase: PhaseRow, names: dict[str, str]) -> dict[str, Any]:
-    def name(short: re.Match[str]) -> str:
-        return next((name for peer, name in names.items() if name and peer.endswith(short[1])), short[0])
-
     fields = {key: getattr(phase, key) for key in ("number", "status", "action", "outer_step", "tokens", "time")}
-    return fields | {"summary": re.sub(r"…(\w{6})\b", name, phase.summary)}
+    return fields | {"summary": re.sub(r"…\w{6}\b", lambda short: names.get(short[0]) or short[0], phase.summary)}
 
 
 def _leaderboard(

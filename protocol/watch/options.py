@@ -18,8 +18,7 @@ from .recruiting import Recruiting
 LOOPBACK = "127.0.0.1"
 OFF = "off"
 """The value of ``--http`` that turns the page off."""
-EVERYWHERE = "*"
-"""The host that stands for all addresses of this machine, in both IP versions if it has them."""
+EVERYWHERE = "*"  # The host that stands for all addresses of this machine, in both IP versions if it has them.
 
 
 @dataclass(frozen=True)

@@ -72,9 +72,9 @@ def _in_words(key: str, before: Any, after: Any) -> list[str]:
     """Describe one change for onlookers. A peer appears as the end of its id, for which the page puts its name."""
     if key in ("bootstrap", "access.banned"):
         old, new = (set(map(peer_of, texts or ())) for texts in (before, after))
-        verbs = ("added the server", "removed the server") if key == "bootstrap" else ("banned", "lifted the ban of")
-        found = [(verb, sorted(peers)) for verb, peers in zip(verbs, (new - old, old - new), strict=True) if peers]
-        return [f"{verb} {', '.join(f'…{peer[-6:]}' for peer in peers)}" for verb, peers in found]
+        forms = ("added a server", "removed a server") if key == "bootstrap" else ("banned …{}", "unbanned …{}")
+        pairs = zip(forms, (new - old, old - new), strict=True)
+        return list(dict.fromkeys(form.format(peer[-6:]) for form, peers in pairs for peer in sorted(peers)))
     table, _, name = key.rpartition(".")
     words = _WORDS.get(key) or (f"{table} " * (table in ("outer", "codec", "data")) + name).replace("_", " ")
     values = ["none" if x is None else ("off", "on")[x] if isinstance(x, bool) else str(x) for x in (before, after)]
