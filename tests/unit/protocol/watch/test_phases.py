@@ -7,15 +7,20 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from atoll.protocol.rules.phases import Phase, base_at
 from atoll.protocol.watch.board import Board
+from atoll.protocol.watch.credits import Credits
 from atoll.protocol.watch.history import History
 from atoll.protocol.watch.lies import LieRow
 from atoll.protocol.watch.links import Link
 from atoll.protocol.watch.messages import Status, encode_status
 from atoll.protocol.watch.metrics import RunCollector
+from atoll.protocol.watch.phase_rows import phase_row
 from atoll.protocol.watch.updates import AnnouncementRow, FailureRow, LossRow, MetricRow, PhaseRow, Update
 from atoll.protocol.wire.messages import GENESIS, decode
 
+from ....simulated.swarm import manifest
+from ....simulated.tickets import BOOTSTRAP, OWNER, SECOND
 from ....support.browser import CHROMIUM, MonitorProcess, chromium, fetch, open_page
 from .runs import RUN, commit, peer, peer_id
 
@@ -149,3 +154,20 @@ def test_the_page_names_suspects_with_the_command_that_bans_them(tmp_path):
         assert sorted(page.locator("#leaderboard small").all_inner_texts()) == ["banned", "free rider", "liar"]
         assert "<1%" in page.locator("#peers td").all_inner_texts()
         assert problems == []
+
+
+def test_changes_are_listed_in_words_and_names():
+    first = manifest(inner={"lr": 0.02}, access={"steerable": True}).sign(OWNER)
+    server, banned = f"/dns4/a.example.org/tcp/1/p2p/{BOOTSTRAP.peer_id}", SECOND.peer_id
+    settings = first.replace(inner={"lr": 0.01}, outer={"momentum": 0.5}, access={"banned": [banned]})
+    start, bases = Phase.first_of(first), [base_at(first, GENESIS, bytes(32), 0, 0)]
+    signed = start.next_transition("set", bases, now=1, settings=settings, bootstrap=[server])
+    board = Board(RUN, History(None, RUN.run_id), credits=lambda: Credits(names={banned: "brave-otter"}))
+    board.apply(Update(phases=[phase_row(start.followed_by(signed, bytes(32)))]))
+    assert set(board.view()["phases"][0]["summary"].split("; ")[1:]) == {
+        "learning rate from 0.02 to 0.01",
+        f"outer momentum from {first.outer.momentum} to 0.5",
+        "banned brave-otter",
+        "added a server",
+    }
+    board.history.close()
