@@ -30,6 +30,7 @@ from atoll.protocol.base.state_folder import IRREPLACEABLE, StateFolder, default
 from atoll.protocol.libp2p.daemon.ports import reserve
 from atoll.protocol.libp2p.peers.peer_cache import PeerBook
 from atoll.protocol.libp2p.peers.run_handshake import OTHER_RUN
+from atoll.protocol.membership.names import NameBook
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
@@ -152,7 +153,9 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
     async with contextlib.AsyncExitStack() as stack:
         locked = stack.enter_context(StateFolder(run.folder, kept=(*IRREPLACEABLE, *HOST_FILES)))
         watch = await stack.enter_async_context(Watch(options.watch))
+        is_first = not (options.peers or (run.folder / IDENTITY_FILE).exists())
         signer, warning = open_identity(run.folder / IDENTITY_FILE)
+        NameBook(run.folder).add({signer.peer_id: "bootstrap"} if is_first else {})  # `atoll run` sees a new run by it.
         log = EventLog(run.folder / EVENT_FILE, signer.peer_id, echo=watch.on_event)
         stack.callback(log.close)
         if warning is not None:

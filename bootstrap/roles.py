@@ -77,8 +77,8 @@ class Roles:
         while self.signer.peer_id not in self.gossip.log.newest.servers.removed:
             await self.gossip.changed(self.gossip.log.newest)
         message = "the owner has removed this server from the run; `atoll run set --peer` adds it again"
+        await self.gossip.refresh()  # The owner may have told nobody else.
         if self.gossip.transport.admission.is_shut_out:
-            await self.gossip.refresh()  # The owner may have told nobody else.
             raise NetworkError(message)
         self.warn(message)
         await asyncio.Event().wait()

@@ -37,6 +37,7 @@ from atoll.protocol.base.printable import harmless, repair_text
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.base.state_folder import StateFolder, state_home
 from atoll.protocol.libp2p.streams.rate_options import read_caps, read_relay_rate
+from atoll.protocol.membership.names import NameBook
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
@@ -234,6 +235,8 @@ class Host:
     def _create(self, public: Multiaddr) -> int:
         """Put the run into the folder. Returns 0, or the exit code of a plan that does not fit."""
         given, folder, settings = self._given, self._folder, self._settings
+        if "join" not in given and not (folder.path / "identity.key").exists():
+            NameBook(folder.path).add({folder.peer_id(): "bootstrap"})  # `atoll run` sees a new run by it.
         if "manifest" in given:
             source = Path(given["manifest"])
             with looking_in(files_beside(source)):

@@ -262,8 +262,6 @@ class Steering:
         if change.peers:
             await self._replace_servers(proposal, settings, change.peers)
         proposal.check(self._transport.wall())
-        if to is None and not reached:
-            proposal.notes.append("no peer shows a commit. If nodes that are offline have made some, start one first")
         known = unused_settings(phase.manifest)
         proposal.warnings += [warning for warning in unused_settings(settings) if warning not in known]
         if (weakness := weak_quorum(settings)) and not weak_quorum(phase.manifest):
@@ -337,7 +335,8 @@ class Steering:
             return False
         known = await fetch_names(self._transport, self.bootstrap(), min(self._timeout, 10.0))
         absent = known.keys() - {record.peer for record in self.records} - {*self.bootstrap(), *self._distrusted}
-        return len(absent) < self._log.newest.manifest.round.quorum
+        # A server that does not even know itself has lost its folder. Only a ban is too urgent to allow for that.
+        return bool(known or self._distrusted) and len(absent) < self._log.newest.manifest.round.quorum
 
     async def _doubt(self, bases: list[Base]) -> str:
         """Return why these may not be the run's newest states, whose work would then be lost, or else nothing."""

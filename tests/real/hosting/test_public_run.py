@@ -46,7 +46,7 @@ def test_invited_nodes_without_open_ports_train_and_the_archive_keeps_the_result
         reading = succeed("ticket", "issue", told["address"], "--key", owner, "--uses", "0")["invitation"]
         server, told = host("second", "--join", reading, "--no-observer")
         signing = told["sign"].replace("owner.key", owner).split()
-        succeed("run", "rewind", "--to", "0", *signing[3:], "--yes")
+        succeed(*signing[1:], "--yes")
         address, delegation = told["address"], str(server.state / "delegation")
         succeed("anchor", "delegate", address, "--key", owner, "--to", told["peer"], "-o", delegation)
         invitation = succeed("ticket", "issue", address, "--key", owner, "--uses", "2")["invitation"]

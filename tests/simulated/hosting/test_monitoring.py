@@ -212,7 +212,7 @@ def test_the_page_drops_a_killed_node_like_the_nodes_but_not_one_that_only_it_ca
         await reach(run, 2)
         assert board.view()["nodes"] == 3
         if is_killed:
-            run.crash("b")
+            run.network.hosts["b"].crash()
         else:
             run.network.cut(["b"], ["monitor"])
         await asyncio.sleep(run.manifest.round.silence + 3 if is_killed else 30)

@@ -40,7 +40,7 @@ def test_a_change_starts_from_the_head_after_the_answer_and_keeps_the_learning_r
         fields, text = await terminal.status()
         assert (fields["phase"], fields["state"], fields["quorum"], fields["live"]) == (1, "running", 3, 3)
         assert fields["best"]["outer_step"] > done["outer_step"]
-        assert "round.quorum: 2 -> 3" in text
+        assert "quorum from 2 to 3" in text
 
     play(manifest(budget={"rounds": 40}), scenario, admit=admit)
 

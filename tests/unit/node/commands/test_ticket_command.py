@@ -9,7 +9,7 @@ import pytest
 
 from atoll.node.commands.ticket import _table, parse_duration
 from atoll.node.organiser.tickets import TicketOffice
-from atoll.protocol.base.errors import ManifestError, NetworkError, PeerUnreachable, UsageError
+from atoll.protocol.base.errors import ManifestError, NetworkError, UsageError
 from atoll.protocol.membership.ticket_book import TicketBook
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.service import describe_run
@@ -46,11 +46,17 @@ def test_the_web_page_shows_no_address():
     assert describe_run(RUN, ADDRESS.with_secret()).join is None
 
 
-def test_the_owner_names_a_ticket_by_id_or_label():
-    async def introduce(peer, timeout, compare):
-        if is_down:
-            raise PeerUnreachable("down")
+def admission_of(book, is_up=lambda: True):
+    async def exchange(timeout):
+        return int(is_up())
 
+    def is_full(ticket):
+        return len(book.pages[ticket.id].seats) >= ticket.uses
+
+    return SimpleNamespace(book=book, add=book.add, now=lambda: 1000.0, exchange=exchange, is_full=is_full)
+
+
+def test_the_owner_names_a_ticket_by_id_or_label():
     async def run():
         nonlocal is_down
         first, second, _ = [await office.issue(uses=1, seconds=60, label=label) for label in ("lab", "lab", "")]
@@ -66,15 +72,12 @@ def test_the_owner_names_a_ticket_by_id_or_label():
             await office.revoke(first["id"])
 
     book, is_down = TicketBook(RUN.run_id, RUN.owner), False
-    admission = SimpleNamespace(book=book, add=book.add, now=lambda: 1000.0, introduce=introduce)
+    admission = admission_of(book, lambda: not is_down)
     office = TicketOffice(RunAddress(RUN.run_id, ADDRESS.peers), RUN, OWNER, admission, 1.0)
     asyncio.run(run())
 
 
 def test_a_name_is_listed_and_revokes_its_ticket_unless_it_is_ambiguous_or_shared():
-    async def introduce(peer, timeout, compare):
-        pass
-
     async def run():
         ids = [(await office.issue(uses=2, seconds=60, label=label))["id"] for label in ("alice", "", "")]
         for ticket, names in zip(ids, (["reef", "twin"], ["alice", ids[0]], ["twin", "kelp"]), strict=True):
@@ -92,18 +95,15 @@ def test_a_name_is_listed_and_revokes_its_ticket_unless_it_is_ambiguous_or_share
         assert [(await office.revoke(name))["id"] for name in ("kelp", ids[0])] == [ids[2], ids[0]]
 
     book = TicketBook(RUN.run_id, RUN.owner)
-    admission = SimpleNamespace(book=book, add=book.add, now=lambda: 1000.0, introduce=introduce)
+    admission = admission_of(book)
     office = TicketOffice(RunAddress(RUN.run_id, ADDRESS.peers), RUN, OWNER, admission, 1.0)
     asyncio.run(run())
 
 
 def test_a_speed_is_granted_and_listed_only_in_a_run_with_allowances():
-    async def introduce(peer, timeout, compare):
-        pass
-
     def issue(run):
         book = TicketBook(run.run_id, run.owner)
-        admission = SimpleNamespace(book=book, add=book.add, now=lambda: 1000.0, introduce=introduce)
+        admission = admission_of(book)
         office = TicketOffice(RunAddress(run.run_id, ADDRESS.peers), run, OWNER, admission, 1.0)
         return asyncio.run(office.issue(uses=1, seconds=60, label="", speed=3))
 

@@ -16,6 +16,7 @@ from atoll.node.models.huggingface import hf
 from atoll.node.organiser.drafts.new_draft import make_draft
 from atoll.node.planning.machines import GPUS, Machine
 from atoll.node.planning.planner import PlanOptions, plan_for_host
+from atoll.protocol.membership.names import read_names
 from atoll.protocol.rules.manifest import Manifest
 from tests.support import tiny_models
 from tests.support.hosting import free_port
@@ -27,7 +28,7 @@ def test_the_functions_give_the_manifest_of_the_command_without_files_or_output(
     plan = plan_for_host(PlanOptions.read({"preset": "demo", "nodes": 8, "admit": "ticket", "data": ["private"]}))
     made = make_draft(plan.draft_options()).manifest
     assert (os.listdir(), tuple(capsys.readouterr())) == ([], ("", ""))
-    assert (plan.found.job.is_behind_nat, plan.found.job.machines[0].up, made.round.quorum) == (True, 2.5e6, 5)
+    assert (plan.found.job.is_behind_nat, plan.found.job.machines[0].up, made.round.quorum) == (True, 2.5e6, 3)
 
     server = f"--public-name 127.0.0.1 --listen 127.0.0.1:{free_port()} --http off --skip-check --service systemd"
     assert run(f"host --preset demo --nodes 8 --admit ticket --data private --state s {server}".split()) == 0
@@ -41,7 +42,7 @@ def test_any_size_can_be_planned_for_listed_machines():
     plan = plan_for_host(PlanOptions.read({"parameters": 10**8, "machines": machines, "data": ["private"]}))
     made = make_draft(plan.draft_options()).manifest
     assert plan.found.job.machines == tuple(machines)
-    assert (made.round.inner_steps, made.round.quorum) == (plan.found.settings.inner_steps, 5)
+    assert (made.round.inner_steps, made.round.quorum) == (plan.found.settings.inner_steps, 3)
 
 
 def hosted(words, state):
@@ -81,6 +82,7 @@ def test_a_cpu_run_asks_for_no_gpu_and_each_warning_is_printed_once(tmp_path, mo
     hosted("--preset demo --gpu cpu", "s")
     assert capsys.readouterr().err.count("the run passes over its data") == 1
     options = json.loads((tmp_path / "s" / "host.json").read_text())["options"]
+    assert list(read_names([tmp_path / "s"]).values()) == ["bootstrap"], "`atoll run` would doubt that the run is new"
     assert ("RAM" in options["hardware"], "GPU" in options["hardware"]) == (True, False)
 
 

@@ -1,20 +1,31 @@
 """The detection of diverged training, and what the health check makes of it."""
 
+import asyncio
 import json
 import math
 import time
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from atoll.node.monitor.divergence import GIVE_UP, NODE_REMEDY, RUN_REMEDY, DivergenceDetector
 from atoll.node.monitor.health import check_health
 from atoll.node.monitor.status import show_local
+from atoll.node.runtime import peer_runner
 from atoll.protocol.base.errors import NonFinite
+
+CURVES = json.loads(Path(__file__).with_name("curves.json").read_text())
+"""The moving averages that byte-level models of width 32 reported in real training, by default every fifth step."""
 
 
 def make(vocabulary=256):
     events = []
-    return DivergenceDetector(vocabulary, lambda name, **fields: events.append({"event": name, **fields})), events
+
+    def log(name, **fields):
+        events.extend([{"event": name, **fields}] * (name != "lowest_loss"))
+
+    return DivergenceDetector(vocabulary, log), events
 
 
 def feed(detector, losses, outer_step=1):
@@ -131,3 +142,44 @@ def test_health_means_that_useful_work_reaches_commits(tmp_path, capsys, recent,
     assert (words or "healthy: ") in capsys.readouterr().out
     show_local(tmp_path, as_json=False)
     assert ("has diverged" in capsys.readouterr().out) == ("diverged" in (words or ""))
+
+
+@pytest.mark.parametrize("name", CURVES)
+def test_real_curves(name):
+    detector, events = make()
+    feed(detector, CURVES[name])
+    assert [event["event"] for event in events] == ["diverged"] * name.startswith("diverged")
+
+
+def test_in_the_learning_study_only_the_run_that_got_worse_than_guessing_is_reported():
+    for line in (Path(__file__).parents[4] / "docs/learning/results.jsonl").read_text().splitlines():
+        detector, events = make()
+        feed(detector, losses := [point["loss"] for point in json.loads(line)["curve"] for _ in range(10)])
+        assert bool(events) == (max(losses) > 9)
+
+
+@pytest.mark.parametrize(
+    ("later", "expected"),
+    [([3.86] * 10, ["diverged"]), ([3.86] * 9 + [2.2] * 9, []), ([3.86] * 10 + [3.2, 2.5], ["diverged", "recovered"])],
+)
+def test_a_lasting_rise_below_guessing_is_a_divergence(later, expected):
+    detector, events = make()
+    feed(detector, [0.5, *[2.16] * 10, *later])
+    assert [event["event"] for event in events] == expected
+
+
+@pytest.mark.parametrize(("rewind", "data", "is_kept"), [(0, "old", True), (1, "old", False), (0, "new", False)])
+def test_the_lowest_loss_outlasts_a_change_but_not_a_rewind_or_new_data(tmp_path, monkeypatch, rewind, data, is_kept):
+    def log(name, **fields):
+        with (tmp_path / "events.jsonl").open("a") as file:
+            file.write(json.dumps({"t": 1.0, "event": name, "peer": "me", **fields}) + "\n")
+
+    feed(DivergenceDetector(256, log), [2.16] * 10)
+    first = SimpleNamespace(number=0, manifest=SimpleNamespace(data="old"))
+    phase = SimpleNamespace(number=1, manifest=SimpleNamespace(data=data), last_rewind=rewind)
+    phase.line = [first, phase]
+    monkeypatch.setattr(peer_runner, "spec_of", lambda model: SimpleNamespace(vocabulary=256))
+    session = SimpleNamespace(folder=tmp_path, phase=phase, model=None, event=log)
+    detector = asyncio.run(peer_runner.divergence_detector(session))
+    feed(detector, [3.86] * 10)
+    assert detector.is_diverged == is_kept

@@ -67,7 +67,6 @@ def test_only_the_whole_chain_of_signatures_makes_a_seat():
     reader = Invitation.issue(RUN, OWNER, [BOOTSTRAP.peer_id], uses=0, expires=1000)
     for forged in (
         replace(good, granted=1),
-        seat("a", granter=PEER),
         seat("a", invitation=reader),
         seat("a", invitation=Invitation(INVITATION.ticket, bytes(32))),
         seat("a", invitation=Invitation(replace(INVITATION.ticket, uses=3), INVITATION.secret)),
@@ -77,6 +76,10 @@ def test_only_the_whole_chain_of_signatures_makes_a_seat():
         assert not is_genuine(forged, RUN, OWNER.peer_id)
         with pytest.raises(PeerMisbehaved):
             TicketBook(RUN, OWNER.peer_id).add(forged)
+    unnamed, signed = seat("a", granter=PEER), frozenset([PEER.peer_id])
+    assert [is_genuine(unnamed, RUN, OWNER.peer_id, granters) for granters in (frozenset(), signed)] == [False, True]
+    books = TicketBook(RUN, OWNER.peer_id), TicketBook(RUN, OWNER.peer_id, lambda: signed)
+    assert [book.add(unnamed) for book in books] == [False, True]
 
 
 def test_a_speed_is_signed_and_travels_with_its_ticket():
