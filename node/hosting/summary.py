@@ -102,7 +102,7 @@ class Summary:
         phase = PhaseLog.read(self.folder.path, self.manifest, Ed25519Signer.generate()).newest
         given = [text for texts in self.options.get("peer", ()) for text in texts.split(",")]
         is_further = self.manifest.access.steerable and (given or own in phase.servers.removed)
-        if not is_further or own in map(peer_of, phase.bootstrap):
+        if not is_further or any(peer_of(text) == own for text in phase.bootstrap):
             return None
         others = [text for text in given if peer_of(text) not in phase.servers.removed] or phase.bootstrap
         mine = [text for text in address.peers if peer_of(text) == own] or [f"{self.public}/p2p/{own}"]

@@ -518,14 +518,13 @@ class TicketAdmission(Admission):
 
     async def exchange(self, timeout: float = PATIENCE) -> int:
         """Exchange entries with every other bootstrap peer, and return how many took part."""
-        return sum(await asyncio.gather(*(self._compare(peer, timeout) for peer in self._checkers)))
+        asking = (self.introduce(peer, timeout, compare=True) for peer in self._checkers)
+        return (await asyncio.gather(*asking, return_exceptions=True)).count(None)
 
-    async def _compare(self, peer: PeerId, timeout: float = PATIENCE) -> bool:
+    async def _compare(self, peer: PeerId) -> None:
         try:
             with contextlib.suppress(TransportError):
-                await self.introduce(peer, timeout, compare=True)
-                return True
-            return False
+                await self.introduce(peer, PATIENCE, compare=True)
         finally:
             self._comparing.discard(peer)
 
