@@ -12,6 +12,7 @@ from typing import Any
 import atoll
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.divergence import NODE_REMEDY, DivergenceDetector
+from atoll.node.monitor.events import last_event
 from atoll.node.monitor.health import divergence_of
 from atoll.protocol.averaging.island import Island
 from atoll.protocol.base.errors import NonFinite
@@ -231,7 +232,11 @@ async def divergence_detector(session: Session) -> DivergenceDetector:
     if before and int(before.get("phase") or 0) < session.phase.last_rewind:
         before = {}
         session.event("recovered", outer_step=session.phase.outer_step)
-    return DivergenceDetector(spec_of(session.model).vocabulary, session.event, before)
+    low = await aside(partial(last_event, session.folder / EVENT_FILE, ["lowest_loss"]))
+    since = session.phase.line[int(low.get("phase") or 0) :]
+    holds = since and since[-1].last_rewind <= since[0].number and since[0].manifest.data == since[-1].manifest.data
+    lowest = float((holds and low.get("loss")) or "inf")
+    return DivergenceDetector(spec_of(session.model).vocabulary, session.event, before, lowest)
 
 
 async def _watch_divergence(peer: Peer, detector: DivergenceDetector) -> None:

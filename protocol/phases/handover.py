@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
 from atoll.protocol.base.disk import REFUSED
-from atoll.protocol.base.errors import AtollError, TransportError
+from atoll.protocol.base.errors import AtollError, StateError, TransportError
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.pipeline.network import ScopedTransport, phase_prefix
@@ -80,7 +80,8 @@ class Handover:
         try:
             await asyncio.shield(running)
         except (AtollError, OSError) as error:
-            self._warn(f"the state of the previous phase could not be used: {error}")
+            if self._log.newest.outer_step or type(error) is not StateError:  # An archive lacks the initial weights.
+                self._warn(f"the state of the previous phase could not be used: {error}")
         finally:
             # Even if this task is cancelled, the thread must end before the next phase closes its store.
             await asyncio.gather(running, return_exceptions=True)
@@ -154,7 +155,8 @@ class Handover:
     async def obtain(self, phase: Phase) -> None:
         """Wait until this peer has the base of ``phase``, which it has entered."""
         base, silence, now = phase.bases[self._index], phase.manifest.round.silence, self._transport.now
-        began, tried_at, pause, has_warned = now(), now(), silence / 10, False
+        began, tried_at, pause = now(), now(), silence / 10
+        has_warned = not base.head.outer_step  # The initial weights cannot be lost, since every node builds them.
         peers = self._gossip.peers(MAX_DONORS)
         if not self.bases.has(base.digest):
             await self._try(partial(self._build_initial, phase))

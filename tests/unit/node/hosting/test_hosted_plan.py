@@ -7,13 +7,16 @@ import shutil
 import numpy as np
 import pytest
 
+import atoll
 from atoll.__main__ import run
 from atoll.node.models import export
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
+from atoll.node.models.huggingface import hf
 from atoll.node.organiser.drafts.new_draft import make_draft
 from atoll.node.planning.machines import GPUS, Machine
 from atoll.node.planning.planner import PlanOptions, plan_for_host
+from atoll.protocol.membership.names import read_names
 from atoll.protocol.rules.manifest import Manifest
 from tests.support import tiny_models
 from tests.support.hosting import free_port
@@ -25,7 +28,7 @@ def test_the_functions_give_the_manifest_of_the_command_without_files_or_output(
     plan = plan_for_host(PlanOptions.read({"preset": "demo", "nodes": 8, "admit": "ticket", "data": ["private"]}))
     made = make_draft(plan.draft_options()).manifest
     assert (os.listdir(), tuple(capsys.readouterr())) == ([], ("", ""))
-    assert (plan.found.job.is_behind_nat, plan.found.job.machines[0].up, made.round.quorum) == (True, 2.5e6, 5)
+    assert (plan.found.job.is_behind_nat, plan.found.job.machines[0].up, made.round.quorum) == (True, 2.5e6, 3)
 
     server = f"--public-name 127.0.0.1 --listen 127.0.0.1:{free_port()} --http off --skip-check --service systemd"
     assert run(f"host --preset demo --nodes 8 --admit ticket --data private --state s {server}".split()) == 0
@@ -39,7 +42,7 @@ def test_any_size_can_be_planned_for_listed_machines():
     plan = plan_for_host(PlanOptions.read({"parameters": 10**8, "machines": machines, "data": ["private"]}))
     made = make_draft(plan.draft_options()).manifest
     assert plan.found.job.machines == tuple(machines)
-    assert (made.round.inner_steps, made.round.quorum) == (plan.found.settings.inner_steps, 5)
+    assert (made.round.inner_steps, made.round.quorum) == (plan.found.settings.inner_steps, 3)
 
 
 def hosted(words, state):
@@ -69,3 +72,21 @@ def test_a_hosted_run_takes_a_tokenizer_validation_data_and_earlier_weights(mode
     capsys.readouterr()
     assert run(["plan", "--init-from", "saved", "--tokens", "1M", "--up", "1Gbit", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["parameters"] == params.size
+
+
+@pytest.mark.slow
+def test_a_cpu_run_asks_for_no_gpu_and_each_warning_is_printed_once(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "corpus").mkdir()
+    (tmp_path / "corpus" / "a.txt").write_text(tiny_models.sentences(400, seed=1))
+    hosted("--preset demo --gpu cpu", "s")
+    assert capsys.readouterr().err.count("the run passes over its data") == 1
+    options = json.loads((tmp_path / "s" / "host.json").read_text())["options"]
+    assert list(read_names([tmp_path / "s"]).values()) == ["bootstrap"], "`atoll run` would doubt that the run is new"
+    assert ("RAM" in options["hardware"], "GPU" in options["hardware"]) == (True, False)
+
+
+def test_the_cache_of_model_files_needs_no_installed_atoll(monkeypatch):
+    """The image of ``--service compose`` has only its sources."""
+    monkeypatch.setattr("importlib.metadata.version", {"transformers": "5", "peft": "1"}.__getitem__)
+    assert hf._versions.__wrapped__() == [atoll.__version__, "5", "1"]
