@@ -376,8 +376,8 @@ class Manifest(Section):
     @property
     def round_tokens(self) -> float:
         """The tokens between two rounds of a fragment, or 0 if they depend on the nodes. A loop counts samples."""
-        if self.round.by == "tokens":
-            return self.round.every
+        if self.round.by != "steps":
+            return self.round.every if self.round.by == "tokens" else 0
         context = self.model.get("context")
         return self.batch * self.round.inner_steps * (context if type(context) is int else 1)
 

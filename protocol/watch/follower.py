@@ -181,7 +181,7 @@ class Follower:
         return CommitRow(
             body.height, commit_id.hex(), body.parent.hex(), body.round, body.outer_step, body.tokens, body.weight,
             time, seconds, {member.peer: count for member, count in zip(body.seal.members, tokens, strict=True)},
-            judged_of(body, self._manifest.round.inner_steps), idle, boxes,
+            judged_of(body, self._manifest.round.inner_steps), idle, boxes, {**counted_of(body, self._manifest)},
         )  # fmt: skip
 
 

@@ -43,6 +43,8 @@ class RunInfo(msgspec.Struct, frozen=True):
     """The command that removes the peer whose id is appended to it."""
     is_shut_out: bool = False
     """Whether this is a server that the run's peers do not answer, because the owner has not signed it."""
+    planned: int = 0
+    """The nodes that a run with allowances is planned for, or 0."""
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -113,6 +115,8 @@ class CommitRow(msgspec.Struct, frozen=True):
     """The members or boxes whose contributions held no work of their own, each with what it sent instead."""
     boxes: dict[str, str] = {}
     """The box of each member that is in one."""
+    counted: dict[str, tuple[float, str]] = {}
+    """The share of each contributor's work that counts, and what limits it (:mod:`atoll.protocol.rules.shares`)."""
 
     @property
     def credits(self) -> dict[str, int]:
