@@ -10,6 +10,7 @@ import sys
 
 import numpy as np
 import pytest
+from bench import guest
 
 from atoll.node.data.loader import open_samples
 from atoll.node.islands.process_island import TrainerProcess
@@ -123,3 +124,10 @@ def test_two_machines_learn_like_one_process_and_survive_a_hung_rank(tmp_path, m
         assert member.ended(LEAVE) == 0, member.story()
         assert "running rank 1 of 2 on cpu" in member.out.read_text()
         assert leaks.gone(here.mark, leaks.Sockets({}), seconds=2) == []
+
+
+@pytest.mark.long
+def test_a_node_continues_without_a_lost_machine_and_takes_it_back(tmp_path):
+    with place(tmp_path) as here:
+        print(found := guest.ranks(here))
+    assert (found["ranks"], found["disagreements"], len(found["lost_steps"])) == ([3, 2, 3], [], 1)
