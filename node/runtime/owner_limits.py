@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 PAUSE_FILE, TRAFFIC_FILE = "paused", "traffic"
 LOOK_EVERY, SAVE_EVERY = 0.5, 10.0
 DAY = 24 * 60
+OVERHEAD = 1.1
+"""The bytes on the line for each byte of a stream, which allows for headers and the DHT."""
 
 
 def minutes_of(hours: str) -> set[int]:
@@ -40,6 +42,8 @@ class OwnerLimits:
         self._session, self._options, self._rest = session, options, rest
         self._minutes = minutes_of(options.hours or "0-24")
         self._month, self._used, self._counted = "", 0, 0
+        if options.max_traffic and (session.data.source == "hub" or "hf://" in str(session.manifest.data.get("path"))):
+            session.event("warning", message="--max-traffic does not count this run's data, which comes from the Hub")
         with contextlib.suppress(OSError, ValueError):
             month, used = (session.folder / TRAFFIC_FILE).read_text().split()
             self._month, self._used = month, int(used)
@@ -50,7 +54,7 @@ class OwnerLimits:
 
         session, options, now = self._session, self._options, time.localtime()
         month, moved = time.strftime("%Y-%m", now), session.transport.bytes_sent + session.transport.bytes_received
-        self._used = self._used * (month == self._month) + moved - self._counted
+        self._used = self._used * (month == self._month) + round(OVERHEAD * (moved - self._counted))
         self._month, self._counted = month, moved
         is_paused, is_due = (session.folder / PAUSE_FILE).exists(), 60 * now.tm_hour + now.tm_min in self._minutes
         self._rest.set("owner", "its owner has run `atoll pause`; `atoll resume` continues" if is_paused else "")

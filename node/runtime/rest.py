@@ -73,7 +73,7 @@ class Rest:
             watching.cancel()
 
     async def attend(self, peer: Peer, keeper: TrainerKeeper, finish: Finish) -> None:
-        """When there is a reason, free the device, and make ``peer`` leave once rounds have averaged its work.
+        """When there is a reason, free the device, and return once rounds have averaged the work of ``peer``.
 
         A stage cannot do without its trainer, so it leaves after the round in progress, and saves its work.
         """
@@ -99,7 +99,7 @@ class Rest:
                 trainer.is_retired = not (has_work and peer.company)
             is_ending = peer.finished and finish is Finish.exit
             if not (peer.is_in_round or is_ending) and (not is_whole or trainer.is_retired):
-                return peer.leave_chain()
+                return
 
     async def wait(self, chain: Manifest, name: str) -> None:
         """Stay visible in ``chain``, and serve nothing large, until there is no reason left."""
@@ -112,10 +112,7 @@ class Rest:
                 name=name,
             )  # fmt: skip
 
-        def ignore(*arguments: object) -> None:
-            pass
-
-        hooks = dict.fromkeys(("refused", "changed", "told", "forgotten"), ignore)
+        hooks = dict.fromkeys(("refused", "changed", "told", "forgotten"), lambda *_: None)
         directory = Directory(transport, session.signer, chain, record=record, **hooks)
         publishing, queueing = asyncio.create_task(directory.publish()), list[asyncio.Task[None]]()
         if STANDBY in self.reasons:

@@ -102,7 +102,7 @@ class TrainingNode:
             try:
                 return await self._run_phase()
             except Resting:
-                await self._keeper.release()
+                await self._keeper.release()  # The reason may be gone already, and a parked trainer has no child.
                 continue
             except _CannotFollow as error:
                 await self._keeper.release()
@@ -151,6 +151,7 @@ class TrainingNode:
 
             def attend(peer: Peer) -> None:
                 attending.append(asyncio.create_task(self.rest.attend(peer, self._keeper, options.finish)))
+                attending[0].add_done_callback(lambda _: peer.leave_chain())
                 stack.callback(attending[0].cancel)
 
             await self._run_peer(

@@ -20,7 +20,7 @@ def pip_install(package: str, build: str = "") -> str:
         settings = f"--build-arg TORCH_INDEX_URL={index} --build-arg CUDA={build}"
         return f"docker build -f docker/Dockerfile -t atoll:local {settings} ."
     if IN_IMAGE.exists():
-        layer = f"FROM atoll:local\\nUSER 0\\nRUN pip install {package}\\nUSER 10001:10001\\n"
+        layer = f'FROM atoll:local\\nUSER 0\\nRUN pip install "{package}"\\nUSER 10001:10001\\n'
         return f"printf {shlex.quote(layer)} | docker build -t atoll:local -"
     words = [sys.executable, "-m", "pip", "install"]
     if (home / "pipx_metadata.json").exists():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 
@@ -43,3 +45,23 @@ def test_it_counts_work_and_memory(has_values):
     assert work.waits == 3
     del left, right, product
     assert card.used == before
+
+
+@pytest.mark.parametrize(("limit", "allowed"), [(None, 8e9 - (512 << 20)), (2 * 10**9, 2e9 - (300 << 20))])
+def test_a_trainer_runs_out_of_memory_at_its_limit(limit, allowed):
+    from atoll.node.islands.trainer.fitted import fit_trainer
+    from atoll.node.models.catalog import spec_of
+    from atoll.node.models.config import ModelConfig
+    from atoll.node.training.options import DeviceOptions
+
+    card.replace(memory=8e9, has_values=False)
+    setup = SimpleNamespace(
+        coding=None, inner={"batch": 2}, micro_batch=None, options=DeviceOptions(memory=limit), frozen=False, data={}
+    )
+    try:
+        fit_trainer(setup, spec_of(ModelConfig.from_table({})), torch.device("cuda:0"), has_trained=False)
+        torch.empty(int(0.99 * allowed), dtype=torch.uint8, device="cuda")
+        with pytest.raises(torch.OutOfMemoryError):
+            torch.empty(int(1.01 * allowed), dtype=torch.uint8, device="cuda")
+    finally:
+        card.replace()

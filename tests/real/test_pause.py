@@ -8,11 +8,16 @@ import signal
 import time
 from unittest import mock
 
+import numpy as np
 import pytest
 
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.protocol.averaging.island import Run
+from atoll.protocol.wire.messages import Span
 from tests import cuda
 
-from .harness import LEAVE, START, Process, Swarm, disagreements, place, small_manifest, text_folder
+from .harness import LEAVE, MODEL, OWNER, START, Process, Swarm, disagreements, place, small_manifest, text_folder
+from .trainers import processes
 
 CARD = pytest.mark.skipif(bool(cuda.why_unavailable()), reason=cuda.why_unavailable())
 
@@ -69,3 +74,44 @@ def test_a_paused_node_hands_in_its_work_and_comes_back(tmp_path, monkeypatch, d
         node.next("rest", step="left")
         node.signal(signal.SIGTERM)
         assert node.ended(LEAVE) == 0
+
+
+@pytest.mark.slow
+def test_a_parked_trainer_serves_a_round_without_a_child_and_continues(tmp_path):
+    async def body(island, events):
+        whole = slice(0, len(island.local))
+        island.lease([Span(0, 12)])
+        await island.resume(reload=True, spent=1, outer_step=0)
+        await processes.until(lambda: island.progress().steps == 3)
+        child, trained = island.pid, island.local.copy()
+        await island.park(tmp_path / "optimizer")
+        assert (island.is_paused, island.lacks, os.path.exists(f"/proc/{child}")) == (True, "", False)
+        sent = await island.snapshot(5, [whole])
+        assert (sent.steps, np.array_equal(island.frozen, trained)) == (3, True)
+        island.frozen[:] = 0.001
+        await island.move([Run(0, whole.stop, 1.0)], spent=1.0, outer_step=1, of=sent)
+        assert np.array_equal(island.local, trained + np.float32(0.001))
+        assert (island.progress().steps, island.pid) == (0, None)
+        island.lease([Span(100, 8)])
+        island.unpark()
+        await processes.until(lambda: island.progress().steps == 2)
+        assert ((await island.freeze()).steps, island.is_paused) == (2, False)
+        assert events.named("warning") == events.named("ended") == []
+
+    processes.run(body, device="cpu", overlap=True)
+
+
+@pytest.mark.long
+def test_the_node_of_a_stage_is_paused_and_rejoins_its_lane(tmp_path):
+    data, rules = text_folder(tmp_path / "text"), {"inner_steps": 10, "silence": 5.0, "quorum": 1}
+    manifest = new_manifest(data=data, model=MODEL | {"layers": 2}, batch=2, round=rules, stages={"count": 2})
+    with place(tmp_path) as here:
+        swarm = Swarm(here, manifest.sign(OWNER))
+        node, _ = swarm.start("node", "--stage", "1"), swarm.start("other", "--stage", "0")
+        node.wait_for("commit", averaged=True)
+        trainer, folder = node.trainer(), str(node.state)
+        assert command(here, "pause", "--state", folder) == {"nodes": {folder: "paused"}}
+        assert not os.path.exists(f"/proc/{trainer}")
+        resumed = time.time()
+        command(here, "resume", "--state", folder)
+        node.wait("its work", lambda: contributed(node, resumed))

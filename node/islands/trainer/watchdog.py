@@ -108,9 +108,8 @@ class Watchdog:
         self._recent: deque[float] = deque(maxlen=RECENT)
         self._stepped = False
         """Whether the present child has made a step."""
-        self._fruitless = 0
-        """The number of consecutive children that hung before their first step."""
         self._missed = Counter[str]()
+        """How often in a row each kind of answer, or a child's first ``step``, has been too late."""
         self._looked = 0.0
         self._seen: Seen | None = None
         self._share: Share | None = None
@@ -132,7 +131,7 @@ class Watchdog:
         limit = SLACK + STEPS * self.longest + self.more
         if self._stepped and self._recent:
             return limit
-        return float(max(limit, self._first) * 2 ** min(self._fruitless, MAX_DOUBLINGS))
+        return float(max(limit, self._first) * 2 ** min(self._missed["step"], MAX_DOUBLINGS))
 
     def begin(self, now: float, seen: Seen, first: float) -> None:
         """Start watching a new child, whose first step may take ``first`` seconds."""
@@ -154,7 +153,7 @@ class Watchdog:
         if seen.stepping != before.stepping:
             if not self._disturbed:
                 self._recent.append(max(seen.took, self.silent))
-            self._stepped, self._fruitless, self._disturbed = True, 0, False
+            self._stepped, self._missed["step"], self._disturbed = True, 0, False
         if seen.writes != before.writes or not seen.ought or passed > LOOK + LATE:
             self.silent, self._share = 0.0, None
             return False
@@ -162,8 +161,7 @@ class Watchdog:
         self.silent += _counted(passed, earlier, self._share)
         if self.silent <= self.limit:
             return False
-        if not self._stepped:
-            self._fruitless += 1
+        self._missed["step"] += not self._stepped
         return True
 
     async def wait(self, answer: asyncio.Future[T], kind: str, limit: float, share: Callable[[], Share | None]) -> T:

@@ -15,7 +15,7 @@ from atoll.node.islands.stage_process import StageProcess, TrainerLost
 from atoll.node.islands.trainer.restarts import MAX_RESTARTS, Restarts
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.base.shutdown import ending, on_signals
+from atoll.protocol.base.shutdown import ending
 from atoll.protocol.pipeline.box import Box
 from atoll.protocol.pipeline.member import LaneMember
 from atoll.protocol.pipeline.peer import StagePeer
@@ -93,18 +93,11 @@ class StageNode(TrainingNode):
 
     async def _keep(self, stage: int) -> None:
         """Hold a stage until its peer stops. When its trainer is lost, start again from the last commit."""
-        chains, options, task = self._session.manifest.chains, self._options, asyncio.current_task()
-        assert task is not None
-        delay = 0.0
+        chains, options, delay = self._session.manifest.chains, self._options, 0.0
         if self._keeper.trainer is None or stage != self._chain.stage:
             self._restarts = Restarts()
-
-        def interrupt() -> None:
-            task.cancel()
-
         while ending().signal is None:
-            # The handler lasts until the peer runs, which handles signals itself.
-            with contextlib.suppress(TrainerLost), on_signals(interrupt):
+            with contextlib.suppress(TrainerLost):
                 await asyncio.sleep(delay)
                 self._session.event("stage", stage=stage, stages=len(chains), parameters=chains[stage].state.parameters)
                 await self._hold(stage, self._volunteer.loading(stage), options)

@@ -117,9 +117,10 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="PR_SET_PDEATHSIG is Linux's")
-def test_a_daemon_dies_with_its_owner_and_its_folder_is_swept(tmp_path: Path) -> None:
-    owner = subprocess.Popen([sys.executable, "-c", ORPHAN, str(tmp_path / "key")], stdout=subprocess.PIPE, text=True)
+@pytest.mark.parametrize("has_prctl", [sys.platform.startswith("linux"), False], ids=["here", "as-on-macos"])
+def test_a_daemon_dies_with_its_owner_and_its_folder_is_swept(tmp_path: Path, has_prctl: bool) -> None:
+    code = f"from atoll.protocol.libp2p.daemon import p2pd\np2pd.HAS_PRCTL = {has_prctl}\n{ORPHAN}"
+    owner = subprocess.Popen([sys.executable, "-c", code, str(tmp_path / "key")], stdout=subprocess.PIPE, text=True)
     try:
         assert owner.stdout is not None
         pid, folder = owner.stdout.readline().split()

@@ -18,7 +18,7 @@ from atoll.node.islands.ranks.local_ranks import local_devices
 from atoll.node.islands.ranks.member import Member
 from atoll.node.islands.ranks.rendezvous import MAX_LINE
 from atoll.node.islands.ranks.world import World, open_world
-from atoll.node.islands.ranks.world_options import Endpoint, WorldOptions
+from atoll.node.islands.ranks.world_options import Endpoint, WorldOptions, read_nnodes
 from atoll.node.islands.trainer import restarts, supervisor
 from atoll.node.islands.trainer.channel import Failed
 from atoll.node.models import files
@@ -249,3 +249,68 @@ def test_a_member_copies_the_model_from_machine_0(head, tmp_path, monkeypatch):
 
     asyncio.run(body())
     assert (files.folder_of(pin) / "model.safetensors").read_bytes() == weights
+
+
+@pytest.mark.parametrize("text", ["", "0", "3:2", "2:", "1:257", "two", "-1"])
+def test_other_numbers_of_machines_are_refused(text):
+    assert [read_nnodes(good) for good in (2, "1:4")] == [(2, 2), (1, 4)]
+    with pytest.raises(UsageError, match="MIN:MAX"):
+        read_nnodes(text)
+
+
+def test_an_island_starts_with_its_fewest_machines_and_notices_another(head, monkeypatch):
+    async def body():
+        async with open_world(replace(head, least=1), RUN, ["cpu"]) as world:
+            await world.rendezvous.gather(MODEL, ignore)
+            assert (world.rendezvous.ranks, world.rendezvous.has_newcomer(MODEL)) == (0, False)
+            joined = join(head, devices=["cpu"] * 2)
+            async with asyncio.timeout(30):
+                while not world.rendezvous.has_newcomer(MODEL):  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+            await world.rendezvous.gather(MODEL, ignore)
+            assert (world.rendezvous.ranks, world.rendezvous.has_newcomer(MODEL)) == (2, False)
+        await joined
+
+    monkeypatch.setattr(rendezvous, "LAST_CALL", 0.0)
+    asyncio.run(body())
+
+
+def test_a_node_continues_on_the_gpus_that_are_left(monkeypatch):
+    broken, seen = {1}, []
+
+    def survey():
+        cards = (
+            device.Gpu(f"cuda:{i}", "card", 8 << 30, 8 << 30, "bfloat16", "gone" * (i in broken)) for i in range(3)
+        )
+        return Survey(gpus=tuple(Card(**vars(card)) for card in cards))
+
+    async def start(self, setups, on_failure):
+        seen.append([setup.device for setup in setups])
+
+    async def run_child(self):
+        if not self._ready.done():
+            self._ready.set_result(None)
+            self._restarts.was_ready = True
+        if len(seen) == 2:
+            assert not await self.can_grow()
+            broken.clear()
+            assert await self.can_grow()
+        return (ResourceError if len(seen) < 3 else DataError)("the end"), False
+
+    async def body():
+        model, inner = ModelConfig.from_table({}), InnerConfig.from_table({"batch": 4})
+        island = await TrainerProcess.start(
+            model, DataConfig(), inner, 10, 10, world=World(["cuda:0", "cuda:1", "cuda:2"])
+        )
+        try:
+            await island.watch()
+        finally:
+            await island.close()
+
+    monkeypatch.setattr(local_ranks, "survey_devices", survey)
+    monkeypatch.setattr(local_ranks.LocalRanks, "start", start)
+    monkeypatch.setattr(supervisor.Supervisor, "_run_child", run_child)
+    monkeypatch.setattr(restarts, "RESTART_DELAY", 0.0)
+    with pytest.raises(DataError, match="the end"):
+        asyncio.run(body())
+    assert seen == [["cuda:1", "cuda:2"], ["cuda:2"], ["cuda:1", "cuda:2"]]

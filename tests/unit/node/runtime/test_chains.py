@@ -331,7 +331,6 @@ def test_a_stage_gets_the_trainer_options_and_starts_again_when_its_trainer_is_l
             raise TrainerLost("it was killed")
 
     monkeypatch.setattr(stage_node, "StageProcess", Trainer)
-    monkeypatch.setattr(stage_node, "on_signals", lambda stop: contextlib.nullcontext())
     monkeypatch.setattr(training_node, "check_resources", check)
     monkeypatch.setattr(training_node, "prepare", lambda state: None)
     address = RunAddress(run.manifest.run_id, [f"/ip4/127.0.0.1/tcp/9/p2p/{Ed25519Signer.generate().peer_id}"])

@@ -1,0 +1,135 @@
+"""The reasons for which a node rests, and the commands that give them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from atoll.__main__ import run
+from atoll.node.monitor.console import ConsoleEcho, LogStyle
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.node.runtime import owner_limits
+from atoll.node.runtime.options import NodeOptions
+from atoll.node.runtime.owner_limits import OwnerLimits, minutes_of
+from atoll.node.runtime.rest import Rest, Resting
+from atoll.protocol.base.errors import UsageError
+from atoll.protocol.wire.identity import Ed25519Signer
+
+ADDRESS = f"atoll:{'ab' * 32}@/ip4/127.0.0.1/tcp/1/p2p/{Ed25519Signer.from_seed(bytes(32)).peer_id}"
+MODEL = {"width": 16, "heads": 2, "kv_heads": 2, "ffn": 32, "layers": 1, "context": 8}
+
+
+@pytest.fixture
+def start(small_corpus, tmp_path):
+    """Start the limits of a new process on the same state folder."""
+    manifest = new_manifest(data=small_corpus, model=MODEL)
+
+    def start(source="text", **options):
+        events, transport = [], SimpleNamespace(bytes_sent=0, bytes_received=0)
+        session = SimpleNamespace(
+            folder=tmp_path, manifest=manifest, transport=transport, data=SimpleNamespace(source=source),
+            event=lambda event, **fields: events.append(fields),
+        )  # fmt: skip
+        rest = Rest(session)
+        limits = OwnerLimits(session, NodeOptions(ADDRESS, **options), rest)
+        return SimpleNamespace(limits=limits, rest=rest, transport=transport, events=events)
+
+    return start
+
+
+def reasons_at(node, monkeypatch, when):
+    monkeypatch.setattr(owner_limits.time, "localtime", lambda: time.strptime(when, "%Y-%m-%d %H:%M"))
+    node.limits.look()
+    return list(node.rest.reasons)
+
+
+@pytest.mark.parametrize(("text", "count"), [("22:00-07:00", 540), ("0-24", 1440), ("9-12, 13:30-14", 210)])
+def test_hours_are_ranges_of_a_day(text, count):
+    assert len(minutes_of(text)) == count
+
+
+@pytest.mark.parametrize("text", ["night", "7-7", "24-3", "22:60-7", "1-25", "1-2,", "٢-٣"])
+def test_other_hours_are_refused(text):
+    with pytest.raises(UsageError, match="22:00-07:00"):
+        minutes_of(text)
+
+
+def test_a_node_trains_only_when_no_reason_is_left(start, tmp_path, monkeypatch):
+    node = start(hours="22:00-07:00")
+    assert reasons_at(node, monkeypatch, "2030-01-01 06:59") == []
+    assert reasons_at(node, monkeypatch, "2030-01-01 07:00") == ["hours"]
+    (tmp_path / "paused").touch()
+    assert reasons_at(node, monkeypatch, "2030-01-01 22:00") == ["owner"]
+    (tmp_path / "paused").unlink()
+    assert reasons_at(node, monkeypatch, "2030-01-01 22:01") == []
+    assert [(event["state"], event["step"]) for event in node.events][-2:] == [("paused", "asked"), ("", "over")]
+
+
+def test_the_traffic_of_a_month_adds_up_across_restarts(start, monkeypatch):
+    async def stop(node):
+        task = asyncio.create_task(node.limits.run())
+        await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+
+    first = start(max_traffic=10**9)
+    first.transport.bytes_sent = 500_000_000
+    assert reasons_at(first, monkeypatch, "2030-01-30 12:00") == []
+    asyncio.run(stop(first))
+    second = start(max_traffic=10**9)
+    assert reasons_at(second, monkeypatch, "2030-01-31 12:00") == []
+    second.transport.bytes_received = 409_090_000  # The cap is not reached, but another round would exceed it.
+    assert reasons_at(second, monkeypatch, "2030-01-31 13:00") == ["traffic"]
+    assert reasons_at(second, monkeypatch, "2030-02-01 00:00") == []
+    assert "does not count" in start("hub", max_traffic=10**9).events[0]["message"]
+
+
+def test_a_reason_interrupts_the_start_of_a_trainer(start):
+    async def main():
+        rest = start().rest
+        asyncio.get_running_loop().call_soon(rest.set, "owner", "a game")
+        async with rest.interrupting():
+            await asyncio.sleep(60)
+
+    with pytest.raises(Resting):
+        asyncio.run(main())
+
+
+def test_the_commands_find_the_nodes_of_this_machine(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    assert run(["pause"]) == 6
+    assert "--state" in capsys.readouterr().err
+    node, observer = tmp_path / "atoll" / ("ab" * 6), tmp_path / "atoll" / f"observer-{'ab' * 6}"
+    for folder in (node, node / "node-1", observer):
+        folder.mkdir(parents=True)
+        (folder / "events.jsonl").touch()
+    assert run(["pause", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out) == {"nodes": {str(node): "not running"}}
+    assert {path.parent for path in tmp_path.rglob("paused")} == {node, node / "node-1"}
+    assert run(["resume", ADDRESS]) == 0
+    assert not list(tmp_path.rglob("paused"))
+
+
+def test_a_user_unit_repeats_the_command(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setenv("ATOLL_THREADS", "2")
+    options = ["--hours", "22-7", "--max-traffic", "1TB", "--data", "a $b%", "--name", "", "--compile"]
+    assert run(["node", ADDRESS, *options, "--service", "systemd"]) == 0
+    assert "systemctl --user enable --now atoll-node-abababababab" in capsys.readouterr().out
+    (unit,) = tmp_path.glob("systemd/user/*.service")
+    (line,) = [line for line in unit.read_text().splitlines() if line.startswith("ExecStart=")]
+    words = '"--name=" "--threads=2" "--data=a $$b%%" "--compile" "--hours=22-7" "--max-traffic=1000.0" "--"'
+    assert line.endswith(f'"node" {words} "{ADDRESS}"')
+    assert unit.stat().st_mode & 0o077 == 0
+
+
+def test_the_advice_about_nat_appears_once(capsys):
+    echo = ConsoleEcho(LogStyle.plain)
+    for is_reachable in (False, False, True, False):
+        echo({"t": 0, "event": "reachable", "reachable": is_reachable, "ports": [1]})
+    shown = capsys.readouterr().out
+    assert (shown.count("forward it in the router"), shown.count("cannot open connections")) == (1, 2)

@@ -1,0 +1,56 @@
+"""The recommended commands suit the way in which atoll was installed."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from atoll.protocol.base import installation
+from atoll.protocol.base.installation import TESTED_TORCH, hf, pip_install
+
+ROOT = Path(__file__).parents[4]
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    (home := tmp_path / "atoll").mkdir()
+    monkeypatch.setattr(installation, "sys", SimpleNamespace(prefix=str(home), executable="/my env/bin/python"))
+    monkeypatch.setattr(installation, "IN_IMAGE", home / "entrypoint")
+    return home
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "start"),
+    [
+        ("pyvenv.cfg", "home = /usr/bin\n", "'/my env/bin/python' -m pip install"),
+        ("pyvenv.cfg", "home = /usr/bin\nuv = 0.9\n", "uv pip install --python '/my env/bin/python'"),
+        ("pipx_metadata.json", "{}", "pipx runpip atoll install"),
+    ],
+)
+def test_a_package_goes_into_the_environment_of_atoll(home, file, text, start):
+    (home / file).write_text(text)
+    assert pip_install("a>=1") == f"{start} 'a>=1'"
+    assert pip_install("torch", "cu126").startswith(f"{start} torch=={TESTED_TORCH}+cu126 --index-url https://")
+
+
+def test_an_image_is_built_again(home):
+    (home / "entrypoint").touch()
+    assert "--build-arg CUDA=cu126" in pip_install("torch", "cu126")
+    assert 'RUN pip install "a>=1"' in pip_install("a>=1")
+
+
+def test_hf_is_named_by_its_path_unless_the_shell_finds_it(home, monkeypatch):
+    monkeypatch.setenv("PATH", str(home))
+    assert hf("auth login") == "`'/my env/bin/hf' auth login`"
+    (home / "hf").touch(0o700)
+    assert hf("auth login") == "`hf auth login`"
+
+
+def test_all_places_name_the_same_tested_torch():
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    pinned = re.findall(r"^torch==.*", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
+    assert extras["tested"] == pinned == [f"torch=={TESTED_TORCH}"]
