@@ -16,6 +16,7 @@ from atoll.protocol.averaging.island import Run
 from atoll.protocol.wire.messages import Span
 from tests import cuda
 
+from . import leaks
 from .harness import LEAVE, MODEL, OWNER, START, Process, Swarm, disagreements, place, small_manifest, text_folder
 from .trainers import processes
 
@@ -85,7 +86,7 @@ def test_a_parked_trainer_serves_a_round_without_a_child_and_continues(tmp_path)
         await processes.until(lambda: island.progress().steps == 3)
         child, trained = island.pid, island.local.copy()
         await island.park(tmp_path / "optimizer")
-        assert (island.is_paused, island.lacks, os.path.exists(f"/proc/{child}")) == (True, "", False)
+        assert (island.is_paused, island.lacks, leaks.alive(child)) == (True, "", False)
         sent = await island.snapshot(5, [whole])
         assert (sent.steps, np.array_equal(island.frozen, trained)) == (3, True)
         island.frozen[:] = 0.001
