@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
 from operator import attrgetter
@@ -25,6 +26,7 @@ SURPLUS, SURPLUS_ROUNDS = 1.5, 3
 """A node tells its user once it has trained this multiple of its allowance in so many rounds in a row."""
 STRETCH = 0.6, 1.25
 """The least and the most of its usual tokens that a round has in order to bring the run back to its budget."""
+RECENT = 4
 GROWTH = 4
 """The largest factor by which one commit raises a node's batch. Its trainer must not seem to hang."""
 
@@ -44,6 +46,8 @@ class PastRosters:
         """The run's schedule, with the tokens that the next round needs."""
         self.members: list[Member] = []
         """The last committed roster."""
+        self.contributors: deque[set[str]] = deque(maxlen=RECENT)
+        """The members with weight in each of the last rosters that had any."""
         self.batch = core.manifest.batch / max(self._rules.nodes, 1)
         """This peer's sample units in a step, or 0 if the run does not divide its batch."""
         self.share = 0.0
@@ -61,6 +65,8 @@ class PastRosters:
         self.members, speed_of = seal.members, self._manifest.merging.speed_of
         if speed_of is None:
             return
+        if seal.parts:
+            self.contributors.append({member.peer for member in seal.members if member.weight})
         for member in seal.members:
             self._speeds[PeerId(member.peer)] = token_speed(member, self._manifest)
             if member.weight:
@@ -73,7 +79,7 @@ class PastRosters:
     def divide(self, body: Body) -> None:
         """Size the next round, and this peer's part of it, by a commit. Older runs keep their sizes."""
         manifest, members, me = self._manifest, body.seal.members, self._core.me
-        if manifest.protocol < 5 or not manifest.round_tokens:
+        if manifest.protocol < 5 or not (manifest.batch or self._rules.by == "tokens"):
             return
         if body.chunks:
             doubted = doubted_in(body, manifest)
@@ -99,7 +105,7 @@ class PastRosters:
         """Return the factor on the next round's tokens that makes up for those that earlier rounds lacked or added."""
         start, fragments = self._manifest.start, self._rules.fragments
         steps = body.outer_step - start.head.outer_step
-        if steps < fragments:
+        if steps < fragments or self._rules.by == "time":
             return 1.0
         rounds = (steps - (fragments - 1) / 2) / fragments  # The first round of all fragments but one is shorter.
         done = (body.tokens - start.tokens - self._disbelieved) / self._manifest.round_tokens
