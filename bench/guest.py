@@ -24,6 +24,7 @@ import time
 from pathlib import Path
 from unittest import mock
 
+import psutil
 from tests import cuda
 from tests.real import leaks
 from tests.real.harness import MODEL, Place, Process, Swarm, disagreements, place, small_manifest, text_folder, until
@@ -35,21 +36,22 @@ from atoll.protocol.wire.messages import Span
 
 from .support.common import Row, stamp
 
-WINDOW = 20.0
+WINDOW = 30.0
+"""Seconds. Rounds go by time, so that each window has as many of them."""
 
 
 def _swarm(here: Place, **rules: float) -> Swarm:
     return Swarm(here, small_manifest(text_folder(here.folder / "text"), round=rules, rounds=100_000))
 
 
-def _rate(node: Process, since: float, stop: float, *fields: str) -> float:
-    """Return by how much these fields of the ``progress`` events grew in a second."""
+def _utilisation(node: Process, since: float, stop: float) -> float:
+    """Return the share of this time that a node spent in inner steps."""
     first, *_, last = [event for event in node.all("progress") if since <= event["t"] <= stop]
-    return sum(last[name] - first[name] for name in fields) / (last["t"] - first["t"])
+    return (last["trained"] - first["trained"]) / (last["t"] - first["t"])
 
 
 def pause(here: Place) -> Row:
-    swarm = _swarm(here, inner_steps=300, silence=5.0, quorum=1)
+    swarm = _swarm(here, inner_steps=100_000, by="time", every=10.0, silence=5.0, quorum=1)
     other = swarm.start("other")
     with mock.patch.dict(os.environ, cuda.environment("bfloat16")):
         node = swarm.start("node", "--device", "cuda")
@@ -59,14 +61,18 @@ def pause(here: Place) -> Row:
     trainer, asked = node.trainer(), time.time()
     (node.state / "paused").touch()
     until("the trainer's end", lambda: not leaks.alive(trainer), 60)
-    freed, left = time.time() - asked, node.wait_for("rest", step="left")["t"]
+    freed = time.time() - asked
+    node.wait_for("rest", step="left")
+    daemon = psutil.Process(node.p2pd())
+    before = sum(daemon.io_counters()[-2:])
     time.sleep(WINDOW + 1)
     return {
         "freed_s": freed,
         "handed_in": bool(processes.together(other, node, asked)),
-        "utilisation_before": _rate(other, asked - WINDOW, asked, "trained"),
-        "utilisation_after": _rate(other, asked, asked + WINDOW, "trained"),
-        "paused_stream_bytes_per_s": _rate(node, left, time.time(), "bytes_sent", "bytes_received"),
+        "utilisation_before": _utilisation(other, asked - WINDOW, asked),
+        "utilisation_after": _utilisation(other, asked, asked + WINDOW),
+        # This includes what the daemon exchanges with its own node, so it is an upper bound.
+        "paused_bytes_per_s": (sum(daemon.io_counters()[-2:]) - before) / (WINDOW + 1),
     }
 
 

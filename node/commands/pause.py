@@ -44,7 +44,8 @@ def resume(address: OptionalAddressArgument = None, state: StateOption = None, j
 
 def _switch(address: str | None, state: Path | None, json: bool, *, is_paused: bool) -> int:
     from atoll.node.monitor.events import EVENT_FILE, last_event
-    from atoll.protocol.base.state_folder import folder_error, state_home
+    from atoll.protocol.base.file_lock import is_locked
+    from atoll.protocol.base.state_folder import LOCK_FILE, folder_error, state_home
 
     state = state or (run_state(read_address(address), None) if address else None)
     folders = [one for one in ([state] if state else state_home().glob("[0-9a-f]" * 12)) if (one / EVENT_FILE).exists()]
@@ -57,10 +58,10 @@ def _switch(address: str | None, state: Path | None, json: bool, *, is_paused: b
             raise folder_error(folder, error) from None
 
     def state_of(folder: Path) -> str:
-        newest = last_event(folder / EVENT_FILE, ["progress", "state", "looking", "exit"])
-        if newest.get("event") == "exit" or time.time() - newest.get("t", 0) > CONFIRM_WITHIN:
+        if not is_locked(folder / LOCK_FILE):
             return "not running"
         is_free = last_event(folder / EVENT_FILE, ["rest", "looking"]).get("step") in ("freed", "left")
+        is_free |= last_event(folder / EVENT_FILE, ["progress", "looking"]).get("state") == "paused"
         return "resuming" if not is_paused else "paused" if is_free else "pausing"
 
     deadline = time.monotonic() + CONFIRM_WITHIN

@@ -37,7 +37,7 @@ class Rest:
         self.reasons: dict[str, tuple[str, str]] = {}
         """For each cause, the state to show and a sentence for the user. The oldest is shown."""
         self.has_rested = False
-        self._shown = "", ""
+        self._shown, self._step = ("", ""), "over"
 
     def set(self, cause: str, reason: str, state: str = "paused") -> None:
         """Rest for ``cause``, or withdraw that cause if ``reason`` is empty."""
@@ -46,10 +46,11 @@ class Rest:
             del self.reasons[cause]
         if (shown := next(iter(self.reasons.values()), ("", ""))) != self._shown:
             self._shown = shown
-            self._tell("asked" if self.reasons else "over")
+            self._tell("over" if not self.reasons else "asked" if self._step == "over" else self._step)
             self._changed.pulse()
 
     def _tell(self, step: str) -> None:
+        self._step = step
         self._session.event("rest", state=self._shown[0], reason=self._shown[1], step=step)
 
     @contextlib.asynccontextmanager

@@ -16,6 +16,7 @@ from .filesystem import UNSUPPORTED
 
 NO_FLOCK = UNSUPPORTED | {errno.ENOLCK}
 """The error numbers with which a file system rejects ``flock`` altogether."""
+LOCKS = Path("/proc/locks")
 _CLAIM = re.compile(r"\.claim\.([\w-]*)\.([0-9a-f]{16})\.([1-9]\d{0,8})\.(\d+)\.[0-9a-f]{8}", re.ASCII)
 
 
@@ -107,6 +108,17 @@ class Claim:
         """Release the claim."""
         with contextlib.suppress(OSError):
             self._file.unlink()
+
+
+def is_locked(path: Path) -> bool:
+    """Return whether a process holds a lock file. Trying the lock could make a starting node fail."""
+    try:
+        pid, inode = int(path.read_bytes()[:20]), path.stat().st_ino
+        if LOCKS.exists():
+            return any("FLOCK" in line and f":{inode} " in line for line in LOCKS.read_text().splitlines())
+        return pid > 0 and os.getpgid(pid) >= 0
+    except (OSError, ValueError, OverflowError):
+        return False
 
 
 def _process_table() -> str:

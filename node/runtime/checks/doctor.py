@@ -37,6 +37,8 @@ from atoll.protocol.base.errors import (
     TicketRefused,
     TransportError,
 )
+from atoll.protocol.base.file_lock import LOCKS as LOCKS
+from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.host_limits import available_memory, cores
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.state_folder import LOCK_FILE
@@ -63,7 +65,6 @@ from .preflight import has_to_compile, prepare
 from .resources import Finding, Needs, assess_run, missing_gpu, nearest_existing
 
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
-LOCKS = Path("/proc/locks")
 REPORT = "report this output as a bug"
 SET_CLOCK = "set the system clock, for example with `timedatectl set-ntp true`"
 
@@ -138,7 +139,7 @@ async def examine(
     """
     folder = options.state
     assert folder is not None
-    is_running = _is_locked(folder / LOCK_FILE)
+    is_running = is_locked(folder / LOCK_FILE)
 
     def add_shared(finding: Finding) -> None:
         """Add a finding about something of which a running node holds its part already."""
@@ -270,17 +271,6 @@ def _check_other_run(folder: Path, address: str) -> Finding | None:
             message = f"{folder} belongs to another run ({kept.name})"
             return Finding("state", "error", message, "choose another folder with --state", StateError.exit_code)
     return None
-
-
-def _is_locked(path: Path) -> bool:
-    """Return whether a process holds a lock file. Trying the lock could make a starting node fail."""
-    try:
-        pid, inode = int(path.read_bytes()[:20]), path.stat().st_ino
-        if LOCKS.exists():
-            return any("FLOCK" in line and f":{inode} " in line for line in LOCKS.read_text().splitlines())
-        return pid > 0 and os.getpgid(pid) >= 0
-    except (OSError, ValueError, OverflowError):
-        return False
 
 
 def _check_ports(options: NodeOptions) -> Finding:

@@ -62,11 +62,12 @@ def test_a_node_trains_only_when_no_reason_is_left(start, tmp_path, monkeypatch)
     node = start(hours="22:00-07:00")
     assert reasons_at(node, monkeypatch, "2030-01-01 06:59") == []
     assert reasons_at(node, monkeypatch, "2030-01-01 07:00") == ["hours"]
+    node.rest._tell("left")
     (tmp_path / "paused").touch()
     assert reasons_at(node, monkeypatch, "2030-01-01 22:00") == ["owner"]
     (tmp_path / "paused").unlink()
     assert reasons_at(node, monkeypatch, "2030-01-01 22:01") == []
-    assert [(event["state"], event["step"]) for event in node.events][-2:] == [("paused", "asked"), ("", "over")]
+    assert [(event["state"], event["step"]) for event in node.events][-2:] == [("paused", "left"), ("", "over")]
 
 
 def test_the_traffic_of_a_month_adds_up_across_restarts(start, monkeypatch):
