@@ -11,6 +11,8 @@ from .shape import ModelShape
 
 UNLIMITED = sys.maxsize
 """The capacity of a CPU for which the user has set no limit."""
+DESKTOP = 512 << 20
+"""The bytes of a card that stay free for the desktop, unless ``--device-memory`` says how much to take."""
 
 
 @dataclass(frozen=True)
@@ -55,6 +57,8 @@ def choose_fit(run: Workload, shape: ModelShape, card: Hardware, *, limit: int |
         shards: The number of such devices that share a whole model.
     """
     capacity = min(size for size in (card.free, limit, UNLIMITED) if size is not None)
+    if card.kind == "cuda" and card.free is not None and limit is None:
+        capacity = max(capacity - DESKTOP, 0)
     batch = -(-run.batch // shards)
     size = min(run.micro_batch or batch, batch)
     lacks_float16 = shape.frozen_dtype == "bfloat16"  # Autocast cannot mix the two half-precision types.

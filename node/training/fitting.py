@@ -15,7 +15,6 @@ from atoll.node.sizing.device import RUNTIME, Fit, Precision
 from atoll.node.sizing.shape import ModelShape
 
 from .device import dtype_name, free_memory, training_precision
-from .options import DESKTOP
 
 CONTEXT = RUNTIME // 2
 """The bytes that a process is assumed to take on a card by asking how many are free."""
@@ -59,7 +58,7 @@ def fit_device(
     """
     free = free_memory(device)
     if free is not None and device.type == "cuda":
-        free += CONTEXT - DESKTOP * (limit is None)
+        free += CONTEXT
     card = Hardware(device.type, free, cast(Precision, dtype_name(training_precision(device))))
     run = Workload(inner.batch, inner.optimizer, micro_batch, in_flight, encoding_vectors, snapshot_share)
     found = choose_fit(run, replace(ModelShape.from_spec(spec), is_packed=is_packed), card, limit=limit, shards=shards)

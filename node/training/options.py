@@ -13,8 +13,6 @@ COMPILE_TIMEOUT = 900.0
 """Seconds that compiling the model may add to the start of a trainer."""
 LEAST_FREE = 1 << 30
 """The free bytes below which a card is not suitable for any model."""
-DESKTOP = 512 << 20
-"""The bytes of a card that stay free for the desktop, unless ``--device-memory`` says how much to take."""
 GPU_FILE = "trained-on-gpu"
 """An empty file in the state folder of a node whose last start used a GPU."""
 
@@ -25,7 +23,7 @@ class DeviceOptions(msgspec.Struct, frozen=True):
     compile: bool = False
     """Whether to compile the model's blocks with ``torch.compile``."""
     memory: int | None = None
-    """The bytes of device memory to plan for. None means what is free on a GPU less ``DESKTOP``, or a whole CPU."""
+    """The bytes of device memory to plan for. None means nearly all that is free on a GPU, and no limit on a CPU."""
     had_gpu: bool = False
     """Whether the node has trained on a GPU, so that ``auto`` must not fall back to the CPU."""
     silence: float = 5.0

@@ -18,6 +18,7 @@ from atoll.protocol.base.errors import AtollError, ResourceError
 
 from ..shared_memory import Counters, SharedMemory
 from .base_supervisor import CLOSE_TIMEOUT, BaseSupervisor, Method
+from .base_supervisor import Log as Log
 from .channel import (
     Commit,
     Encoded,

@@ -24,7 +24,7 @@ from atoll.node.sizing import host
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
 from atoll.node.sizing.device import Fit, Precision, halvings
 from atoll.node.sizing.shape import ModelShape
-from atoll.node.training.options import DESKTOP, had_gpu
+from atoll.node.training.options import had_gpu
 from atoll.protocol.base.errors import AtollError, ResourceError, UsageError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.host_limits import available_memory, is_in_memory
@@ -195,8 +195,7 @@ def assess(
     card, name = Hardware(), "the CPU"
     if cards:
         gpu = cards[:processes][-1]  # Each rank takes the same share, so the card with the least free memory decides.
-        room = DESKTOP * (options.device_memory is None and gpu.device != "mps")
-        card = Hardware(gpu.device.partition(":")[0], gpu.free - room, cast(Precision, gpu.precision))
+        card = Hardware(gpu.device.partition(":")[0], gpu.free, cast(Precision, gpu.precision))
         name = f"{gpu.device} ({gpu.name})"
     stages, shards = manifest.whole.stages, processes * machines
     encode = options.encode if shards == stages.count == 1 else "host"

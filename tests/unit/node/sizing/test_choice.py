@@ -47,6 +47,7 @@ def machine(monkeypatch, tmp_path):
     """Return a function that installs cards, and that returns what the doctor and the trainers make of a run."""
     monkeypatch.setattr(resources, "available_memory", lambda: 1000 * GB)
     monkeypatch.setattr(resources, "_check_disks", lambda *_: [])
+    monkeypatch.setattr(fitted, "cap_allocator", lambda *_: None)
     monkeypatch.setattr(fitted, "StageLearner", lambda *_, fit, **__: fit)
 
     def examine(manifest, precision, free, *, kind="cuda", gpus=1, limit=None, encode="auto"):

@@ -201,7 +201,7 @@ def test_unusual_output_of_the_driver_gives_no_figures(machine, tmp_path, output
 
 
 def test_the_settings_follow_the_free_memory_of_the_card(machine):
-    machine(card(23), card(15, (7, 5)), card(11), card(9), card(6))
+    machine(card(23), card(15, (7, 5)), card(12), card(10), card(6))
     spec = spec_of(ModelConfig.from_table({"preset": "1b"}))
     fits = [fit_device(spec, InnerConfig(batch=8), torch.device("cuda", index)) for index in range(4)]
     chosen = [(f.settings.precision, f.settings.checkpointing, f.settings.optimizer_bits, f.fits) for f in fits]
@@ -209,5 +209,5 @@ def test_the_settings_follow_the_free_memory_of_the_card(machine):
         ("bfloat16", False, 32, True), ("float16", True, 32, True), ("bfloat16", True, 8, True),
         ("bfloat16", True, 8, False),  # Only estimates exceed the memory, so the first step decides.
     ]  # fmt: skip
-    with pytest.raises(DoesNotFit, match=r"cuda:4, which has 6\.3 GB free"):
+    with pytest.raises(DoesNotFit, match=r"cuda:4, which has 5\.8 GB free"):
         fit_device(spec, InnerConfig(), torch.device("cuda:4"))
