@@ -235,7 +235,7 @@ def test_eight_bits_of_state_train_about_as_well() -> None:
 
 def test_a_missing_bitsandbytes_is_an_error_that_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "bitsandbytes", None)  # as where it is not installed
-    with pytest.raises(ResourceError, match="install .*'bitsandbytes>="):
+    with pytest.raises(ResourceError, match=r"install .*'bitsandbytes>="):
         AdamW8bit([nn.Parameter(torch.zeros(4, 4))], InnerConfig(), 0.0)
 
 
