@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import json
 import os
 import signal
@@ -32,6 +33,7 @@ from tests.real.trainers import processes
 
 from atoll.node.islands.trainer import base_supervisor, supervisor
 from atoll.node.models.config import ModelConfig
+from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.wire.messages import Span
 
 from .support.common import Row, stamp
@@ -108,20 +110,24 @@ def ranks(here: Place) -> Row:
     }
 
 
-def busy(here: Place, limit: float = 5.0) -> Row:
+def busy(here: Place, limit: float = 2.0) -> Row:
     async def train() -> Row:
         began, model = time.monotonic(), ModelConfig.from_table(MODEL | {"width": 256, "ffn": 1024, "context": 128})
         island, events = await processes.start(device="cpu", threads=1, model=model, batch=64)
         try:
             ready = time.monotonic()
-            island.lease([Span(0, 64)])
+            island.lease([Span(0, 6400)])
             await island.resume(reload=True, spent=1, outer_step=0)
             await asyncio.sleep(limit)
-            await island.freeze()
+            with contextlib.suppress(ResourceError):
+                await island.freeze()
             await island.resume(reload=False, spent=0, outer_step=0)
-            await processes.until(lambda: island.progress().steps == 1, 600)
-            times = {"limit_s": limit, "start_s": ready - began, "first_step_s": time.monotonic() - ready}
-            return times | {"restarts": len(events.named("ended"))}
+            await processes.until(lambda: island.progress().steps >= 1, 600)
+            times = {"limit_s": limit, "start_s": ready - began, "first_step_s": island.progress().step_time}
+            return times | {
+                "total_s": time.monotonic() - began,
+                "ended": [one["reason"] for one in events.named("ended")],
+            }
         finally:
             await island.close()
 
@@ -130,7 +136,7 @@ def busy(here: Place, limit: float = 5.0) -> Row:
     try:
         with (
             mock.patch.object(base_supervisor, "first_limit", return_value=limit),
-            mock.patch.object(base_supervisor, "START_TIMEOUT", 2 * limit),
+            mock.patch.object(base_supervisor, "START_TIMEOUT", 5 * limit),
             mock.patch.object(supervisor, "FREEZE_TIMEOUT", 1.0),
             mock.patch("atoll.node.islands.trainer.watchdog.SLACK", limit),
         ):
