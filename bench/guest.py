@@ -42,7 +42,7 @@ WINDOW = 30.0
 """Seconds. Rounds go by time, so that each window has as many of them."""
 
 
-def _swarm(here: Place, **rules: float) -> Swarm:
+def _swarm(here: Place, **rules: float | str) -> Swarm:
     return Swarm(here, small_manifest(text_folder(here.folder / "text"), round=rules, rounds=100_000))
 
 
