@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import time
 from unittest import mock
@@ -13,11 +14,24 @@ import pytest
 
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.protocol.averaging.island import Run
+from atoll.protocol.base.units import parse_size
 from atoll.protocol.wire.messages import Span
 from tests import cuda
 
 from . import leaks
-from .harness import LEAVE, MODEL, OWNER, START, Process, Swarm, disagreements, place, small_manifest, text_folder
+from .harness import (
+    LEAVE,
+    MODEL,
+    OWNER,
+    START,
+    Process,
+    Swarm,
+    disagreements,
+    lies_at,
+    place,
+    small_manifest,
+    text_folder,
+)
 from .trainers import processes
 
 CARD = pytest.mark.skipif(bool(cuda.why_unavailable()), reason=cuda.why_unavailable())
@@ -116,3 +130,13 @@ def test_the_node_of_a_stage_is_paused_and_rejoins_its_lane(tmp_path):
         resumed = time.time()
         command(here, "resume", "--state", folder)
         node.wait("its work", lambda: contributed(node, resumed))
+
+
+@pytest.mark.long
+def test_the_doctor_states_the_traffic_of_a_day(tmp_path):
+    with place(tmp_path) as here:
+        manifest = small_manifest(text_folder(tmp_path / "text"), round={"by": "time", "every": 864.0})
+        found = command(here, "doctor", Swarm(here, manifest).address, "--device", "cpu", *lies_at(manifest))
+    (told,) = [finding["message"] for finding in found["findings"] if finding["check"] == "traffic"]
+    each, day = map(parse_size, re.findall(r"[\d.]+ \w?B", told))
+    assert day == pytest.approx(100 * each, rel=0.02)

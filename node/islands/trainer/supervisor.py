@@ -17,8 +17,7 @@ from atoll.node.training.microbatch import FIRST_TRY, longer
 from atoll.protocol.base.errors import AtollError, ResourceError
 
 from ..shared_memory import Counters, SharedMemory
-from .base_supervisor import CLOSE_TIMEOUT, BaseSupervisor, Method
-from .base_supervisor import Log as Log
+from .base_supervisor import CLOSE_TIMEOUT, BaseSupervisor, Log, Method
 from .channel import (
     Commit,
     Encoded,
@@ -82,9 +81,21 @@ class Supervisor(BaseSupervisor):
         tally: Tally,
         orders: Orders,
         hooks: Hooks,
-        **rest: Any,
+        *,
+        batch: int,
+        total_parameters: int,
+        is_pretrained: bool,
+        log: Log,
     ) -> None:
-        super().__init__(setup, memory, Restarts(), **rest)
+        super().__init__(
+            setup,
+            memory,
+            Restarts(),
+            batch=batch,
+            total_parameters=total_parameters,
+            is_pretrained=is_pretrained,
+            log=log,
+        )
         self._leases, self._tally, self._orders, self._hooks = leases, tally, orders, hooks
         self.wanted = asyncio.Event()
         """Cleared while no child should run (see :meth:`rest`)."""
