@@ -37,7 +37,7 @@ class Rest:
         self.reasons: dict[str, tuple[str, str]] = {}
         """For each cause, the state to show and a sentence for the user. The oldest is shown."""
         self.has_rested = False
-        self._shown = "", ""
+        self._shown, self._step = ("", ""), "over"
 
     def set(self, cause: str, reason: str, state: str = "paused") -> None:
         """Rest for ``cause``, or withdraw that cause if ``reason`` is empty."""
@@ -46,10 +46,11 @@ class Rest:
             del self.reasons[cause]
         if (shown := next(iter(self.reasons.values()), ("", ""))) != self._shown:
             self._shown = shown
-            self._tell("asked" if self.reasons else "over")
+            self._tell("over" if not self.reasons else "asked" if self._step == "over" else self._step)
             self._changed.pulse()
 
     def _tell(self, step: str) -> None:
+        self._step = step
         self._session.event("rest", state=self._shown[0], reason=self._shown[1], step=step)
 
     @contextlib.asynccontextmanager
@@ -73,7 +74,7 @@ class Rest:
             watching.cancel()
 
     async def attend(self, peer: Peer, keeper: TrainerKeeper, finish: Finish) -> None:
-        """When there is a reason, free the device, and make ``peer`` leave once rounds have averaged its work.
+        """When there is a reason, free the device, and return once rounds have averaged the work of ``peer``.
 
         A stage cannot do without its trainer, so it leaves after the round in progress, and saves its work.
         """
@@ -99,7 +100,7 @@ class Rest:
                 trainer.is_retired = not (has_work and peer.company)
             is_ending = peer.finished and finish is Finish.exit
             if not (peer.is_in_round or is_ending) and (not is_whole or trainer.is_retired):
-                return peer.leave_chain()
+                return
 
     async def wait(self, chain: Manifest, name: str) -> None:
         """Stay visible in ``chain``, and serve nothing large, until there is no reason left."""
@@ -112,10 +113,7 @@ class Rest:
                 name=name,
             )  # fmt: skip
 
-        def ignore(*arguments: object) -> None:
-            pass
-
-        hooks = dict.fromkeys(("refused", "changed", "told", "forgotten"), ignore)
+        hooks = dict.fromkeys(("refused", "changed", "told", "forgotten"), lambda *_: None)
         directory = Directory(transport, session.signer, chain, record=record, **hooks)
         publishing, queueing = asyncio.create_task(directory.publish()), list[asyncio.Task[None]]()
         if STANDBY in self.reasons:
