@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.monitor.console import several
+from atoll.protocol.archive.quota import checkpoints_within, kept_steps, wanted_budget
 from atoll.protocol.base.units import format_rate, human_bytes
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.shares import OPEN_SPEED
 from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
 
@@ -156,6 +158,7 @@ def to_text(found: Prediction) -> list[str]:
         "compute used": f"{found.compute_share:.1%} of all the nodes' compute reaches the model",
         "more nodes": f"help up to {_useful(found)}; further ones "
         + ("stand by" if settings.nodes and settings.stages == 1 else "take turns, which raises the loss"),
+        **({"rewind": _rewind(found)} if math.isfinite(found.finish) else {}),
         "time to join": join,
         "time to finish": "never" if math.isinf(found.finish) else
         f"{duration(found.finish)} ({several(found.rounds, 'round')}, {found.tokens_per_second:,.0f} tokens/s)",
@@ -168,6 +171,17 @@ def to_text(found: Prediction) -> list[str]:
     lines += [f"Warning: {note}." for note in warnings(found)]
     speed = "your --step-time" if job.step_time else f"{job.mfu:.0%} of the peak speed (see --mfu and --step-time)"
     return [*lines, f"These figures are calculated, and assume {speed}."]
+
+
+def _rewind(found: Prediction) -> str:
+    """Return how far back the default archive lets the organiser go at the end of the run."""
+    size, every = wanted_budget(found.job.shape.trained), Manifest.SUGGESTED["state"]["checkpoint_every"]
+    outer_steps = found.rounds * found.groups * found.settings.fragments
+    steps = kept_steps(checkpoints_within(size, 8 * found.job.shape.trained), outer_steps, every)
+    if len(steps) < 2:
+        return "to any outer step"
+    back = duration(found.finish * (1 - steps[0] / outer_steps))
+    return f"to the start, or to {len(steps)} states up to {back} back, within {human_bytes(size)} on the server"
 
 
 def _machine(kind: Needs) -> list[str]:

@@ -19,9 +19,9 @@ from .offenders import HEAVY, clipped_of, idle_of, judged_of
 OPEN_SPEED = 8
 """With a divided batch, the multiple of the median member's tokens that counts without any grant."""
 LIMITS = {
-    "link": "its link is too slow to send all of it",
-    "speed": "it is faster than the run or its ticket allows",
-    "clipping": "its updates differ too much from the others",
+    "link": "its link is too slow",
+    "speed": "it is faster than the run allows",
+    "clipping": "its updates are clipped",
 }
 """What can keep a member's work from counting, in words."""
 NEARLY_ALL = 0.9

@@ -16,6 +16,7 @@ import msgspec
 from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
 from atoll.protocol.base.units import format_rate, human_bytes
 from atoll.protocol.rules.offenders import Standing, offenders
+from atoll.protocol.rules.shares import LIMITS
 from atoll.protocol.wire.connection import connection_of
 
 from .credits import Credits
@@ -98,6 +99,7 @@ class Board:
         self._problems: list[str] = []
         self._lies: list[LieRow] = []
         self._restorable: list[tuple[int, int]] = []
+        self._counted: dict[str, tuple[float, str]] = {}
         self._wishes: dict[str, set[str]] = {}
         """For each present peer, the series that it has reported when there was no room for them."""
         self._reports: dict[tuple[int, str], _Reports] = {}
@@ -121,6 +123,9 @@ class Board:
             self._restore_pace()
             self._reports = {key: one for key, one in self._reports.items() if self._is_stored(*key)}
             self._curve_version = self._metric_version = self._clock()
+        chains = [*update.chains, *(chain for _, chain in update.stages)]
+        self._counted |= {peer: one for chain in chains for commit in chain for peer, one in commit.counted.items()}
+        self._counted = {one.peer: self._counted[one.peer] for one in update.peers if one.peer in self._counted}
         for stage, chain in update.stages:
             self._add_chain(chain, stage)
         for chain in update.chains:
@@ -280,6 +285,9 @@ class Board:
         riders = self.history.free_riders()
         found = suspects(self._lies, riders, clipped, names=names, banned=banned, removal=run.removal)
         peers = [_peer(peer, contributors.get(peer.peer), standings.get(peer.peer)) for peer in self._peers]
+        for row in peers:
+            share, limit = self._counted.get(row["peer"], (None, ""))
+            row |= {"counted": share, "limit": LIMITS.get(limit)}
         pacer = pace_setter(peer.link for peer in live)
         self._leaders = _leaderboard(contributors, found, banned, {one.peer: one.box for one in self._peers if one.box})
         latest = {name: self.history.curves.last(METRIC + name) for name in self.history.curves.metrics}
@@ -293,6 +301,7 @@ class Board:
             "non_finite_peers": non_finite, "diverged_peers": diverged,
             "diverging": has_risen or self.history.is_diverged or 2 * non_finite > max(len(live), 1),
             "next_round": None if is_finished else self._next_round(live), "nodes": len(live), "quorum": run.quorum,
+            "protection": self._protection(len(live) // run.stages) if state == "training" else None,
             "aborted_rounds": self.history.failure_count(), "join": run.join,
             "peer_count": len(peers), "peers": peers, "contributor_count": len(contributors),
             "leaderboard": self._leaders[:LEADERS],  "rounds": self._rounds(),
@@ -310,6 +319,13 @@ class Board:
             "announcement": msgspec.to_builtins(self._announcement),
             "curve_version": self._curve_version, "updated": round(self._updated, 1),
         }  # fmt: skip
+
+    def _protection(self, present: int) -> str | None:
+        """Return a sentence if a quarter of the planned nodes would be more than a quarter of those present."""
+        if present // 4 >= (planned := self.run.planned) // 4:
+            return None
+        means = f"is protected against only {present // 4}" if present >= 4 else "is not protected against"
+        return f"Only {present} of the {planned} planned nodes train, so the model {means} dishonest ones."
 
     def _contributors(self, outer_step: int) -> dict[str, Contributor]:
         """Return the saved credits, which the model card and ``atoll verify`` also show, or else the history's count.

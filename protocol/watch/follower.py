@@ -13,6 +13,7 @@ from atoll.protocol.base.errors import PeerMisbehaved, TransportError
 from atoll.protocol.rules.commits import averaged_of, verify_commit
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import COMMITS, Riding, free_riders, idle_of, judged_of, offenders, standings
+from atoll.protocol.rules.shares import counted_of
 from atoll.protocol.wire.box import box_of_member
 from atoll.protocol.wire.connection import can_connect
 from atoll.protocol.wire.identity import Signer

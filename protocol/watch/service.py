@@ -279,6 +279,7 @@ def describe_run(
         manifest.round.quorum, manifest.state.parameters,
         join_command(manifest, address, is_data_shared=is_data_shared) if admits else None, unit_of(manifest), about,
         len(manifest.chains), manifest.access.steerable, manifest.access.banned, removal_of(manifest),
+        planned=manifest.round.nodes * manifest.round.is_guarded,
     )  # fmt: skip
 
 

@@ -55,6 +55,8 @@ function drawSummary(run) {
     const text = moment(Date.now() + 1000 * run.eta_seconds);
     $("finish").replaceChildren(`in ${duration(run.eta_seconds)}`, html("small", { class: "muted" }, text));
   }
+  $("protection").hidden = !run.protection;
+  setText("protection", run.protection ?? "");
   $("diverging").hidden = !run.diverging;
   const pacer = run.pace_setter;
   const pace = pacer ? [html("span", {}, "The link of ", html("bdi", {}, labelOf(pacer)), " sets the pace of the rounds. ")] : [];
@@ -176,6 +178,14 @@ function linkCell(peer, way) {
   return html("td", { class: isShort ? "number slow" : "number" }, bound + rate(peer[way]), ...advice);
 }
 
+function countedCell(peer) {
+  // A slow link's share varies from round to round, so its node's own mean is the better figure.
+  const share = peer.slow ? peer.averaged_share ?? peer.counted : peer.counted ?? peer.averaged_share;
+  const limit = peer.limit ? [html("small", {}, peer.limit)] : [];
+  return html("td", { class: peer.slow || peer.limit ? "number slow" : "number" },
+    share == null ? "–" : percent(share), ...limit);
+}
+
 function stateOf(peer, run) {
   const notes = [peer.peer === run.pace_setter?.peer && "sets the pace", peer.slow_download && "falls behind"];
   let state = peer.stage == null ? peer.state : `${peer.state}, stage ${peer.stage}`;
@@ -195,8 +205,7 @@ function drawPeers(run) {
       html("td", { class: peer.offender ? "number offender" : "number" }, clipping(peer)),
       linkCell(peer, "upload"),
       linkCell(peer, "download"),
-      html("td", { class: peer.slow ? "number slow" : "number" },
-        peer.averaged_share == null ? "–" : percent(peer.averaged_share)))));
+      countedCell(peer))));
   const end = offset + run.peers.length;
   const none = $("search").value ? "No peer matches." : "No peer is present.";
   setText("shown", run.peers.length ? `${offset + 1}–${end} of ${plural(run.peer_count, "peer")}` : none);

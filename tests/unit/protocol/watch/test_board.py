@@ -289,3 +289,16 @@ def test_an_older_history_of_stages_gains_the_table_of_free_riders(tmp_path):
     with contextlib.closing(History(tmp_path / HISTORY_FILE, RUN.run_id)) as history:
         history.add_chain([replace(commit(n), idle={peer_id(0): "copy"}) for n in range(2, 10)], stage=1)
         assert list(history.free_riders()) == [peer_id(0)]
+
+
+def test_the_page_says_what_limits_a_node_and_when_too_few_train_to_protect_the_model(board):
+    counted = {peer_id(0): (1.0, ""), peer_id(1): (0.2, "speed")}
+    board.apply(Update(PEERS, [[replace(commit(1), counted=counted)]], run=replace(RUN, planned=8)))
+    view = board.view()
+    assert [(row["counted"], row["limit"]) for row in view["peers"]] == [
+        (1.0, None),
+        (0.2, "it is faster than the run allows"),
+    ]
+    assert view["protection"].startswith("Only 2 of the 8 planned nodes train")
+    board.apply(Update(PEERS, run=replace(RUN, planned=3)))
+    assert board.view()["protection"] is None
