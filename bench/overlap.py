@@ -88,7 +88,7 @@ class Watched(TrainerProcess):
         while True:
             counters = self._memory.read()
             if counters.begun and counters.drawn != drawn:
-                if counters.drawn - drawn == self._batch and begun:
+                if counters.drawn - drawn == self._leases.batch and begun:
                     self.steps.append((begun, begun + counters.took, counters.cpu))
                 drawn, begun = counters.drawn, counters.begun
             await asyncio.sleep(POLL)

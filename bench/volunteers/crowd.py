@@ -125,7 +125,8 @@ def train(case: str, seed: int, options: argparse.Namespace) -> tuple[float, flo
     if swarm.violations:
         raise Failed(swarm.violations[0])
     lives = [life for each in swarm.lives.values() for life in each]
-    trained = sum(life.island.count for life in lives if life.island.sign > 0) * MODEL["context"]
+    islands = [life.island for life in lives if isinstance(life.island, LearningIsland)]
+    trained = sum(island.count for island in islands if island.sign > 0) * MODEL["context"]
     last = next(life.peer for life in lives if life.peer.head == swarm.best)
     return evaluator.loss(last.replica.params), seconds, trained / options.tokens
 

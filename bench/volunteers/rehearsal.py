@@ -57,10 +57,8 @@ class Rehearsal:
         words = ["--preset", options.preset, "--data", "stdlib", "--tokens", str(options.tokens), "--nodes", str(NODES)]
         words += ["--gpu", "cpu", "--public-name", internet.addresses[0]]
         self.server = self._start(0, "server", "host", *words)
-        joining = r"^    atoll node (\S+)"
-        self._address = self.server.wait("its address", lambda: re.search(joining, self.server.out.read_text(), re.M))[
-            1
-        ]
+        joining = re.compile(r"^    atoll node (\S+)", re.MULTILINE)
+        self._address = self.server.wait("its address", lambda: joining.findall(self.server.out.read_text()))[0]
         self.manifest = Manifest.load(self.server.state / "run.toml")
         self.nodes: dict[int, Process] = {}
         self.past: list[Process] = []

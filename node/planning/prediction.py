@@ -396,7 +396,7 @@ def predict(job: Job, settings: Settings) -> Prediction:
         fragments * (one.seconds - _hidden_seconds(settings, one, kind.step_seconds) + copying / machine.gpus)
         for kind, machine in zip(needs, machines, strict=True)
     ]
-    work = (settings.nodes * stages or sum(working)) * settings.inner_steps
+    work = (settings.nodes * stages or math.fsum(working)) * settings.inner_steps
     unpaused = (work + sum(map(math.prod, zip(rates, pauses, strict=True)))) / sum(rates)
     # However much is overlapped, the links and the host must keep up, and the groups commit one after another.
     activations = settings.inner_steps / fragments * max(kind.link_seconds for kind in needs)

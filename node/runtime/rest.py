@@ -102,6 +102,11 @@ class Rest:
             if not (peer.is_in_round or is_ending) and (not is_whole or trainer.is_retired):
                 return
 
+    async def _queue(self, directory: Directory, chain: Manifest) -> None:
+        has_yielded = self.reasons.get(STANDBY, ("", ""))[1] == YIELDED
+        await wait_for_seat(self._session.transport, directory, chain, has_yielded=has_yielded)
+        self.set(STANDBY, "")
+
     async def wait(self, chain: Manifest, name: str) -> None:
         """Stay visible in ``chain``, and serve nothing large, until there is no reason left."""
         session, transport = self._session, self._session.transport
@@ -117,9 +122,7 @@ class Rest:
         directory = Directory(transport, session.signer, chain, record=record, **hooks)
         publishing, queueing = asyncio.create_task(directory.publish()), list[asyncio.Task[None]]()
         if STANDBY in self.reasons:
-            seat = wait_for_seat(transport, directory, chain, has_yielded=self.reasons[STANDBY][1] == YIELDED)
-            queueing = [asyncio.create_task(seat), asyncio.create_task(directory.read())]
-            queueing[0].add_done_callback(lambda task: task.cancelled() or self.set(STANDBY, ""))
+            queueing = [asyncio.create_task(work) for work in (self._queue(directory, chain), directory.read())]
         assert session.files is not None
         self.has_rested, session.files.is_serving = True, False
         self._tell("left")

@@ -8,19 +8,19 @@ from collections.abc import Mapping
 from dataclasses import replace
 from operator import attrgetter
 from statistics import median_high
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
+from atoll.protocol.averaging.island import Island
+from atoll.protocol.base.refusal_log import Refusals
 from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.rules.commits import averaged_of
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.shares import OPEN_SPEED, believed_tokens, doubted_in, share_of, token_speed
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import Body, Member, Seal
-from atoll.protocol.wire.transport import PeerId
-
-if TYPE_CHECKING:
-    from .context import Context
+from atoll.protocol.wire.transport import PeerId, Transport
 
 SURPLUS, SURPLUS_ROUNDS = 1.5, 3
 """A node tells its user once it has trained this multiple of its allowance in so many rounds in a row."""
@@ -31,10 +31,20 @@ GROWTH = 4
 """The largest factor by which one commit raises a node's batch. Its trainer must not seem to hang."""
 
 
+class _Core(Protocol):
+    """What is needed of the peer's :class:`.context.Context`, which holds the rosters."""
+
+    manifest: Manifest
+    transport: Transport
+    me: PeerId
+    island: Island | None
+    events: Refusals
+
+
 class PastRosters:
     """Knows each peer's allowance and last turn, so that reported tokens neither start rounds nor win seats."""
 
-    def __init__(self, core: Context) -> None:
+    def __init__(self, core: _Core) -> None:
         self._core = core
         self._manifest = core.manifest
         self._rules = core.manifest.round

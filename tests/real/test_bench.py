@@ -29,6 +29,9 @@ TINY = {
     "finetune outer": ("", "bench.OUTER[1], bench.OUTER_ROUNDS = MODEL, [2]"),
     "finetune speed": ("", "bench.LORA[1] = bench.FULL[1] = MODEL"),
     "finetune turns": ("", "bench.LORA[1] = bench.CHAT[1] = MODEL; bench.QUESTIONS = 2"),
+    "guest busy": ("", ""),
+    "guest pause": ("", ""),
+    "guest ranks": ("", ""),
     "learning_sweep": ("--cpu-seconds 0.2", "del bench.VARIANTS[1:]"),
     "link": ("--mbit 100 --rtt 20 --peers 2 --params 100000 --repeats 1", ""),
     "lowrank": ("--rounds 1", "bench.STEPS = 2; bench.WAYS = dict(list(bench.WAYS.items())[:2])"),
@@ -53,10 +56,15 @@ TINY = {
         "", "bench.MODELS = bench.MODELS[:1]; bench.BOX_SETTINGS = replace(bench.BOX_SETTINGS, batch=8)"
     ),
     "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2", ""),
+    "volunteers.crowd": ("--tokens 15000 --cases 3 attacked", ""),
+    "volunteers.rehearsal": (
+        "--preset demo --tokens 400000 --rates 1",
+        "bench.PRESENT = 3, 4; sys.argv += ['--plot', MODEL + '.png']",
+    ),
     "web": ("--peers 3 --commits 20", "bench.measure = lambda *given, measure=bench.measure: measure(*given[:4], 1)"),
 }  # fmt: skip
 """For each benchmark, the options that make it tiny, and code that shrinks what has no option."""
-SHAPED = {"link", "pace links", "plan links", "stages link", "utilisation"}
+SHAPED = {"volunteers.rehearsal", "link", "pace links", "plan links", "stages link", "utilisation"}
 TEMPLATE = (
     "{% for turn in messages %}{{ turn.role }}: {{ turn.content }}<|endoftext|>{% endfor %}"
     "{% if add_generation_prompt %}assistant:{% endif %}"
@@ -96,6 +104,7 @@ def test_a_documented_benchmark_runs(command: str, tmp_path: Path, monkeypatch: 
         (tmp_path / "model" / "chat_template.jinja").write_text(TEMPLATE)
     # A missed target is returned as exit code 1, and does not matter at this size. Every failure prints no result.
     script = f"""
+import sys
 from dataclasses import replace
 from functools import partial
 import bench.{module} as bench

@@ -100,7 +100,7 @@ def test_the_commands_of_the_guides_and_the_reference_parse():
 @pytest.mark.parametrize(
     ("line", "is_whole"),
     [
-        ("atoll host --peers 4", False),
+        ("atoll observe x --peers 4", False),
         ("atoll run restart", False),
         ("atoll plan --nodes many", True),
         ("atoll node", True),

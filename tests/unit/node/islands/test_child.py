@@ -77,7 +77,7 @@ def test_steps_without_an_update_have_no_tokens() -> None:
     memory = Kept()
     worker.memory, worker.learner, worker.rate = memory, Learner(), lambda inner, progress: 1.0  # type: ignore[assignment]
     worker.spans, worker.leased, worker.outer_step = deque([(0, 32)]), 32, 0
-    worker.stepped = False
+    worker.stepped, worker.share, worker.owed = False, 0.0, 0.0
     seen = []
     for _ in range(4):
         worker.step()
