@@ -104,13 +104,14 @@ class BenchPeer:
         gaussian(self.index, 0, self.theta)
         np.negative(self.theta, out=self.theta)
         rules = {"silence": options.get("silence", 5.0), "max_group": max(count, 2), "quorum": count}
+        variants: list[dict[str, Any]] = [options.get("round", {}), {}]
         self.manifest, self.plain = (
             Manifest.make(
                 "benchmark", parameters=size, theta0=state.digest().hex(), round=rules | more,
                 codec={"name": self.codec.name, "error_feedback": 1.0}, state={"chunk": layout.chunk},
                 outer={"optimizer": "nesterov", "lr": 1.0, "momentum": 0.0},
             )
-            for more in (options.get("round", {}), {})
+            for more in variants
         )  # fmt: skip
         self.replica = Replica(self.manifest, layout, self.codec, state, residual=residual)
         self.transport = await bare_transport().create(
