@@ -153,7 +153,7 @@ def node(
 
         usual = defaults_of(node) | {"service": service}
         words = as_words(ctx.command, {key: value for key, value in ctx.params.items() if value != usual.get(key)})
-        unit = write_user_unit(RunAddress.parse(options.address).run_id.hex(), [*words, "--", address])
+        unit = write_user_unit(RunAddress.parse(options.address).run_id.hex(), [*words, "--", address], state)
         typer.echo(f"Wrote {unit.file}. Start it with:\n  {unit.start}\nFollow it with:\n  {unit.logs}")
         return 0
     from atoll.node.runtime.daemon import run_node

@@ -27,7 +27,7 @@ def pause(address: OptionalAddressArgument = None, state: StateOption = None, js
 
       atoll pause
 
-      atoll pause --state /var/lib/atoll
+      atoll pause --state /var/lib/atoll/node
     """
     return _switch(address, state, json, is_paused=True)
 
@@ -45,17 +45,18 @@ def resume(address: OptionalAddressArgument = None, state: StateOption = None, j
 def _switch(address: str | None, state: Path | None, json: bool, *, is_paused: bool) -> int:
     from atoll.node.monitor.events import EVENT_FILE, last_event
     from atoll.protocol.base.file_lock import is_locked
-    from atoll.protocol.base.state_folder import LOCK_FILE, folder_error, state_home
+    from atoll.protocol.base.state_folder import LOCK_FILE, state_home
 
     state = state or (run_state(read_address(address), None) if address else None)
-    folders = [one for one in ([state] if state else state_home().glob("[0-9a-f]" * 12)) if (one / EVENT_FILE).exists()]
+    named = [state] if state else state_home().glob("[0-9a-f]" * 12)
+    try:
+        folders = [one for one in named if (one / EVENT_FILE).exists()]
+        for folder in (one for first in folders for one in (first, *first.glob("node-[0-9]*"))):
+            (folder / PAUSE_FILE).touch() if is_paused else (folder / PAUSE_FILE).unlink(missing_ok=True)
+    except OSError as error:
+        raise StateError(f"cannot use {error.filename}: {error.strerror}; is this the node's user?") from None
     if not folders:
         raise StateError(f"{state or state_home()} holds no node's state; give the node's folder with --state")
-    for folder in (one for first in folders for one in (first, *first.glob("node-[0-9]*"))):
-        try:
-            (folder / PAUSE_FILE).touch() if is_paused else (folder / PAUSE_FILE).unlink(missing_ok=True)
-        except OSError as error:
-            raise folder_error(folder, error) from None
 
     def state_of(folder: Path) -> str:
         if not is_locked(folder / LOCK_FILE):
@@ -70,4 +71,6 @@ def _switch(address: str | None, state: Path | None, json: bool, *, is_paused: b
     ):
         time.sleep(0.2)
     print_json({"nodes": states}) if json else typer.echo("\n".join(map(": ".join, states.items())))
+    if "pausing" in states.values():
+        typer.echo("atoll: a node may be in a long step. A script with its own loop does not pause; stop it", err=True)
     return 0

@@ -9,6 +9,7 @@ import re
 import shlex
 import shutil
 import sys
+import zlib
 from collections.abc import Iterable, Mapping
 from importlib import metadata
 from pathlib import Path
@@ -135,19 +136,24 @@ def _unit(template: str, run_id: str, words: list[str], variables: Iterable[str]
     return template.format(run=run_id[:12], environment=kept, directory=directory, start=start_line, **more)
 
 
-def write_user_unit(run_id: str, words: list[str]) -> Service:
-    """Write a user unit that runs ``atoll node`` with these arguments. It is private, as they may hold a ticket."""
-    name, home = f"atoll-node-{run_id[:12]}", os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
-    file = Path(home, "systemd", "user", f"{name}.service")
+def write_user_unit(run_id: str, words: list[str], state: Path | None = None) -> Service:
+    """Write a user unit that runs ``atoll node`` with these arguments. It is private, as they may hold a ticket.
+
+    Each ``state`` folder gets its own unit, so that a machine can run several nodes of a run.
+    """
+    name = f"atoll-node-{run_id[:12]}" + (f"-{zlib.crc32(bytes(state.resolve())):08x}" if state else "")
+    file = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "systemd", "user", f"{name}.service")
+    variables = (*VARIABLES, "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "TZ")
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.touch(0o600)
-        file.write_text(_unit(USER_UNIT, run_id, ["node", *words], (*VARIABLES, "CUDA_VISIBLE_DEVICES")))
+        file.write_text(_unit(USER_UNIT, run_id, ["node", *words], variables))
     except OSError as error:
         raise ResourceError(
             f"cannot write {file}: {error.strerror}; check the folder, or set XDG_CONFIG_HOME"
         ) from None
-    start = f"systemctl --user daemon-reload && systemctl --user enable --now {name} && loginctl enable-linger"
+    # `enable` reloads the unit, but its `--now` would leave a running node with its old options.
+    start = f"systemctl --user enable {name} && systemctl --user restart {name} && loginctl enable-linger"
     return Service(file, start, f"journalctl --user -f -u {name}")
 
 

@@ -58,7 +58,7 @@ class OwnerLimits:
         self._month, self._counted = month, moved
         is_paused, is_due = (session.folder / PAUSE_FILE).exists(), 60 * now.tm_hour + now.tm_min in self._minutes
         self._rest.set("owner", "its owner has run `atoll pause`; `atoll resume` continues" if is_paused else "")
-        self._rest.set("hours", "" if is_due else f"it trains only during {options.hours}")
+        self._rest.set("hours", "" if is_due else f"it trains only during {options.hours} {now.tm_zone}")
         if cap := options.max_traffic:
             # The round in flight, and those that take the last work, move their bytes in both directions.
             reserve = 2 * _round_bytes(session.manifest) * (session.manifest.round.fragments + 1)

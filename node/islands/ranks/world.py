@@ -7,6 +7,7 @@ Rank 0 is the ordinary trainer child, so it alone receives orders and touches th
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
@@ -24,6 +25,8 @@ from .world_options import WorldOptions
 
 SLOWEST_LINK = 50e6
 """The lowest assumed speed, in bytes per second, at which weights move between machines."""
+SURVEY_EVERY = 120.0
+"""Seconds between two searches for a lost GPU. Each starts a process that imports torch and opens every card."""
 
 
 class World:
@@ -37,6 +40,13 @@ class World:
 
     def __init__(self, devices: Sequence[str], rendezvous: Rendezvous | None = None, machines: int = 1) -> None:
         self.devices, self.rendezvous, self.machines = devices, rendezvous, machines
+        self.surveyed: float | None = None
+        """The ``time.monotonic()`` at which a trainer last chose among the devices, or looked for a lost one."""
+
+    async def working(self) -> list[str]:
+        """Return the devices that work now. The first trainer takes all, because they have just been chosen."""
+        is_first, self.surveyed = self.surveyed is None, time.monotonic()
+        return list(self.devices) if is_first else await working(self.devices)
 
 
 @contextlib.asynccontextmanager
@@ -85,11 +95,11 @@ class WorldSupervisor(Supervisor):
         world = self._world
         if world.rendezvous is not None and self.is_connected and world.rendezvous.has_newcomer(self.setup.model):
             return True
-        return len(self._devices) < len(world.devices) and not set(await working(world.devices)) <= set(self._devices)
+        is_due = len(self._devices) < len(world.devices) and time.monotonic() - (world.surveyed or 0) >= SURVEY_EVERY
+        return is_due and not set(await world.working()) <= set(self._devices)
 
     async def _run_child(self) -> tuple[AtollError, bool]:
-        if self._restarts.was_ready:
-            self._devices = await working(self._world.devices) or self._devices
+        self._devices = await self._world.working() or self._devices
         devices, rendezvous = self._devices, self._world.rendezvous
         self._lost = None
         if rendezvous is not None:

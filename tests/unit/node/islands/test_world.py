@@ -276,7 +276,7 @@ def test_an_island_starts_with_its_fewest_machines_and_notices_another(head, mon
 
 
 def test_a_node_continues_on_the_gpus_that_are_left(monkeypatch):
-    broken, seen = {1}, []
+    broken, seen, world = {1}, [], World(["cuda:0", "cuda:1", "cuda:2"])
 
     def survey():
         cards = (
@@ -292,16 +292,18 @@ def test_a_node_continues_on_the_gpus_that_are_left(monkeypatch):
             self._ready.set_result(None)
             self._restarts.was_ready = True
         if len(seen) == 2:
+            broken.clear()
+            assert not await self.can_grow()  # It has only just looked.
+            monkeypatch.setattr("atoll.node.islands.ranks.world.SURVEY_EVERY", 0.0)
+            assert await self.can_grow()
+            broken.add(1)
             assert not await self.can_grow()
             broken.clear()
-            assert await self.can_grow()
         return (ResourceError if len(seen) < 3 else DataError)("the end"), False
 
     async def body():
         model, inner = ModelConfig.from_table({}), InnerConfig.from_table({"batch": 4})
-        island = await TrainerProcess.start(
-            model, DataConfig(), inner, 10, 10, world=World(["cuda:0", "cuda:1", "cuda:2"])
-        )
+        island = await TrainerProcess.start(model, DataConfig(), inner, 10, 10, world=world)
         try:
             await island.watch()
         finally:
@@ -314,3 +316,7 @@ def test_a_node_continues_on_the_gpus_that_are_left(monkeypatch):
     with pytest.raises(DataError, match="the end"):
         asyncio.run(body())
     assert seen == [["cuda:1", "cuda:2"], ["cuda:2"], ["cuda:1", "cuda:2"]]
+    broken.add(2)
+    with pytest.raises(DataError, match="the end"):
+        asyncio.run(body())  # After a pause, a new trainer gets the same world.
+    assert seen[3:] == [["cuda:1"]]

@@ -115,17 +115,29 @@ def test_the_commands_find_the_nodes_of_this_machine(tmp_path, monkeypatch, caps
     assert not list(tmp_path.rglob("paused"))
 
 
+def test_a_pause_that_cannot_work_says_so(tmp_path, monkeypatch, capsys):
+    assert run(["pause", "--state", str(tmp_path / ("x" * 300))]) == 6
+    (tmp_path / "events.jsonl").touch()
+    monkeypatch.setattr("atoll.node.commands.pause.CONFIRM_WITHIN", 0.0)
+    monkeypatch.setattr("atoll.protocol.base.file_lock.is_locked", lambda path: True)
+    assert run(["pause", "--state", str(tmp_path)]) == 0
+    assert "its own loop does not pause" in capsys.readouterr().err
+
+
 def test_a_user_unit_repeats_the_command(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.setenv("ATOLL_THREADS", "2")
     options = ["--hours", "22-7", "--max-traffic", "1TB", "--data", "a $b%", "--name", "", "--compile"]
     assert run(["node", ADDRESS, *options, "--service", "systemd"]) == 0
-    assert "systemctl --user enable --now atoll-node-abababababab" in capsys.readouterr().out
+    assert "systemctl --user restart atoll-node-abababababab " in capsys.readouterr().out
     (unit,) = tmp_path.glob("systemd/user/*.service")
     (line,) = [line for line in unit.read_text().splitlines() if line.startswith("ExecStart=")]
     words = '"--name=" "--threads=2" "--data=a $$b%%" "--compile" "--hours=22-7" "--max-traffic=1000.0" "--"'
     assert line.endswith(f'"node" {words} "{ADDRESS}"')
     assert unit.stat().st_mode & 0o077 == 0
+    for folder in ("first", "second", "first"):
+        assert run(["node", ADDRESS, "--state", str(tmp_path / folder), "--service", "systemd"]) == 0
+    assert len(list(unit.parent.iterdir())) == 3
 
 
 def test_the_advice_about_nat_appears_once(capsys):
