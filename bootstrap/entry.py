@@ -138,6 +138,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
     phases = PhaseLog(first, Ed25519Signer.generate())
     with contextlib.suppress(OSError):  # An unusable folder is reported when it is locked.
         phases = PhaseLog.read(run.folder, first, Ed25519Signer.generate())
+    is_further = bool(options.peers)  # It stays so when the owner has removed all the others.
     options = replace(options, peers=tuple(p for p in options.peers if peer_of(p) not in phases.newest.servers.removed))
     # A steerable run may have other data by now, or get local data later.
     is_first_data = phases.newest.manifest.data == first.data
@@ -147,13 +148,13 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         try:
             shared = await aside(lambda: shared_data(first, run.files, paths, _say))
         except DataError:
-            if paths or not options.peers:  # Otherwise the data is fetched from the other bootstrap peers.
+            if paths or not is_further:  # Otherwise the data comes from the other bootstrap peers.
                 raise
     stop = asyncio.Event()
     async with contextlib.AsyncExitStack() as stack:
         locked = stack.enter_context(StateFolder(run.folder, kept=(*IRREPLACEABLE, *HOST_FILES)))
         watch = await stack.enter_async_context(Watch(options.watch))
-        is_first = not (options.peers or (run.folder / IDENTITY_FILE).exists())
+        is_first = not (is_further or (run.folder / IDENTITY_FILE).exists())
         signer, warning = open_identity(run.folder / IDENTITY_FILE)
         NameBook(run.folder).add({signer.peer_id: "bootstrap"} if is_first else {})  # `atoll run` sees a new run by it.
         log = EventLog(run.folder / EVENT_FILE, signer.peer_id, echo=watch.on_event)

@@ -167,7 +167,7 @@ async def open_office(
                 f'the run {manifest.name} has access.admit = "{manifest.access.admit}" and takes no tickets; make a '
                 "run with `atoll manifest new --admit ticket`"
             )
-        if admission.servers.granters:
+        if manifest.access.steerable:
             address = (await client.phases(timeout)).newest.address(address)
         office = TicketOffice(address, manifest, owner, admission, timeout)
         if len(address.peer_ids) > 1:

@@ -7,6 +7,7 @@ import shutil
 import signal
 import sys
 import time
+from unittest import mock
 
 import pytest
 from blake3 import blake3
@@ -14,15 +15,18 @@ from blake3 import blake3
 from atoll.node.data.pinning import publish
 from atoll.node.models.config import DataConfig
 from atoll.node.monitor.run_client import RunClient
+from atoll.node.organiser import tickets
 from atoll.protocol.archive.upload import upload
 from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.phases.gossip import fetch_phases
+from atoll.protocol.phases.log import FILE, FOLDER, PhaseLog
 from atoll.protocol.rules.phases import base_at
 from atoll.protocol.sync.files import fetch_file
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_or_create_identity
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.transition import seal
+from tests.support.hosting import free_port
 
 from ..harness import LOOPBACK, OWNER, Process, Swarm, place, small_manifest, text_folder
 
@@ -95,3 +99,28 @@ def test_new_data_and_a_new_access_list_survive_a_restart(tmp_path):
         swarm.start_bootstrap()
         assert swarm.address == published
         check()
+
+
+def test_the_last_server_restarts_without_the_first_ones_data_and_tickets_omit_the_removed(tmp_path):
+    first = small_manifest(text_folder(tmp_path / "text"), access={"admit": "ticket", "steerable": True})
+    first = first.replace(protocol=4).sign(OWNER)
+    publish(DataConfig.from_table(first.data), tmp_path / "run.files")
+    (tmp_path / "run.toml").write_text(first.to_toml())
+    shutil.rmtree(tmp_path / "text")
+    gone = load_or_create_identity(tmp_path / "gone.key").peer_id
+    log, lost = PhaseLog(first, OWNER), f"/ip4/127.0.0.1/tcp/{free_port()}/p2p/{gone}"
+    base, settings = base_at(first, GENESIS, b"", 0, 0), first.replace(access={"banned": [gone]})
+    log.add(seal(log.newest.next_transition("set", [base], now=time.time(), settings=settings), OWNER))
+    (tmp_path / "second" / FOLDER).mkdir(parents=True)
+    (tmp_path / "second" / FOLDER / FILE).write_bytes(log.dump())
+
+    async def invited(address):
+        with mock.patch.object(tickets, "load_identity", lambda path: OWNER):
+            async with tickets.open_office(f"{address},{lost}", tmp_path, tmp_path, 20.0, with_names=False) as office:
+                return (await office.issue(uses=1, seconds=60, label=""))["invitation"]
+
+    with place(tmp_path) as here:
+        words = ["-m", str(tmp_path / "run.toml"), "--state", str(tmp_path / "second"), "--listen", LOOPBACK]
+        second = Process(here, "second", ["bootstrap", *words, "--peer", lost, "--share-data"])
+        address = second.wait("the printed address", lambda: second.out.read_text().strip())
+        assert gone not in address + asyncio.run(invited(address))
