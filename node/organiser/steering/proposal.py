@@ -137,6 +137,11 @@ class Proposal:
                 "to train; use `atoll run extend --rounds N`, which takes new settings too"
             )
         self.transition(now)
+        if self.kind != "rewind" and self.phase.number == self.outer_step == 0:  # A new identity looks like a new run.
+            self.warnings.append(
+                "no peer has a commit, so the run continues from outer step 0. If its server replaces a lost one, "
+                "that abandons all earlier work; start a node that has the state first"
+            )
         if self._moves_data and self._position_in_data():
             assert self.settings is not None
             how = "with a new epoch" if epoch_units(self.settings) else "about where it left it"

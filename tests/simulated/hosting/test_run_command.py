@@ -167,6 +167,20 @@ def test_a_newcomers_initial_weights_do_not_replace_the_work_of_absent_nodes(rou
     play(manifest(budget={"rounds": rounds}), scenario, nodes=2)
 
 
+def test_a_change_before_the_first_commit_warns_of_the_work_that_a_lost_server_knew(monkeypatch):
+    async def names(transport, peers, timeout):
+        return dict.fromkeys(peers, "bootstrap")
+
+    async def scenario(terminal):
+        await asyncio.sleep(10)
+        steering = await terminal.open()
+        for proposal in (await steering.pause(), await steering.set(Change.read(["outer.lr=0.5"]))):
+            assert ["abandons all earlier work" in warning for warning in proposal.warnings] == [True]
+
+    monkeypatch.setattr("atoll.node.organiser.steering.fetch_names", names)
+    play(manifest(budget={"rounds": 40}), scenario, nodes=1)
+
+
 def test_all_stages_continue_from_one_outer_step():
     async def scenario(terminal):
         await terminal.reach(4)
