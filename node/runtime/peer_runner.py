@@ -232,7 +232,8 @@ async def divergence_detector(session: Session) -> DivergenceDetector:
     if before and int(before.get("phase") or 0) < session.phase.last_rewind:
         before = {}
         session.event("recovered", outer_step=session.phase.outer_step)
-    low = await aside(partial(last_event, session.folder / EVENT_FILE, ["lowest_loss"]))
+    resets = ["start"] * (session.phase.manifest.data.get("source") == "private")  # A restart may bring other files.
+    low = await aside(partial(last_event, session.folder / EVENT_FILE, ["lowest_loss", *resets]))
     since = session.phase.line[int(low.get("phase") or 0) :]
     holds = since and since[-1].last_rewind <= since[0].number and since[0].manifest.data == since[-1].manifest.data
     lowest = float((holds and low.get("loss")) or "inf")

@@ -168,15 +168,19 @@ def test_a_lasting_rise_below_guessing_is_a_divergence(later, expected):
     assert [event["event"] for event in events] == expected
 
 
-@pytest.mark.parametrize(("rewind", "data", "is_kept"), [(0, "old", True), (1, "old", False), (0, "new", False)])
+@pytest.mark.parametrize(
+    ("rewind", "data", "is_kept"),
+    [(0, "text text", True), (1, "text text", False), (0, "text hub", False), (0, "private private", False)],
+)
 def test_the_lowest_loss_outlasts_a_change_but_not_a_rewind_or_new_data(tmp_path, monkeypatch, rewind, data, is_kept):
     def log(name, **fields):
         with (tmp_path / "events.jsonl").open("a") as file:
             file.write(json.dumps({"t": 1.0, "event": name, "peer": "me", **fields}) + "\n")
 
     feed(DivergenceDetector(256, log), [2.16] * 10)
-    first = SimpleNamespace(number=0, manifest=SimpleNamespace(data="old"))
-    phase = SimpleNamespace(number=1, manifest=SimpleNamespace(data=data), last_rewind=rewind)
+    log("start")
+    old, new = (SimpleNamespace(data={"source": source}) for source in data.split())
+    first, phase = SimpleNamespace(number=0, manifest=old), SimpleNamespace(number=1, manifest=new, last_rewind=rewind)
     phase.line = [first, phase]
     monkeypatch.setattr(peer_runner, "spec_of", lambda model: SimpleNamespace(vocabulary=256))
     session = SimpleNamespace(folder=tmp_path, phase=phase, model=None, event=log)
