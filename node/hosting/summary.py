@@ -42,6 +42,7 @@ class Summary:
         return served | {
             "url": url,
             "install": install_command(shown.install, is_library=has_own_loop(self.manifest)),
+            "install_tested": install_command(shown.install, is_library=has_own_loop(self.manifest), is_tested=True),
             "join": join_command(self.manifest, self._entry(address), is_data_shared=True),
             "key": self.key and str(self.key),
             "observer": not self.no_observer,
@@ -52,7 +53,7 @@ class Summary:
     def lines(self, fields: dict[str, Any]) -> list[str]:
         """Return the text for the result of :meth:`fields`."""
         address, needed = fields["address"], self.manifest.round.quorum * self.manifest.stages.count
-        install = fields["install"] or "pipx install 'atoll[tested] @ git+URL'    # name your URL with --install"
+        install = fields["install_tested"] or "pipx install 'atoll[tested] @ git+URL'    # name your URL with --install"
         ports = [self.public.port] + ([urlsplit(fields["url"]).port] if fields["url"] else [])
         blocks = [
             [f"Run {self.manifest.name} ({fields['run_id'][:12]}) is online. It trains with {needed} or more nodes."],

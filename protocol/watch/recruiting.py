@@ -73,17 +73,19 @@ class Recruiting:
         }
 
 
-def install_command(url: str | None = None, *, is_library: bool = False) -> str | None:
+def install_command(url: str | None = None, *, is_library: bool = False, is_tested: bool = False) -> str | None:
     """Return the command that installs atoll from ``url``, or else from where this copy came, if that is public.
 
     With ``is_library``, it installs into the current environment, from which a training script can import atoll.
+    Otherwise, ``is_tested`` selects the release of torch that atoll is tested with.
     """
     url = url or _own_source()
     if url is None:
         return None
     is_archive = re.search(r"\.(zip|whl|tar\.gz|tgz|tar)$", urlsplit(url).path) is not None
     source = url if is_archive or url.startswith("git+") else f"git+{url}"
-    return shlex.join(["pip", "install", source] if is_library else ["pipx", "install", f"atoll[tested] @ {source}"])
+    tool, extra = ("pip", "") if is_library else ("pipx", "atoll[tested] @ " * is_tested)
+    return shlex.join([tool, "install", extra + source])
 
 
 @cache

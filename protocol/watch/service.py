@@ -270,6 +270,7 @@ def describe_run(
         data=describe_data(manifest, is_data_shared=is_data_shared),
         own_loop=has_own_loop(manifest),
         install=install_command(recruiting.install, is_library=has_own_loop(manifest)),
+        install_tested=install_command(recruiting.install, is_library=has_own_loop(manifest), is_tested=True),
         round_bytes=_round_bytes(manifest),
         invitation=invitation,
         **recruiting.texts(),

@@ -20,6 +20,7 @@ class About(msgspec.Struct, frozen=True):
     contact: str | None = None
     hardware: str | None = None
     invitation: str | None = None
+    install_tested: str | None = None
 
 
 class RunInfo(msgspec.Struct, frozen=True):

@@ -89,7 +89,7 @@ function drawJoining(run) {
   // A script imports atoll, so it has to be installed in the script's own environment.
   const where = about.own_loop ? "into the environment of the organiser's training script" : "on Linux or WSL2";
   setText("install-step", about.install ? `1. Install atoll ${where}:` : `1. Install atoll ${where}. The organiser can tell you where to get it.`);
-  setText("install", about.install ?? "");
+  setText("install", about.install_tested ?? "");
   $("install").hidden = $("copy-install").hidden = !about.install;
   setText("join-step", about.own_loop ? "2. Run that script with this run's address. It joins with:" : "2. Start a node:");
   setText("join", run.join ?? "");

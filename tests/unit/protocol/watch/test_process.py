@@ -26,8 +26,9 @@ NAMES = [MARKUP, "W" * 32, "﷽" * 32, "جزيرة المرجان 12", "שוני
 PEERS = [peer(number, name=name, device=name) for number, name in enumerate(NAMES)] + list(map(peer, range(8, 20)))
 PEERS[0] = replace(PEERS[0], link=Link(0.4, 1e4, 1e6, 2.5e4, 1e5, slow=True, pacer=PEERS[0].peer))
 ABOUT = About(
-    model=MARKUP, description=f"{MARKUP}\n{'W' * 500}", contact="javascript:alert(1)", install="pipx install x"
-)
+    model=MARKUP, description=f"{MARKUP}\n{'W' * 500}", contact="javascript:alert(1)", install="pipx install x",
+    install_tested="pipx install y",
+)  # fmt: skip
 
 needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool on the PATH")
 
@@ -177,7 +178,10 @@ def test_the_page_keeps_text_as_text_on_a_phone_and_works_by_keyboard(tmp_path):
             assert page.inner_text("#tokens") == "64K"
             assert page.inner_text("#pace").startswith(f"The link of {MARKUP} sets the pace")
             assert "8 Mbit/s of 80 Mbit/s" in page.inner_text("#operations")
-            assert (page.inner_text("#description"), page.inner_text("#install")) == (ABOUT.description, ABOUT.install)
+            assert (page.inner_text("#description"), page.inner_text("#install")) == (
+                ABOUT.description,
+                "pipx install y",
+            )
             assert (page.locator("img").count(), page.locator("#facts a").count()) == (1, 0)
             page.click("#more")
             page.wait_for_selector("#leaderboard li >> nth=19", state="attached")

@@ -21,12 +21,9 @@ PLAIN = str(ADDRESS)
 @pytest.mark.parametrize(
     ("url", "command"),
     [
-        ("https://example.org/me/atoll", "pipx install 'atoll[tested] @ git+https://example.org/me/atoll'"),
-        ("git+https://example.org/atoll.git@v1", "pipx install 'atoll[tested] @ git+https://example.org/atoll.git@v1'"),
-        (
-            "https://example.org/a.tar.gz?x=1&y=$(z)",
-            "pipx install 'atoll[tested] @ https://example.org/a.tar.gz?x=1&y=$(z)'",
-        ),
+        ("https://example.org/me/atoll", "pipx install git+https://example.org/me/atoll"),
+        ("git+https://example.org/atoll.git@v1", "pipx install git+https://example.org/atoll.git@v1"),
+        ("https://example.org/a.tar.gz?x=1&y=$(z)", "pipx install 'https://example.org/a.tar.gz?x=1&y=$(z)'"),
     ],
 )
 def test_the_install_command(url, command):
@@ -39,7 +36,7 @@ def test_the_install_command(url, command):
     [
         (
             {"url": "https://example.org/a.git", "vcs_info": {"commit_id": "ab"}},
-            "pipx install 'atoll[tested] @ git+https://example.org/a.git@ab'",
+            "pipx install git+https://example.org/a.git@ab",
         ),
         ({"url": "https://me:secret@example.org/a.zip"}, None),
         ({"url": "https://example.org/a.zip?token=secret"}, None),
@@ -92,7 +89,13 @@ def test_a_run_with_an_own_loop_counts_samples_and_is_joined_from_python():
     run = manifest().replace(model={"source": "module", "name": "Net"})
     shown = describe_run(run, PLAIN, recruiting=Recruiting(install="https://example.org/a.zip"))
     assert (shown.unit, shown.join) == ("samples", f'atoll.join("{PLAIN}", model)')
-    assert shown.about.install == "pip install https://example.org/a.zip"
+    assert shown.about.install == shown.about.install_tested == "pip install https://example.org/a.zip"
+
+
+def test_the_page_has_the_released_install_command_beside_the_tested_one():
+    about = describe_run(manifest(), PLAIN, recruiting=Recruiting(install="https://example.org/a.zip")).about
+    assert about.install == "pipx install https://example.org/a.zip"
+    assert about.install_tested == "pipx install 'atoll[tested] @ https://example.org/a.zip'"
 
 
 def test_metrics_are_finite_numbers_with_short_printable_names():
