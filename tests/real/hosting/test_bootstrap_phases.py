@@ -115,7 +115,7 @@ def test_the_last_server_restarts_without_the_first_ones_data_and_tickets_omit_t
     (tmp_path / "second" / FOLDER / FILE).write_bytes(log.dump())
 
     async def invited(address):
-        with mock.patch.object(tickets, "load_identity", lambda path: OWNER):
+        with mock.patch.object(tickets, "load_identity", return_value=OWNER):
             async with tickets.open_office(f"{address},{lost}", tmp_path, tmp_path, 20.0, with_names=False) as office:
                 return (await office.issue(uses=1, seconds=60, label=""))["invitation"]
 
