@@ -108,7 +108,7 @@ class PastRosters:
             self.schedule, stretch = replace(manifest.schedule, every=self._rules.every * stretch), 1.0
         if manifest.batch and self._core.island is not None:
             self.share = share_of(me, {peer: tokens for peer, tokens in work.items() if peer not in self._suspects})
-            self.batch = min(max(self.share * stretch * manifest.batch, 1), GROWTH * self.batch, manifest.batch)
+            self.batch = min(max(self.share * stretch * manifest.batch, 1), GROWTH * self.batch)
             self._core.island.set_batch(self.batch)
 
     def _stretch(self, body: Body) -> float:
