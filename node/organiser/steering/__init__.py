@@ -257,7 +257,8 @@ class Steering:
         phase = self._log.newest
         values, settings = change.values(phase.manifest), settings or await self._revised(change)
         bases, reached = await self._bases(to)
-        settings = with_same_budget(phase.manifest, settings, values.keys(), bases[0].head.outer_step)
+        if kind == "extend" or "budget.rounds" not in values:
+            settings = with_same_budget(phase.manifest, settings, bases[0].head.outer_step)
         proposal = Proposal(phase, kind, status, bases, reached, settings, values.keys(), change.peers or None)
         if change.peers:
             await self._replace_servers(proposal, settings, change.peers)

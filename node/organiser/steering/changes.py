@@ -129,12 +129,13 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     return manifest
 
 
-def with_same_budget(current: Manifest, revised: Manifest, given: Collection[str], outer_step: int) -> Manifest:
-    """Return ``revised`` with as many rounds after ``outer_step`` as hold the tokens that remain in ``current``."""
-    before, after, done = current.round_tokens, revised.round_tokens, outer_step // current.round.fragments
-    if "budget.rounds" in given or not (before and after) or before == after or done >= current.budget.rounds:
+def with_same_budget(current: Manifest, revised: Manifest, outer_step: int) -> Manifest:
+    """Return ``revised`` with rounds for the tokens that ``current`` has after ``outer_step``, and those it adds."""
+    before, after = current.round_tokens, revised.round_tokens
+    left = current.budget.rounds - outer_step // current.round.fragments
+    if not (before and after) or before == after or left <= 0:
         return revised
-    return revised.replace(budget={"rounds": done + max(round((current.budget.rounds - done) * before / after), 1)})
+    return revised.replace(budget={"rounds": revised.budget.rounds - left + max(round(left * before / after), 1)})
 
 
 def _round_sizes(current: Manifest, values: Mapping[str, Any]) -> dict[str, int]:
@@ -156,10 +157,14 @@ def _round_sizes(current: Manifest, values: Mapping[str, Any]) -> dict[str, int]
             steps = found["round.inner_steps"] = max(round(steps * every / found["round.every"]), rules.fragments)
     if rules.in_flight == 1:
         found["round.overlap"] = min(rules.overlap, steps // rules.fragments)
-    if nodes and nodes != rules.nodes:
-        found["round.max_group"] = seats(nodes, batch)
-        if rules.quorum == default_quorum(rules.nodes, rules.max_group, is_divided=True):
-            found["round.quorum"] = default_quorum(nodes, found["round.max_group"], is_divided=True)
+    group = rules.max_group
+    if nodes and (nodes != rules.nodes or group == seats(nodes, cast(int, old["inner.batch"]))):
+        group = found["round.max_group"] = seats(nodes, batch)
+    elif nodes and batch != old["inner.batch"]:  # Each node needs a sequence.
+        group = found["round.max_group"] = min(group, max(nodes * batch, rules.quorum))
+    if nodes != rules.nodes and rules.quorum == default_quorum(rules.nodes, rules.max_group, is_divided=True):
+        group = values.get("round.max_group", group)
+        found["round.quorum"] = default_quorum(nodes or rules.nodes, group, is_divided=nodes > 0)
     return found
 
 

@@ -172,7 +172,8 @@ def test_the_current_data_is_handed_over_again_without_a_new_phase(made, monkeyp
     ("word", "every", "steps", "quorum", "group", "rounds"),
     [
         ("round.inner_steps=20", 2.0, 20, 2, 12, 70),
-        ("inner.batch=2", 0.5, 10, 2, 12, 160),
+        ("inner.batch=2", 0.5, 10, 2, 8, 160),
+        ("round.nodes=0", 1.0, 10, 3, 12, 100),
         ("round.nodes=12", 3.0, 10, 4, 36, 60),
         ("round.every=10240", 0.5, 5, 2, 12, 160),
     ],
@@ -180,8 +181,8 @@ def test_the_current_data_is_handed_over_again_without_a_new_phase(made, monkeyp
 def test_a_new_round_length_keeps_the_remaining_tokens(made, word, every, steps, quorum, group, rounds):
     current = made(inner_steps=10, batch=4, round={"nodes": 4}, tokens=100 * 20480)
     assert (current.round.every, current.budget.rounds) == (20480, 100)
-    new = with_same_budget(current, revised(current, word), [word.partition("=")[0]], 40)
+    new = with_same_budget(current, revised(current, word), 40)
     rules = new.round
     assert (rules.every, rules.inner_steps, rules.quorum, rules.max_group) == (every * 20480, steps, quorum, group)
     assert new.budget.rounds == rounds
-    assert with_same_budget(current, revised(current, word), ["budget.rounds"], 40).budget.rounds == 100
+    assert with_same_budget(current, revised(current, word, "budget.rounds=107"), 40).budget.rounds == rounds + 7
