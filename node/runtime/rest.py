@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.membership.directory import Directory
-from atoll.protocol.membership.seats import YIELDED, wait_for_seat
+from atoll.protocol.membership.seats import FULL, YIELDED, wait_for_seat
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import Record
@@ -103,12 +103,18 @@ class Rest:
                 return
 
     async def _queue(self, directory: Directory, chain: Manifest) -> None:
-        has_yielded = self.reasons.get(STANDBY, ("", ""))[1] == YIELDED
-        await wait_for_seat(self._session.transport, directory, chain, has_yielded=has_yielded)
-        self.set(STANDBY, "")
+        session, has_yielded = self._session, self.reasons.get(STANDBY, ("", ""))[1] == YIELDED
 
-    async def wait(self, chain: Manifest, name: str) -> None:
-        """Stay visible in ``chain``, and serve nothing large, until there is no reason left."""
+        def has_ended() -> bool:
+            return session.phases is not None and session.phases.has_ended(chain)
+
+        if await wait_for_seat(session.transport, directory, chain, has_yielded=has_yielded, has_ended=has_ended):
+            self.set(STANDBY, "")
+        else:
+            self.set(STANDBY, "the run has ended without this node", "finished")
+
+    async def wait(self, chain: Manifest, name: str, finish: Finish) -> None:
+        """Stay visible in ``chain``, and serve nothing large, until there is no reason left or the node should exit."""
         session, transport = self._session, self._session.transport
 
         def record(expires: float) -> Record:
@@ -122,12 +128,14 @@ class Rest:
         directory = Directory(transport, session.signer, chain, record=record, **hooks)
         publishing, queueing = asyncio.create_task(directory.publish()), list[asyncio.Task[None]]()
         if STANDBY in self.reasons:
+            if self._shown[0] == "finished":  # The run has been extended or rewound since.
+                self.set(STANDBY, FULL.format(chain.round.max_group), "standing by")
             queueing = [asyncio.create_task(work) for work in (self._queue(directory, chain), directory.read())]
         assert session.files is not None
         self.has_rested, session.files.is_serving = True, False
         self._tell("left")
         try:
-            while self.reasons:
+            while self.reasons and not (self._shown[0] == "finished" and finish is Finish.exit):
                 if self.reasons.keys() - {STANDBY}:  # A paused node holds no place in the line.
                     self.set(STANDBY, "")
                     for task in queueing:

@@ -97,7 +97,9 @@ class TrainingNode:
                 await self._keeper.release()
                 await self._data.close()
                 gc.collect()  # The peer that has left holds a copy of the model in reference cycles.
-                await self.rest.wait(session.manifest.chains[self._chain.stage], self._name)
+                await self.rest.wait(session.manifest.chains[self._chain.stage], self._name, self._options.finish)
+                if self.rest.reasons:
+                    return None
             self._network = StageNetwork(ScopedTransport(session.phase_transport, ""))
             try:
                 return await self._run_phase()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from atoll.protocol.rules.leader_order import rank
 from atoll.protocol.rules.manifest import Manifest
@@ -16,7 +16,7 @@ from atoll.protocol.wire.transport import PeerId, Transport
 
 from .directory import Directory
 
-SEAT = "a seat"
+SEAT = "a seat, because as many nodes train as can help; it takes over when one leaves"
 """What a peer lacks while a full group trains without it."""
 FULL = "{} nodes train, and more would make the model worse or the run no faster; this one takes over when one leaves"
 YIELDED = "more nodes are present than can help, so they take turns; this one takes over again when a seat is free"
@@ -42,23 +42,31 @@ def should_yield(me: str, members: Sequence[Member], outer_step: int, directory:
     return is_due and min(members, key=lambda one: one.weight).peer == me and bool(_waiting(directory))
 
 
-async def wait_for_seat(transport: Transport, directory: Directory, manifest: Manifest, *, has_yielded: bool) -> None:
-    """Return when this peer should try for a seat. ``directory`` must be reading, and publishing ``standby``."""
-    me, since = PeerId(transport.peer_id), math.inf
-    # The records need time to spread, and whoever has made room must not take that seat back.
-    await asyncio.sleep(directory.spreads_in + has_yielded * STARTS_IN)
+async def wait_for_seat(
+    transport: Transport, directory: Directory, manifest: Manifest, *, has_yielded: bool, has_ended: Callable[[], bool]
+) -> bool:
+    """Return True when this peer should try for a seat, or False when the run has finished and nobody trains.
+
+    ``directory`` must be reading, and publishing ``standby``. ``has_ended`` tells whether the run's ending is known.
+    """
+    me, since, seats = PeerId(transport.peer_id), math.inf, manifest.round.max_group
+    await asyncio.sleep(directory.spreads_in)  # The records need time to spread.
+    earliest = transport.now() + has_yielded * STARTS_IN  # Whoever has made room must not take that seat back.
     while manifest.has_seats:
-        records = [known.record for known in directory.known.values() if known.record is not None]
-        free = manifest.round.max_group - sum(1 for _ in directory.recent())
-        since = min(since, transport.now()) if free > 0 else math.inf
+        step = max((one.record.head.outer_step for one in directory.known.values() if one.record), default=0)
+        free, is_over = seats - sum(1 for _ in directory.recent()), step >= manifest.outer_steps or has_ended()
+        if is_over and free == seats:
+            return False
+        since = min(since, max(transport.now(), earliest)) if free > 0 else math.inf
         if free > 0:
             # The line is shuffled in step with the rotation, so that everybody gets a turn.
-            step = max((record.head.outer_step for record in records), default=0)
             turn = (step // (ROTATION * manifest.round.fragments)).to_bytes(8, "big")
             line = sorted([me, *_waiting(directory)], key=lambda peer: rank(manifest.run_id, turn, peer))
-            if step >= manifest.outer_steps or transport.now() - since >= line.index(me) // free * STARTS_IN:
-                return
+            # Anybody can claim that the run is over, so while others train, that only delays this peer.
+            if transport.now() - since >= (line.index(me) // free + is_over) * STARTS_IN:
+                break
         await asyncio.sleep(manifest.round.silence / 2)
+    return True
 
 
 def _waiting(directory: Directory) -> list[PeerId]:

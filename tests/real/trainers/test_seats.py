@@ -37,6 +37,17 @@ def test_two_nodes_divide_the_batch_and_a_third_stands_by_until_one_leaves(tmp_p
         assert disagreements([first, third]) == []
 
 
+def test_a_node_that_stands_by_exits_when_the_run_has_finished(tmp_path):
+    rules = {"nodes": 1, "max_group": 1, "quorum": 1, "by": "time", "every": 3.0, "grace": 0.0}
+    manifest = small_manifest(text_folder(tmp_path / "text"), round=rules, access={"steerable": True}, rounds=12)
+    with place(tmp_path) as here:
+        swarm = Swarm(here, manifest)
+        nodes = [swarm.start("first"), swarm.start("second")]
+        assert [node.ended(300) for node in nodes] == [0, 0]
+        assert sorted(bool(node.all("rest", state="finished")) for node in nodes) == [False, True]
+        assert all(node.last("exit")["finished"] for node in nodes)
+
+
 def test_a_trainer_takes_its_share_on_average_also_after_a_restart():
     async def body(island, events):
         island.set_batch(2.5)

@@ -143,11 +143,39 @@ def test_a_crowd_stands_by_and_takes_over_and_the_fast_ones_stay(monkeypatch):
     play(swarm, main())
 
 
+def test_those_who_stand_by_do_not_train_a_finished_run_again():
+    swarm = started(planned(2, rounds=5, max_group=2), [0.4] * 4, Crowd, log=False)
+
+    async def main():
+        await reach(swarm, 5)
+        assert len(swarm.standing_by) == 2
+        await asyncio.sleep(60)
+
+    play(swarm, main())
+    assert (swarm.standing_by, [len(lives) for lives in swarm.lives.values()]) == ({}, [1] * 4)
+
+
 def test_newcomers_to_groups_that_take_turns_start_together():
     run = manifest(round={"max_group": 4, "helpers": True}, outer={"group_scaling": True}, budget={"rounds": 4})
     swarm = started(run, [0.1] * 12)
     play(swarm)
     assert all(swarm.life(name).island.used for name in swarm.hosts)
+
+
+def test_a_single_lane_makes_up_for_rounding_to_micro_batches():
+    rules = {"inner_steps": 4, "first_lease": 72, "max_lease": 512, "quorum": 1}
+    run = staged_manifest(2, rounds=16, batch=3, **rules)
+    run = run.replace(model={"context": SHAPE.context}, inner={"batch": 3}, round={"nodes": 3})
+    swarm = StagedRun(run, shape=replace(SHAPE, batch=10, micro_batch=2, is_divided=True), pass_seconds=0.05)
+    swarm.add("a0", 0)
+    swarm.add("a1", 1)
+
+    async def main():
+        while len(swarm.done) < 2:
+            await asyncio.sleep(0.5)
+
+    swarm.network.run(main(), limit=600)
+    assert sum(len(swarm.units[attempt]) for attempt in swarm.applied[0]) == pytest.approx(16 * 4 * 9, rel=0.04)
 
 
 def test_lanes_divide_the_batch_by_speed():

@@ -23,7 +23,8 @@ class Crowd(Swarm):
             while reason := await self._train(name, transport):
                 self.standing_by[name] = reason
                 try:
-                    await self._stand_by(name, transport, reason == YIELDED)
+                    if not await self._stand_by(name, transport, reason == YIELDED):
+                        return
                 finally:
                     del self.standing_by[name]
 
@@ -51,6 +52,7 @@ class Crowd(Swarm):
         hooks = dict.fromkeys(("refused", "changed", "told", "forgotten"), lambda *_: None)
         directory = Directory(transport, self.signer(transport), self.manifest, record=record, **hooks)
         tasks = [asyncio.ensure_future(work) for work in (directory.publish(), directory.read())]
-        await wait_for_seat(transport, directory, self.manifest, has_yielded=has_yielded)
+        has_seat = await wait_for_seat(transport, directory, self.manifest, has_yielded=has_yielded, has_ended=bool)
         for task in tasks:
             task.cancel()
+        return has_seat
