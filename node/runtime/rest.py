@@ -50,8 +50,8 @@ class Rest:
             self._changed.pulse()
 
     def _tell(self, step: str) -> None:
-        self._step = step
-        self._session.event("rest", state=self._shown[0], reason=self._shown[1], step=step)
+        self._step = step if self.reasons else "over"  # The reason may be withdrawn while the trainer is parked.
+        self._session.event("rest", state=self._shown[0], reason=self._shown[1], step=self._step)
 
     @contextlib.asynccontextmanager
     async def interrupting(self) -> AsyncIterator[None]:

@@ -134,3 +134,12 @@ def test_the_advice_about_nat_appears_once(capsys):
         echo({"t": 0, "event": "reachable", "reachable": is_reachable, "ports": [1]})
     shown = capsys.readouterr().out
     assert (shown.count("forward it in the router"), shown.count("cannot open connections")) == (1, 2)
+
+
+def test_a_pause_after_a_withdrawn_one_is_not_confirmed_early(start):
+    node = start()
+    node.rest.set("owner", "paused")
+    node.rest.set("owner", "")
+    node.rest._tell("freed")
+    node.rest.set("owner", "paused")
+    assert node.events[-1]["step"] == "asked"
