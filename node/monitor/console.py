@@ -308,10 +308,9 @@ def _describe_commit(event: dict[str, Any], of: Any) -> str:
             f"round {event.get('round')}: caught up with {outer_step(event, of)}, averaged by {who} without this node"
             f"{alone}"
         )
-    if limit := LIMITS.get(str(event.get("limit"))):
-        alone += f"; only {_number(event, 'counted', '.0%')} of this node's work counts, because {limit}"
-    elif event.get("counted"):
-        alone += f"; {_number(event, 'counted', '.0%')} of this node's work counts"
+    if event.get("counted") is not None:
+        limit = LIMITS.get(str(event.get("limit")))
+        alone += f"; {_number(event, 'counted', '.0%')} of this node's work counts" + (f" ({limit})" if limit else "")
     return (
         f"round {event.get('round')}: committed {outer_step(event, of)} with {who} "
         f"in {_number(event, 'seconds', '.1f')} s{alone}"

@@ -5,6 +5,7 @@ The functions read only commits. Each node applies them for itself, and nothing 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container, Mapping, Sequence
 from statistics import median_high
 from typing import NamedTuple
@@ -71,9 +72,12 @@ def counted_of(body: Body, manifest: Manifest) -> dict[str, Counted]:
     clipped, found = clipped_of(body), {}
     for member in bringing:
         shares = {"link": arrived[member.peer], "speed": 1.0, "clipping": 1 - clipped.get(member.peer, 0.0)}
+        allowed = math.inf
         if (speed_of := manifest.merging.speed_of) is not None:
             allowed = token_speed(member, manifest) * tokens / member.weight
             shares["speed"] = min(allowed, speed_of(member) * steps / max(member.steps, 1), 1.0)
         share, limit = shares["link"] * shares["speed"] * shares["clipping"], min(shares, key=shares.__getitem__)
-        found[member.peer] = Counted(round(share, 3), limit if share < NEARLY_ALL else "")
+        if share >= NEARLY_ALL:  # A node at its limit of a divided batch idles instead of training in vain.
+            limit = "speed" if manifest.batch and NEARLY_ALL * allowed < 1 else ""
+        found[member.peer] = Counted(round(share, 3), limit)
     return found

@@ -90,6 +90,7 @@ def test_a_node_beyond_the_open_limit_trains_only_what_counts():
     for body in play(swarm)[4:]:
         *others, fast = sorted(member.weight for member in body.seal.members)
         assert OPEN_SPEED / 2 < fast / max(others) < 1.3 * OPEN_SPEED
+    assert counted_of(body, swarm.manifest)[swarm.hosts["p0"].peer_id].limit == "speed"
 
 
 def test_clipped_members_cannot_use_up_the_budget():
