@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base.digest import BytesLike
-from atoll.protocol.codecs import Codec, Int8, Sparse, kernels
+from atoll.protocol.codecs import Codec, Int4, Int8, Sparse, kernels
 from atoll.protocol.diloco import robust
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging, Stated
@@ -163,8 +163,13 @@ class CenteredClipping(ClippedNorms):
     """Centered clipping (:func:`atoll.protocol.diloco.robust.clip_centered`)."""
 
     def _clip(self, payloads: list[BytesLike], size: int, sizes: robust.Sizes) -> robust.Clipping:
-        is_lazy = len(payloads) >= MANY and isinstance(self._codec, Int8) and kernels.backend() == "numba"
-        return robust.clip_centered((LazyGram if is_lazy else products)(self._codec, payloads, size), sizes)
+        if isinstance(codec := self._codec, Int8 | Int4) and kernels.backend() == "numba":
+            gram = (LazyGram if len(payloads) >= MANY and isinstance(codec, Int8) else products)(codec, payloads, size)
+            if not (clipping := robust.clip_centered(gram, sizes)).is_delicate:
+                return clipping
+        # Peers without the kernels compute this, and would take a more exact result of a delicate merge for a lie.
+        gram = robust.gram_matrix(len(payloads), size, lambda i, out: codec.decode(payloads[i], size, out))
+        return robust.clip_centered(gram, sizes)
 
 
 class ClippedRadial(ClippedNorms):

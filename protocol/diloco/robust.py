@@ -39,6 +39,9 @@ LEAST_RADIUS = 0.01
 """The smallest τ, as a multiple of the median norm. Distances below it drown in the Gram matrix's rounding errors."""
 SPREAD = 4.0
 """The median deviations by which a product with the centre must be below the median one to count as opposing."""
+DELICATE_RADIUS, DELICATE_PRODUCT = 0.2, 0.002
+"""Rounding can decide what is clipped if τ is below this multiple of the median norm, or the median product with the
+centre is below this multiple of its square."""
 ITERATIONS = 10
 TILE = 8
 """The rows in a tile of the Gram matrix. At most twice as many contributions are decoded at once."""
@@ -54,6 +57,8 @@ class Clipping:
     """The merged chunk is the sum of the contributions times these."""
     kept: Doubles
     """The factor, from 0 to 1, by which clipping shortened the contribution's pull on the average."""
+    is_delicate: bool = False
+    """Whether a Gram matrix that is rounded differently could give a result that fails a check."""
 
 
 @dataclass(frozen=True)
@@ -149,13 +154,18 @@ def clip_centered(gram: Doubles | LazyGram, sizes: Sizes) -> Clipping:
     if len(shares) < FEWEST:
         return start
     scale = trim / lengths
+    if isinstance(gram, np.ndarray):  # In this order, it rounds as in every release.
+        gram, scale = gram * np.outer(trim, trim) / np.outer(lengths, lengths), np.ones(len(scale))
     squares = scale * scale * gram.diagonal()
-    least = LEAST_RADIUS * float(np.median(np.sqrt(squares)))
+    usual, is_delicate = float(np.median(np.sqrt(squares))), False
 
     def factors(centre: Doubles) -> Doubles:
+        nonlocal is_delicate
         products = scale * (gram @ (scale * centre))
         distances = np.sqrt(np.maximum(squares - 2 * products + centre @ products, 0))
-        radius = max(RADIUS * median(distances.tolist()), least)
+        radius = max(RADIUS * median(distances.tolist()), LEAST_RADIUS * usual)
+        is_delicate |= radius < DELICATE_RADIUS * usual
+        is_delicate |= sizes.is_guarded and median(products.tolist()) < DELICATE_PRODUCT * usual**2
         kept = _shortened(distances, radius)
         return kept * _unopposed(products) if sizes.is_guarded else kept
 
@@ -165,7 +175,7 @@ def clip_centered(gram: Doubles | LazyGram, sizes: Sizes) -> Clipping:
         before, centre = centre, centre * (shares @ (1 - kept)) + shares * kept
         kept = kept if (centre == before).all() else factors(centre)
     along = (shares * lengths) @ (1 - kept) + sizes.shortfall
-    return Clipping(trim * (centre / lengths * along + shares * kept), kept)
+    return Clipping(trim * (centre / lengths * along + shares * kept), kept, is_delicate)
 
 
 def gram_matrix(count: int, size: int, decode: Callable[[int, Floats], None]) -> Doubles:

@@ -89,7 +89,7 @@ def contributions(case, count):
 def merge(codec, x, steps, allowance):
     members = [Member(str(n), bytes(16), 10 * count, count, 0, 0.0, 0.0, True) for n, count in enumerate(steps)]
     rule = Merging("tokens", 10**6, 20, robust=True, speed_of=(lambda member: allowance) if allowance else None)
-    merger = aggregator(rule, codec, ChunkLayout(SIZE, 4096), members)
+    merger = aggregator(rule, codec, ChunkLayout(len(x[0]), 1 << 20), members)
     for number, values in enumerate(x):
         merger.add(number, 0, codec.encode(values))
     return merger.finish(0, range(len(x)))
@@ -109,6 +109,28 @@ def test_the_compiled_merge_is_far_closer_to_numpys_than_a_check_demands(name, c
         error, length = (np.linalg.norm(v.astype(np.float64)) for v in (found.values - wanted.values, wanted.values))
         assert error <= 1e-4 * length
         assert max(abs(a - b) for a, b in zip(found.clipped, wanted.clipped, strict=True)) <= 1
+
+
+def assert_merged_as_by_numpy(x, steps):
+    found = merge(INT8, x, steps, 4)
+    with kernels.using(replace(compiled(), name="numpy", block_products=None)):
+        wanted = merge(INT8, x, steps, 4)
+    assert found.clipped == wanted.clipped
+    assert np.array_equal(found.values, wanted.values)
+
+
+def test_nearly_equal_contributions_cannot_make_a_reducer_differ_from_released_nodes():
+    """Float32 sums lose the small values after the large one, and these are all that the distances consist of."""
+    x = np.full((3, 1 << 20), 1.3e-5, np.float32)
+    x[0] *= -1
+    x[:, 0] = 1
+    assert_merged_as_by_numpy(x, [20] * 3)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_contributions_that_cancel_out_cannot_either(seed):
+    x = np.random.default_rng(seed).standard_normal((MANY // 2, SIZE), np.float32)
+    assert_merged_as_by_numpy(np.concatenate([x, -x, 0 * x[:1]]), [20] * (MANY + 1))
 
 
 @pytest.mark.parametrize(("case", "columns"), [("honest", 0), ("long", 16)])
