@@ -1,1 +1,1 @@
-"""Benchmarks of swarms that differ from the planned one."""
+"""Benchmarks of volunteers: their computers, their speeds and their number."""

@@ -12,13 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from statistics import median, median_high
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
-
-if TYPE_CHECKING:
-    from .products import LazyGram
 
 Floats = NDArray[np.float32]
 Doubles = NDArray[np.float64]
@@ -47,6 +44,15 @@ TILE = 8
 """The rows in a tile of the Gram matrix. At most twice as many contributions are decoded at once."""
 FULL = 255
 """The recorded value of a contribution that was clipped to nothing. 0 means that it was not clipped."""
+
+
+class Products(Protocol):
+    """What clipping needs of a Gram matrix."""
+
+    @property
+    def diagonal(self) -> Callable[[], Doubles]: ...
+
+    def __matmul__(self, centre: Doubles) -> Doubles: ...
 
 
 @dataclass(frozen=True)
@@ -137,7 +143,7 @@ def clip_norms(norms: Doubles, sizes: Sizes) -> Clipping:
     return Clipping(trim * kept * sizes.shares, kept)
 
 
-def clip_centered(gram: Doubles | LazyGram, sizes: Sizes) -> Clipping:
+def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
     """Return the weighted mean of the contributions after each has been pulled to within τ of their centre.
 
     The centre is found for the contributions divided by their lengths. The iteration starts at the result of

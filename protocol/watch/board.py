@@ -26,6 +26,9 @@ from .lies import LieRow
 from .links import link_fields, pace_setter
 from .named_metrics import MAX_METRICS
 from .recruiting import describe_hardware
+from .rising import DIVERGED_FACTOR as DIVERGED_FACTOR
+from .rising import DIVERGED_NATS as DIVERGED_NATS
+from .rising import is_rising
 from .suspects import Suspect, suspects
 from .updates import AnnouncementRow, CommitRow, PeerRow, PhaseRow, RelayRow, RunInfo, Update
 
@@ -48,8 +51,6 @@ MAX_REPORTS = 64
 """The most peers whose reports make up one loss."""
 CREDITS_LAG = 10
 """The outer steps by which the saved credits may be behind and still count as current."""
-DIVERGED_FACTOR, DIVERGED_NATS = 1.5, 1.0
-"""A loss counts as diverging if it exceeds its lowest value by both margins. docker/monitoring/alerts.yml agrees."""
 LIVE = ("training", "averaging", "waiting")
 """The states of peers that count towards the quorum."""
 ROLES = {"serving": "bootstrap", "observing": "observer"}
@@ -455,11 +456,6 @@ def _leaderboard(
         {"peer": peer, **row._asdict(), "share": _rounded(row.tokens / total), "marks": list(marks.get(peer, ()))}
         for peer, row in leaders
     ]
-
-
-def is_rising(loss: float | None, best: float | None) -> bool:
-    """Return whether a loss is so far above its lowest value that it counts as diverging."""
-    return loss is not None and best is not None and loss > max(DIVERGED_FACTOR * best, best + DIVERGED_NATS)
 
 
 def _rounded(value: float | None) -> float | None:

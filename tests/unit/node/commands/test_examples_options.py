@@ -79,7 +79,8 @@ def test_contradictions_are_refused(capsys, words, cause):
     "old",
     [
         "--protocol 3",
-        "--set data.examples=no --set access.steerable=no --set round.pace=slowest --no-robust --set round.helpers=no",
+        "--set data.examples=no --set access.steerable=no --set round.pace=slowest --no-robust --set round.helpers=no"
+        " --set round.nodes=0",
     ],
 )
 def test_an_older_manifest_is_warned_about(capsys, old):

@@ -492,7 +492,7 @@ def test_other_rules_of_rounds(corpus: Path, tmp_path: Path, capsys: pytest.Capt
     assert (rules.by, rules.every, rules.grace, rules.weights, rules.average) == (
         "time", 600, 0, "tokens2/steps", "radial",
     )  # fmt: skip
-    assert rules.weight_cap == 3 * 50 * 4 * 128
+    assert rules.weight_cap == 4 * 50 * 4 * 128
     assert manifest.state.embeddings == (0, 26)
     assert len([size for layer in manifest.state.layers for size in layer]) == 27
     assert run(["manifest", "sign", str(path), "--key", key]) == 0

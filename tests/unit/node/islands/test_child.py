@@ -152,6 +152,7 @@ def test_a_child_that_dies_of_a_step_tells_how_few_it_had_come_down_to() -> None
     memory = Kept()
     worker.memory, worker.learner = memory, Full()  # type: ignore[assignment]
     worker.spans, worker.leased, worker.outer_step = deque([(0, 8)]), 8, 0
+    worker.share = worker.owed = 0.0
     with pytest.raises(ResourceError):
         worker.step()
     assert (memory.counters.micro_batch, memory.counters.trying) == (1, 0)

@@ -1,4 +1,4 @@
-"""Measures how a node behaves on a volunteer's computer: ``python -m bench.guest pause|ranks|busy``.
+"""Measures how a node behaves on a volunteer's computer: ``python -m bench.volunteers.guest pause|ranks|busy``.
 
 - ``pause``: a node on the simulated CUDA device is paused beside one on the CPU. ``freed_s`` runs from the request to
   the end of the trainer's process. The utilisation is the other node's, for equal times before and after the request.
@@ -36,7 +36,7 @@ from atoll.node.models.config import ModelConfig
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.wire.messages import Span
 
-from .support.common import Row, stamp
+from ..support.common import Row, stamp
 
 WINDOW = 30.0
 """Seconds. Rounds go by time, so that each window has as many of them."""
