@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from atoll.protocol.base.errors import NonFinite
-from atoll.protocol.watch.rising import is_rising
+from atoll.protocol.watch.curves import is_rising
 
 from .events import Event
 

@@ -20,15 +20,14 @@ from atoll.protocol.rules.shares import LIMITS
 from atoll.protocol.wire.connection import connection_of
 
 from .credits import Credits
-from .curves import LOSSES, METRIC
+from .curves import DIVERGED_FACTOR as DIVERGED_FACTOR
+from .curves import DIVERGED_NATS as DIVERGED_NATS
+from .curves import LOSSES, METRIC, is_rising
 from .history import Contributor, History
 from .lies import LieRow
 from .links import link_fields, pace_setter
 from .named_metrics import MAX_METRICS
 from .recruiting import describe_hardware
-from .rising import DIVERGED_FACTOR as DIVERGED_FACTOR
-from .rising import DIVERGED_NATS as DIVERGED_NATS
-from .rising import is_rising
 from .suspects import Suspect, suspects
 from .updates import AnnouncementRow, CommitRow, PeerRow, PhaseRow, RelayRow, RunInfo, Update
 
