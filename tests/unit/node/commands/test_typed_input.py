@@ -154,8 +154,8 @@ def test_generated_defaults_get_no_warning(capsys):
     ("words", "option"),
     [
         ("manifest new --data private --tokens 1M --by steps", "--by steps"),
-        ("manifest new --data private --tokens 1M --peers 2 --by tokens --every 9k", "--peers"),
-        ("manifest new --data private --tokens 1M --peers 99", "--peers"),
+        ("manifest new --data private --tokens 1M --peers 2 --by tokens --every 9k --protocol 4", "--peers"),
+        ("manifest new --data private --tokens 1M --peers 99 --max-group 16", "--peers"),
         ("manifest new --data private --context 0", "--context 0"),
         ("status --state missing --every 3", "--every"),
         ("status --state missing --max-age 3 --watch", "--watch"),
