@@ -535,12 +535,13 @@ class Accounts:
         return found
 
     def check_everyone_contributes(self, since: float) -> list[str]:
-        """Every peer is in some commit after ``since``."""
+        """Every peer is in some commit after ``since``, or waits because every seat is taken."""
         inside = {
             name
             for commit_id, commit in self.swarm.commits.items() if self.swarm.committed_at[commit_id] > since
             for name, units in self.swarm.brought(commit) if units
         }  # fmt: skip
+        inside |= {name for name, lives in self.swarm.lives.items() if lives and lives[-1].peer.standby}
         return [f"{name} contributed nothing after {since:.1f} s" for name in self.swarm.hosts if name not in inside]
 
 

@@ -313,7 +313,7 @@ def test_no_proof_can_be_made_of_a_correct_average(proven):
     shelf = swarm.life("p0").peer._rounds.checks.evidence._shelves[current.roster_id]
     digest, kept = next(iter(shelf._chunks.items()))
     average = swarm.life("p0").peer.store.chunk(digest)
-    signed = [data + signature + bytes([len(signature)]) for data, signature in kept]
+    signed = [bytes(data) + signature + bytes([len(signature)]) for data, signature in kept]
     with pytest.raises(PeerMisbehaved, match="is correct"):
         open_proof(encode(Proof(current.seal, average, signed)), swarm.manifest, ANYBODY)
     other = bytes(swarm.life("p1").peer.replica.codec.encode(np.ones(64, np.float32)))

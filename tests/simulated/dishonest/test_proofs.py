@@ -66,7 +66,7 @@ class Keepers:
 
 
 @pytest.mark.slow
-def test_status_and_verify_name_a_liar_and_a_free_rider_although_the_server_was_down(tmp_path, no_threads):  # noqa: F811
+def test_status_and_verify_name_a_liar_and_a_free_rider_after_downtime(tmp_path, monkeypatch, no_threads):  # noqa: F811
     swarm = dishonest(7, {"p5": "zero", "p6": "huge"}, checked(budget={"rounds": 1000}, access={"steerable": True}))
     keepers = Keepers(swarm, tmp_path)
 
@@ -74,6 +74,7 @@ def test_status_and_verify_name_a_liar_and_a_free_rider_although_the_server_was_
         terminal = Terminal(swarm, transport)
         address = SimpleNamespace(run_id=swarm.manifest.run_id, peer_ids=["sim-server"])
         terminal.client = RunClient(address, transport, FastSigner(transport.peer_id))
+        monkeypatch.setattr(RunClient, "bootstrap", address.peer_ids)  # A simulated server has no address.
         terminal.client._manifest, terminal.client._log = swarm.manifest, keepers.log
         return await terminal.status(), await proof_checks.check_served(transport, address.peer_ids, keepers.log)
 

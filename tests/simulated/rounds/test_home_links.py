@@ -187,7 +187,9 @@ def test_a_slow_uplink_is_not_taken_for_a_slow_download():
 
 def test_a_peer_outside_the_round_talks_to_few_others():
     """A relay must carry 300 volunteers, of whom 210 are behind NAT."""
-    trial = trial_of("--peers 30 --planned 3 --max-group 4 --open 9 --step-time 2 --rounds 1 --params 16384")
+    trial = trial_of(
+        "--peers 30 --planned 3 --max-group 4 --open 9 --step-time 2 --rounds 1 --params 16384 --set round.nodes=0"
+    )
     swarm, relay = trial.swarm, trial.swarm.network.relay
     swarm.network.run(asyncio.sleep(45))
     assert len(swarm.commits) > 3
