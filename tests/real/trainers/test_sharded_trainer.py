@@ -10,7 +10,7 @@ import sys
 
 import numpy as np
 import pytest
-from bench import guest
+from bench.volunteers import guest
 
 from atoll.node.data.loader import open_samples
 from atoll.node.islands.process_island import TrainerProcess
