@@ -44,7 +44,8 @@ def plan_of(options: argparse.Namespace, ports: int, helper: float = 0.0) -> Pla
         if count
     ]
     values: dict[str, Any] = {"preset": options.preset, "machines": machines, "tokens": 10**8, "rtt": "0s"}
-    values |= {"batch": 1, "inner_steps": 2, "fragments": 1, "overlap": 0, "codec": "int8", "relayed": 0.75}
+    values |= {"batch": 1, "inner_steps": 2, "fragments": 1, "overlap": 0, "codec": "int8"}
+    values["relayed"] = 0.75 if counts[True] else None
     return make_plan(PlanOptions.read(values | {"helper_rate": f"{helper}Mbit" if helper else None}))
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal, Protocol
 
 from .radial import Part, Radial
-from .robust import WEIGHT_LIMIT, Sizes, cap_weights, counted_within
+from .robust import OWN_SHARE, WEIGHT_LIMIT, Sizes, cap_weights, counted_within
 
 Weights = Literal["tokens", "tokens2/steps", "equal"]
 
@@ -42,7 +42,7 @@ class Merging:
         speed_of: Returns a member's allowance, as a multiple of the median member's work. It is None in a run without
             allowances.
         checked: Whether reducers attest their averages (:mod:`atoll.protocol.rules.attestation`).
-        weight_limit: The largest weight that an allowance gives, as a multiple of the median.
+        is_divided: Whether the nodes divide one batch. An allowance then raises a weight beyond twice the median.
     """
 
     weights: Weights
@@ -53,7 +53,7 @@ class Merging:
     robust: bool = False
     speed_of: Callable[[Any], int] | None = None
     checked: bool = False
-    weight_limit: int = WEIGHT_LIMIT
+    is_divided: bool = False
 
     def of(self, fragment: int) -> Merging:
         """Return the same rules for the chunks of ``fragment``."""
@@ -108,7 +108,8 @@ class Merging:
         if self.speed_of is None:
             weights = self.roster_weights(members)
             return [weights[i] for i in inside]
-        limits = [min(self.speed_of(members[i]), self.weight_limit) for i in inside]
+        speeds = [self.speed_of(members[i]) for i in inside]
+        limits = speeds if self.is_divided else [min(speed, WEIGHT_LIMIT) for speed in speeds]
         return counted_within([self.weight(members[i]) for i in inside], limits)
 
     def total(self, members: Sequence[Stated], inside: Sequence[int]) -> int:
@@ -121,4 +122,5 @@ class Merging:
         uncapped, steps = list(map(self.weight, stated)), [member.steps for member in stated]
         if self.speed_of is None:
             return Sizes.of(weights, uncapped, steps, self.inner_steps)
-        return Sizes.allowed(weights, uncapped, steps, list(map(self.speed_of, stated)))
+        sizes = Sizes.allowed(weights, uncapped, steps, list(map(self.speed_of, stated)))
+        return replace(sizes, own_share=OWN_SHARE) if self.is_divided else sizes

@@ -36,7 +36,6 @@ from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.diloco.radial import Radial
-from atoll.protocol.diloco.robust import WEIGHT_LIMIT
 from atoll.protocol.diloco.round_schedule import Schedule
 from atoll.protocol.diloco.staleness import Stale
 from atoll.protocol.wire.box import open_pass, split_pass
@@ -355,7 +354,7 @@ class Manifest(Section):
             robust=rules.robust,
             speed_of=speed_of,
             checked=rules.is_checked,
-            weight_limit=MAX_GRANT if rules.nodes else WEIGHT_LIMIT,
+            is_divided=rules.nodes > 0,
         )
 
     @property

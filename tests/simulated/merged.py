@@ -58,31 +58,35 @@ def norm_factors(norms: np.ndarray, lengths: np.ndarray) -> np.ndarray:
     return np.array([kept_of(norm, limit) for norm in norms / lengths])
 
 
-def centered(
-    x: np.ndarray, weight: Sequence[int], uncapped: Sequence[int], lengths: np.ndarray, guarded: bool = False
-) -> np.ndarray:
+def centered(x, weight, uncapped, lengths, guarded=False, divided=False):
     """The rows of ``x`` after centered clipping, computed on the vectors themselves. Their mean is the result."""
     if len(x) < 3:
         return x
     y = x / lengths[:, None]
     norms = np.linalg.norm(y, axis=1)
-    centre = np.average(y * norm_factors(norms * lengths, lengths)[:, None], axis=0, weights=weight)
+    # The centre is a combination of the rows, with these coefficients.
+    parts = np.array(weight) / sum(weight) * norm_factors(norms * lengths, lengths)
 
-    def pulled() -> np.ndarray:
-        distances = np.linalg.norm(y - centre, axis=1)
+    def kept():
+        distances = np.linalg.norm(y - parts @ y, axis=1)
         r = max(1.25 * np.median(distances), 0.01 * np.median(norms))
-        kept = [kept_of(d, r) for d in distances]
-        usual = np.median(y @ centre)
-        floor = min(usual - 4 * np.median(np.abs(y @ centre - usual)), 0)
+        factors = np.array([kept_of(d, r) for d in distances])
+        seen = np.tile(parts, (len(y), 1))
+        if divided:
+            np.fill_diagonal(seen, np.minimum(parts, 1 / 128))
+        along = (y * (seen @ y)).sum(axis=1)
+        usual = np.median(along)
+        floor = min(usual - 4 * np.median(np.abs(along - usual)), 0)
         if guarded and usual > floor:
-            kept = kept * np.interp(y @ centre, [floor - (usual - floor) / 2, floor], [0, 1])
-        return centre + np.array(kept)[:, None] * (y - centre)
+            factors *= np.interp(along, [floor - (usual - floor) / 2, floor], [0, 1])
+        return factors[:, None]
 
     for _ in range(10):
-        centre = np.average(pulled(), axis=0, weights=weight)
+        parts = np.average(parts + kept() * (np.eye(len(y)) - parts), axis=0, weights=weight)
+    centre = parts @ y
     fair = [min(u, w * max(length / 2, 1)) for u, w, length in zip(uncapped, weight, lengths, strict=True)]
     shortfall = max(np.average(lengths, weights=fair) - np.average(lengths, weights=weight), 0)
-    return pulled() * lengths[:, None] + shortfall * centre
+    return (centre + kept() * (y - centre)) * lengths[:, None] + shortfall * centre
 
 
 def share(chain_so_far: Sequence[Body], manifest: Manifest) -> Fraction:
@@ -157,7 +161,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
             rows = np.array(list(values.values()))
             rows *= trim_of(np.linalg.norm(rows, axis=1), lengths, surplus)[:, None]
             both = np.array([weight, weights(body, manifest, cap=False)])[:, inside]
-            pulled = centered(rows, *both, lengths, guarded)
+            pulled = centered(rows, *both, lengths, guarded, manifest.round.nodes > 0)
             values = dict(zip(inside, pulled, strict=True))
         elif robust:
             rest = np.ones(len(sums), bool)

@@ -179,6 +179,18 @@ def test_reversed_contributions_of_the_usual_length_are_removed_only_with_allowa
     assert list(merge(x, rule=ALLOWED).clipped) == [FULL] * 2 + [0] * 6
 
 
+def test_with_a_divided_batch_noise_does_not_hide_a_reversed_contribution():
+    """The members' updates have a cosine of 0.14, as in the middle of a run with small batches."""
+    rng, divided = np.random.default_rng(0), replace(ALLOWED, is_divided=True)
+    x = (0.4 * rng.standard_normal(8 * SIZE) + rng.standard_normal((8, 8 * SIZE))).astype(np.float32)
+    assert not any(merge(x, rule=divided).clipped)
+    x[:2] *= -1
+    assert max(merge(x, rule=ALLOWED).clipped) < FULL / 2
+    assert list((merged := merge(x, rule=divided)).clipped) == [FULL] * 2 + [0] * 6
+    expected = centered(x.astype(np.float64), [1] * 8, [1] * 8, np.ones(8), guarded=True, divided=True)
+    assert merged.values == pytest.approx(expected.mean(axis=0), abs=1e-4)
+
+
 def test_contributions_that_cancel_out_are_not_taken_for_reversed_ones():
     x = np.random.default_rng(0).standard_normal((8, SIZE)).astype(np.float32)
     x += 0.01 - x.mean(axis=0)
