@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import importlib
+import math
 import os
 import shlex
 import weakref
@@ -21,6 +22,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig, read_model_table, to_toml
 from atoll.node.models.files import served_digests, stored
 from atoll.node.models.module_config import require_known_model
+from atoll.node.monitor.console import human_bytes
 from atoll.node.monitor.join_diagnostics import tell_reasons
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import (
@@ -33,6 +35,7 @@ from atoll.protocol.base.errors import (
     UsageError,
 )
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
+from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.state_folder import StateFolder, default_state
@@ -257,7 +260,7 @@ async def open_session(
                 raise phases.newest.error
             manifest = phases.newest.manifest
             check_admitted(manifest, signer.peer_id, folder, transport.passes)
-            check_helping(manifest, caps)
+            check_helping(manifest, caps, free=available_memory())
             source = DataConfig.from_table(manifest.data) if local_data is None else local_data(manifest)
             await serve_manifest(transport, to_toml(first).encode())
             store = open_store(stack, folder, first if first.stage_manifests else manifest, log)
@@ -284,10 +287,15 @@ async def open_session(
         yield session
 
 
-def check_helping(manifest: Manifest, caps: Caps) -> None:
-    """Raise :class:`UsageError` if this peer is a helper, and the run takes none."""
+def check_helping(manifest: Manifest, caps: Caps, free: float = math.inf) -> None:
+    """Raise :class:`AtollError` if this peer is a helper, and the run takes none or needs more than ``free`` RAM."""
     if caps.is_helper and not manifest.round.helpers:
         raise UsageError("this run takes no helpers (round.helpers); `atoll observe` follows it without helping")
+    if caps.is_helper and (needed := 8 * manifest.state.parameters) > free:  # The weights and their momentum.
+        raise ResourceError(
+            f"a helper of this run needs at least {human_bytes(needed)} of RAM, and {human_bytes(free)} are available; "
+            "free some memory, or use a larger server"
+        )
 
 
 def check_admitted(manifest: Manifest, peer: str, folder: Path, passes: Passes | None = None) -> None:

@@ -6,9 +6,12 @@ import signal
 import pytest
 
 from atoll.node.monitor.events import read_events
+from atoll.node.runtime.session import check_helping
+from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.rates import Caps
 from tests.support.hosting import SMALL, free_port
 
-from ..harness import LEAVE, Process, place
+from ..harness import LEAVE, Process, Swarm, disagreements, place, small_manifest, text_folder
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
@@ -42,3 +45,29 @@ def test_a_helper_is_refused_before_it_fetches_a_run_that_takes_none(tmp_path):
         assert helper.ended(120) == 2
         assert "takes no helpers" in helper.err.read_text()
         assert not (state / "manifest.toml").exists()  # It is saved before the model is downloaded.
+
+
+@pytest.mark.long
+def test_a_helper_averages_and_the_nodes_take_over_when_it_is_killed(tmp_path):
+    rules = {"helpers": True, "quorum": 3, "inner_steps": 20, "silence": 5.0}
+    manifest = small_manifest(text_folder(tmp_path / "text"), round=rules, rounds=10_000)
+    with place(tmp_path) as here:
+        swarm = Swarm(here, manifest)
+        nodes = [swarm.start(name, "--max-upload", "1Mbit") for name in "abc"]
+        words = ["helper", swarm.address, "--listen", "127.0.0.1:0", "--state", str(tmp_path / "helper")]
+        helper = Process(here, "helper", words)
+        assert helper.wait_for("helped", 300)["members"] == 3
+        nodes[0].wait("a round with the helper", lambda: any(one["helpers"] for one in nodes[0].all("seal")))
+        helper.signal(signal.SIGKILL)
+        step = nodes[0].last("commit")["outer_step"] + 3
+        commit = nodes[0].wait_for("commit", 300, outer_step=step)
+        assert list(commit["contributors"].values()) == [1] * 3
+        assert disagreements(nodes) == []
+
+
+def test_a_helper_without_room_for_the_weights_is_refused(tmp_path):
+    manifest = small_manifest(text_folder(tmp_path / "text"), round={"helpers": True})
+    check_helping(manifest, Caps(), free=1)
+    check_helping(manifest, Caps(is_helper=True), free=1e9)
+    with pytest.raises(ResourceError, match=r"needs at least .* of RAM"):
+        check_helping(manifest, Caps(is_helper=True), free=4 * manifest.state.parameters)
