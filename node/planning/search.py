@@ -72,16 +72,11 @@ def choose(job: Job, fixed: Mapping[str, Any], *, may_cut: bool = True) -> Predi
 
 
 def _useful_nodes(found: Prediction) -> int:
-    """Return the number of such nodes up to which each further one adds at least :data:`USEFUL` of a node's speed."""
+    """Return the seats of the run. It has few spare ones if a further node adds under :data:`USEFUL` of its speed."""
     planned, most = found.replicas, scaling.seats(found.replicas, found.settings.batch)
-    useful, speed = min(planned + max(planned // 4, 1), most), found.tokens_per_second
-    for factor in range(2, math.ceil(most / planned) + 1):
-        job = replace(found.job, machines=tuple(replace(one, count=one.count * factor) for one in found.job.machines))
-        faster = predict(job, replace(found.settings, max_group=factor * planned)).tokens_per_second
-        if faster - speed < USEFUL * found.tokens_per_second:
-            break
-        useful, speed = min(factor * planned, most), faster
-    return useful
+    job = replace(found.job, machines=tuple(replace(one, count=2 * one.count) for one in found.job.machines))
+    gain = predict(job, replace(found.settings, max_group=2 * planned)).tokens_per_second / found.tokens_per_second - 1
+    return most if gain >= USEFUL else min(planned + max(planned // 4, 1), most)
 
 
 def _check(job: Job, fixed: Mapping[str, Any]) -> None:

@@ -22,7 +22,7 @@ from .manifest_draft import draft
 from .manifest_edit import write_manifest
 from .model_turns import new_run
 from .run_settings import NAMED_DATA, RunSettings
-from .scaling import is_scaled
+from .scaling import crowding, is_scaled
 from .stage_drafts import untying_notice
 from .summaries import Notes, data_use, model_lines, summary
 from .unused_settings import unused_settings
@@ -87,6 +87,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
     if manifest.data["source"] == "text" and "|" not in given.data[0]:
         surveys = [survey_of(DataConfig.from_table(sharded_table(given.data)), None)]
     notes, quorum = Notes([], [*unused_settings(manifest), *untying_notice(model, manifest)]), manifest.round.quorum
+    notes.warnings += crowding(manifest)
     if lanes is not None:
         sets_quorum = ("round.quorum" not in values and quorum > 2) or manifest.batch > 0
         notes.warnings += _unused_peers(

@@ -35,6 +35,7 @@ from atoll.protocol.wire.transition import MAX_MESSAGE, Announcement, Base, Kind
 from atoll.protocol.wire.transport import PeerId
 
 from ..drafts.protection import weak_quorum
+from ..drafts.scaling import crowding
 from ..drafts.unused_settings import unused_settings
 from .base_choice import BaseFinder
 from .changes import Change, revise, with_same_budget
@@ -263,8 +264,8 @@ class Steering:
         if change.peers:
             await self._replace_servers(proposal, settings, change.peers)
         proposal.check(self._transport.wall())
-        known = unused_settings(phase.manifest)
-        proposal.warnings += [warning for warning in unused_settings(settings) if warning not in known]
+        known = unused_settings(phase.manifest) + crowding(phase.manifest)
+        proposal.warnings += [one for one in unused_settings(settings) + crowding(settings) if one not in known]
         if (weakness := weak_quorum(settings)) and not weak_quorum(phase.manifest):
             proposal.warnings.append(f"{weakness}; raise it again when more nodes are present")
         if is_module(settings.model) and any(key.startswith("inner.") and key != "inner.batch" for key in values):
