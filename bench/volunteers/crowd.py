@@ -35,12 +35,12 @@ PLANNED, SEQUENCE = 8, 1.0
 CASES: dict[str, list[float]] = {
     "8": [1] * 8,
     "3": [1] * 3,
+    "6": [1] * 6,
+    "unequal": [4, 4, *[1] * 6],
+    "attacked": [4, 4, *[1] * 6],
+    "swinging": [1] * 24,
     "32": [1] * 32,
     "128": [1] * 128,
-    "swinging": [1] * 24,
-    "unequal": [4, 4, *[1] * 6],
-    "6": [1] * 6,
-    "attacked": [4, 4, *[1] * 6],
 }
 """The speeds of the volunteers. In ``attacked``, the two fast ones climb the loss instead."""
 SWING = 3, 8, 24, 8
@@ -134,8 +134,8 @@ def train(case: str, seed: int, options: argparse.Namespace) -> tuple[float, flo
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.volunteers.crowd", description=__doc__)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), help="the first is the reference")
-    parser.add_argument("--tokens", type=at_least(1), default=600_000)
-    parser.add_argument("--batch", type=at_least(1), default=3, help="the sequences of a planned node")
+    parser.add_argument("--tokens", type=at_least(1), default=256_000)
+    parser.add_argument("--batch", type=at_least(1), default=2, help="the sequences of a planned node")
     parser.add_argument("--seeds", type=at_least(1), default=3)
     parser.add_argument("--jobs", type=at_least(1), default=1)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="another manifest setting")

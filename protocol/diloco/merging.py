@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal, Protocol
 
 from .radial import Part, Radial
-from .robust import OWN_SHARE, WEIGHT_LIMIT, Sizes, cap_weights, counted_within
+from .robust import WEIGHT_LIMIT, Sizes, cap_weights, counted_within
 
 Weights = Literal["tokens", "tokens2/steps", "equal"]
 
@@ -123,4 +123,4 @@ class Merging:
         if self.speed_of is None:
             return Sizes.of(weights, uncapped, steps, self.inner_steps)
         sizes = Sizes.allowed(weights, uncapped, steps, list(map(self.speed_of, stated)))
-        return replace(sizes, own_share=OWN_SHARE) if self.is_divided else sizes
+        return replace(sizes, is_divided=self.is_divided)

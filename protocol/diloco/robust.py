@@ -9,7 +9,6 @@ choices.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from statistics import median, median_high
@@ -37,9 +36,6 @@ LEAST_RADIUS = 0.01
 """The smallest τ, as a multiple of the median norm. Distances below it drown in the Gram matrix's rounding errors."""
 SPREAD = 4.0
 """The median deviations by which a product with the centre must be below the median one to count as opposing."""
-OWN_SHARE = 1 / 128
-"""With a divided batch, the largest share with which a contribution counts in the centre that it is compared with. In a
-small group, its product with itself would otherwise hide that it opposes the others."""
 DELICATE_RADIUS, DELICATE_PRODUCT = 0.2, 0.002
 """Rounding can decide what is clipped if τ is below this multiple of the median norm, or the median product with the
 centre is below this multiple of its square."""
@@ -85,8 +81,8 @@ class Sizes:
     """The factor, at least 1, by which each member's steps exceed its allowance."""
     is_guarded: bool = False
     """Whether the run has allowances, in which case contributions that oppose the centre are removed."""
-    own_share: float = math.inf
-    """:data:`OWN_SHARE` in the runs to which it applies."""
+    is_divided: bool = False
+    """Whether the run divides a batch. A contribution's own part of the centre then hardly hides that it opposes."""
 
     @classmethod
     def of(cls, weights: Sequence[int], uncapped: Sequence[int], steps: Sequence[int], inner_steps: int) -> Sizes:
@@ -176,7 +172,8 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
         products = scale * (gram @ (scale * centre))
         distances = np.sqrt(np.maximum(squares - 2 * products + centre @ products, 0))
         radius = max(RADIUS * median(distances.tolist()), LEAST_RADIUS * usual)
-        products -= np.maximum(centre - sizes.own_share, 0) * squares
+        if sizes.is_divided:  # What remains is a margin for noise, which few members cannot estimate from each other.
+            products -= centre * (1 - centre) * squares
         is_delicate |= radius < DELICATE_RADIUS * usual
         is_delicate |= sizes.is_guarded and median(products.tolist()) < DELICATE_PRODUCT * usual**2
         kept = _shortened(distances, radius)

@@ -17,7 +17,8 @@ from atoll.protocol.base.refusal_log import Refusals
 from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.rules.commits import averaged_of
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.shares import OPEN_SPEED, believed_tokens, doubted_in, share_of, token_speed
+from atoll.protocol.rules.offenders import ROUNDS
+from atoll.protocol.rules.shares import OPEN_SPEED, believed_tokens, doubted_in, share_of, suspects_of, token_speed
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import Body, Member, Seal
 from atoll.protocol.wire.transport import PeerId, Transport
@@ -26,6 +27,8 @@ SURPLUS, SURPLUS_ROUNDS = 1.5, 3
 """A node tells its user once it has trained this multiple of its allowance in so many rounds in a row."""
 STRETCH = 0.6, 1.25
 """The least and the most of its usual tokens that a round has in order to bring the run back to its budget."""
+RATION = 0.75
+"""The share of its usual samples that a peer asks for while the shortest rounds do not bring the run back."""
 RECENT = 4
 GROWTH = 4
 """The largest factor by which one commit raises a node's batch. Its trainer must not seem to hang."""
@@ -64,11 +67,12 @@ class PastRosters:
         """This peer's expected share of a round's tokens, or 0 if it is unknown."""
         self._work: dict[str, int] = {}
         """The believed tokens of the peers that train, from the last commit that averaged."""
-        self._doubted: set[str] = set()
+        self._doubted: deque[dict[str, float]] = deque(maxlen=ROUNDS)
         self._suspects: set[str] = set()
-        """The members whose work the last commit has rejected, and those of them for whom it was not the first."""
+        """How much of each member's work the last commits have rejected, and those who have lost too much."""
         self._disbelieved = 0.0
         """The chain's tokens that do not count towards the budget, as far as this process has seen them."""
+        self._is_far_ahead = False
 
     def note(self, seal: Seal) -> None:
         """Take note of a committed roster."""
@@ -92,8 +96,8 @@ class PastRosters:
         if manifest.protocol < 5 or not (manifest.batch or self._rules.by == "tokens"):
             return
         if body.chunks:
-            doubted = doubted_in(body, manifest)
-            self._doubted, self._suspects = doubted, doubted & self._doubted
+            self._doubted.append(doubted_in(body, manifest))
+            self._suspects = suspects_of(self._doubted)
             believed = believed_tokens(members, self._suspects, manifest)
             counts = list(zip(members, believed, averaged_of(body.seal, body.chunks, manifest.layout), strict=True))
             self._disbelieved += sum(done * (1 - count / one.weight) for one, count, done in counts if one.weight)
@@ -104,6 +108,7 @@ class PastRosters:
         else:
             work = {one.peer: self._work.get(one.peer, 0) for one in members}
         stretch = self._stretch(body)
+        self._is_far_ahead = stretch == STRETCH[0]
         if self._rules.by == "tokens":
             self.schedule, stretch = replace(manifest.schedule, every=self._rules.every * stretch), 1.0
         if manifest.batch and self._core.island is not None:
@@ -122,11 +127,15 @@ class PastRosters:
         return min(max(1 + rounds - done, STRETCH[0]), STRETCH[1])
 
     def most_units(self, tokens_per_unit: float) -> float:
-        """Return the sample units that can count for this peer in a round, including its overlap, or infinity."""
-        tokens = [count for count in self._work.values() if count]
-        if not (self._rules.nodes and tokens and tokens_per_unit and (speed := self._speeds.get(self._core.me))):
+        """Return the sample units that can count for this peer until the next commit, or infinity."""
+        rules, tokens = self._rules, [count for count in self._work.values() if count]
+        if not (rules.nodes and tokens and tokens_per_unit):
             return math.inf
-        return speed * median_high(tokens) / tokens_per_unit * (1 + self._rules.overlap / self._rules.inner_steps)
+        rounds = 1 / rules.fragments + rules.overlap / rules.inner_steps
+        most = self._speeds.get(self._core.me, math.inf) * median_high(tokens) * rounds
+        if self._is_far_ahead:  # Nodes train on until the call arrives, which can take longer than a very short round.
+            most = min(most, RATION * self.share * self._manifest.round_tokens / rules.fragments)
+        return most / tokens_per_unit
 
     def had_turn(self, peer: PeerId, fragment: int) -> None:
         self._turns.setdefault(peer, {})[fragment] = self._core.transport.now()

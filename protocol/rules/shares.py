@@ -6,7 +6,7 @@ The functions read only commits. Each node applies them for itself, and nothing 
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from statistics import median_high
 from typing import NamedTuple
 
@@ -15,10 +15,12 @@ from atoll.protocol.wire.messages import Body, Member
 
 from .commits import contributed
 from .manifest import Manifest
-from .offenders import HEAVY, clipped_of, idle_of, judged_of
+from .offenders import ROUNDS, clipped_of, idle_of, judged_of
 
 OPEN_SPEED = 8
 """With a divided batch, the multiple of the median member's tokens that counts without any grant."""
+DOUBT = 0.3
+"""The mean share of its work that a suspect has lost. An honest fast member loses about a tenth."""
 LIMITS = {
     "link": "its link is too slow",
     "speed": "it is faster than the run allows",
@@ -42,10 +44,14 @@ def token_speed(member: Member, manifest: Manifest) -> int:
     return max(manifest.merging.speed_of(member), OPEN_SPEED if manifest.batch else 1)
 
 
-def doubted_in(body: Body, manifest: Manifest) -> set[str]:
-    """Return the members whose contribution to a commit was mostly clipped away, or was no work at all."""
-    clipped = judged_of(body, manifest.round.inner_steps)
-    return {peer for peer, share in clipped.items() if share >= HEAVY}.union(idle_of(body))
+def doubted_in(body: Body, manifest: Manifest) -> dict[str, float]:
+    """Return the share of each contribution to a commit that was clipped away, which is 1 for a free rider."""
+    return judged_of(body, manifest.round.inner_steps) | dict.fromkeys(idle_of(body), 1.0)
+
+
+def suspects_of(doubted: Collection[Mapping[str, float]]) -> set[str]:
+    """Return the members whose tokens are not believed, given :func:`doubted_in` for the last commits."""
+    return {peer for peer in set().union(*doubted) if sum(one.get(peer, 0) for one in doubted) >= DOUBT * ROUNDS}
 
 
 def believed_tokens(members: Sequence[Member], suspects: Container[str], manifest: Manifest) -> list[int]:

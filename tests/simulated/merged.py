@@ -73,7 +73,7 @@ def centered(x, weight, uncapped, lengths, guarded=False, divided=False):
         factors = np.array([kept_of(d, r) for d in distances])
         seen = np.tile(parts, (len(y), 1))
         if divided:
-            np.fill_diagonal(seen, np.minimum(parts, 1 / 128))
+            np.fill_diagonal(seen, parts**2)
         along = (y * (seen @ y)).sum(axis=1)
         usual = np.median(along)
         floor = min(usual - 4 * np.median(np.abs(along - usual)), 0)

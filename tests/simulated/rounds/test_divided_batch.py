@@ -85,9 +85,19 @@ def test_the_budget_holds_for_any_number_of_nodes(present, rules):
     assert bodies[-1].tokens == pytest.approx(16 * run.round.every, rel=0.03)
 
 
-def test_a_node_beyond_the_open_limit_trains_only_what_counts():
-    swarm = started(planned(rounds=8), [0.01, 0.8, 0.8, 0.8])
-    for body in play(swarm)[4:]:
+@pytest.mark.long
+@pytest.mark.parametrize("rules", [{}, {"fragments": 2, "overlap": 5}])
+def test_the_budget_holds_if_nodes_train_a_round_before_its_call_reaches_them(rules):
+    run = planned(2, rounds=100, robust=False, allowance=0, **rules)
+    bodies = play(started(run, [0.002] * 3, log=False))
+    assert bodies[-1].tokens == pytest.approx(100 * run.round.every, rel=0.03)
+
+
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("fragments", [1, 2])
+def test_a_node_beyond_the_open_limit_trains_only_what_counts(fragments):
+    swarm = started(planned(rounds=8, fragments=fragments), [0.01, 0.8, 0.8, 0.8])
+    for body in play(swarm)[4 * fragments : 8 * fragments]:
         *others, fast = sorted(member.weight for member in body.seal.members)
         assert OPEN_SPEED / 2 < fast / max(others) < 1.3 * OPEN_SPEED
     assert counted_of(body, swarm.manifest)[swarm.hosts["p0"].peer_id].limit == "speed"

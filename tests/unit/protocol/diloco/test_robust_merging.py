@@ -191,6 +191,12 @@ def test_with_a_divided_batch_noise_does_not_hide_a_reversed_contribution():
     assert merged.values == pytest.approx(expected.mean(axis=0), abs=1e-4)
 
 
+@pytest.mark.parametrize("count", [3, 4, 8, 16])
+def test_with_a_divided_batch_unrelated_contributions_are_hardly_clipped(count):
+    chunks = np.random.default_rng(0).standard_normal((50, count, SIZE)).astype(np.float32)
+    assert np.mean([list(merge(x, rule=replace(ALLOWED, is_divided=True)).clipped) for x in chunks]) < 0.02 * FULL
+
+
 def test_contributions_that_cancel_out_are_not_taken_for_reversed_ones():
     x = np.random.default_rng(0).standard_normal((8, SIZE)).astype(np.float32)
     x += 0.01 - x.mean(axis=0)
