@@ -47,6 +47,19 @@ def test_links_lead_somewhere():
     ] == []
 
 
+def test_the_specification_lists_every_field_that_the_protocol_reads():
+    table = (TREE / "docs/spec/records.md").read_text("utf-8")
+    keys = [key for key in manifest_fields() if key.split(".")[0] in ("round", "outer", "codec", "state", "access")]
+    assert len(keys) > 40
+    assert [key for key in keys if f"`{key}`" not in table] == []
+
+
+def test_the_example_of_a_simulated_test_passes():
+    (example,) = re.findall(r"```python\n(.*?)```", (TREE / "docs/dev/testing.md").read_text("utf-8"), re.DOTALL)
+    exec(example, names := {})
+    names["test_two_peers_write_a_checkpoint"]()
+
+
 def test_every_page_can_be_reached_from_the_readme():
     reached = [TREE / "README.md"]
     for document in reached:

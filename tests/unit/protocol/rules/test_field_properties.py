@@ -69,9 +69,14 @@ def test_the_first_versions():
         Feature(4, "model", "pretrained_hash", is_any_value=True),
         Feature(4, "inner", "schedule_start"),
         Feature(4, "inner", "schedule_done"),
+        Feature(5, "round", "nodes"),
+        Feature(5, "round", "helpers"),
+        Feature(5, "model", "lora_tokens", is_any_value=True),
+        Feature(5, "model", "added_rows", is_any_value=True),
+        Feature(5, "model", "dequantize", is_any_value=True),
+        Feature(5, "data", "reader", is_any_value=True),
     ]
-    released = [feature for feature in FEATURES if feature.version <= 4]
-    assert sorted(released, key=str) == sorted(expected, key=str)
+    assert sorted(FEATURES, key=str) == sorted(expected, key=str)
 
 
 def test_the_values_of_new_runs():
