@@ -42,16 +42,19 @@ class NameBook:
         self._names = read_names([folder])
 
     def note(self, records: Iterable[Record]) -> None:
-        """Store the names in verified records. The file is written only if one of them is new."""
+        """Store the names in verified records. A contributor withdraws its name with an empty one."""
         room, names = MAX_NAMES // 2 - len(self._names), {}
         for record in records:
-            if record.peer in self._names or record.tokens or (room := room - 1) >= 0:
+            if record.tokens or (record.name and (record.peer in self._names or (room := room - 1) >= 0)):
                 names[record.peer] = record.name
-        self.add(names)
+        self._store(_cleaned(names))
 
     def add(self, names: Mapping[str, str]) -> None:
         """Store names by peer id. They replace the stored ones, unless they are empty."""
-        new = {peer: name for peer, name in _cleaned(names).items() if name and self._names.get(peer) != name}
+        self._store({peer: name for peer, name in _cleaned(names).items() if name})
+
+    def _store(self, names: Mapping[str, str]) -> None:
+        new = {peer: name for peer, name in names.items() if self._names.get(peer, "") != name}
         if not new or (len(self._names) >= MAX_NAMES and self._names.keys().isdisjoint(new)):
             return
         path, stored = self._folder / NAMES_FILE, read_names([self._folder])  # Another book may have written it since.

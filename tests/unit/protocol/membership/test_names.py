@@ -22,6 +22,13 @@ def test_names_outlast_their_peers_and_two_books_keep_each_others(tmp_path):
     assert read_names([tmp_path]) == {"a": "reef", "b": "new", "c": "kelp"}
 
 
+def test_a_contributor_withdraws_its_name(tmp_path):
+    book = NameBook(tmp_path)
+    book.note([record("a", "reef", tokens=1), record("b", "", tokens=1)])
+    book.note([record("a", "", tokens=1)])
+    assert read_names([tmp_path]) == {"a": ""}  # The entry keeps older copies of the name from coming back.
+
+
 def test_throwaway_identities_leave_room_for_contributors(tmp_path, monkeypatch):
     monkeypatch.setattr(names, "MAX_NAMES", 10)
     book = NameBook(tmp_path)
