@@ -494,8 +494,6 @@ class Swarm:
             if life.island is not None:
                 life.reached[bytes.fromhex(fields["id"])] = len(life.island.revokes)
             self._committed(name, fields)
-            if self.layout.fragments > 1:
-                self._hand_over(name, fields)
         elif event == "resync" and fields["kept"]:
             life = self.life(name)
             assert life.island is not None
@@ -504,6 +502,8 @@ class Swarm:
             # What was leased since its last head has come to it, though it applied none of these commits.
             for commit_id in ids[ids.index(left) + 1 if left in ids else 0 :]:
                 life.reached.setdefault(commit_id, len(life.island.revokes))
+        if event == "commit" and self.layout.fragments > 1:
+            self._hand_over(name, fields)  # The samples of an ignored peer are in the chain too.
         for hook in list(self.hooks):
             hook(name, event, fields)
 
@@ -539,7 +539,7 @@ class Swarm:
             life.handed[fragment] = life.island.count
             return
         share = fields["contributors"].get(str(life.peer.transport.peer_id), 0.0)
-        roster = self.commit_rosters[bytes.fromhex(fields["id"])].hex()
+        roster = hash_of(life.peer.store.commit(bytes.fromhex(fields["id"])).body.seal).hex()
         share = self.spent(share, is_slow=str(life.peer.transport.peer_id) in fields.get("slow", ()))
         if life.island is None or not share or roster not in life.entered:
             return
