@@ -55,7 +55,13 @@ def plan(
     base_dtype: BaseDtypeOption = None,
     tokens: Annotated[
         int | None,
-        option("--tokens", "The token budget, such as 3B.", "COUNT", default="20 a parameter", parser=parse_count),
+        option(
+            "--tokens",
+            "The token budget, such as 3B. Fine-tuning takes 3 epochs without it.",
+            "COUNT",
+            default="20 a parameter",
+            parser=parse_count,
+        ),
     ] = None,
     nodes: Annotated[
         int | None, _machine("--nodes --peers", "The number of nodes.", default=str(DEFAULT_NODES))

@@ -29,7 +29,7 @@ HOME_UP, HOME_SILENCE = 6.25e6, 15
 """While a round saturates an uplink of at most so many bytes per second, single TCP connections lose packets and stall
 for several seconds. The failure timeout is then raised to at most so many seconds."""
 HOSTED_EPOCHS = 3.0
-"""The length of its fine-tuning runs without ``--tokens``, as in transformers' Trainer."""
+"""The length of a fine-tuning run without ``--tokens``, as in transformers' Trainer."""
 
 
 @dataclass(frozen=True)
@@ -124,13 +124,13 @@ def plan_for_host(options: PlanOptions) -> Plan:
         options = replace(options, machine={**HOSTED_LINK, **options.machine})
     if options.relay_rate is None and options.machines is None:  # A rate implies NAT. Listed machines state their own.
         options = replace(options, relay_rate=RELAY_RATE)
-    if options.is_tuned and options.tokens is None and options.epochs is None and "data.path" in options.given.values:
-        options = replace(options, epochs=HOSTED_EPOCHS)
     return make_plan(replace(options, server=options.server or Caps(is_helper=True)))
 
 
 def make_plan(options: PlanOptions) -> Plan:
     """Choose the settings of a run, and predict its speed. This writes nothing. Raises :class:`AtollError`."""
+    if options.is_tuned and options.tokens is None and options.epochs is None and "data.path" in options.given.values:
+        options = replace(options, epochs=HOSTED_EPOCHS)
     _check(options, given_settings.fixed(options.given))
     given, has_output = resolved(options.given), options.output is not None
     fixed, model, lora = given_settings.fixed(given), given.model.model, given.model.lora
@@ -140,7 +140,7 @@ def make_plan(options: PlanOptions) -> Plan:
     shape, epoch, lost = given_settings.with_data(given, shape) if options.has_data else (shape, None, [])
     tokens = options.tokens if options.epochs is None else tokens_for(options.epochs, epoch)
     if options.is_tuned and tokens is None:
-        raise UsageError("--tokens: missing; fine-tuning has no usual budget, so give one such as 50M, or --epochs")
+        raise UsageError("--tokens: missing; give a budget such as 50M, or --data to fine-tune for three epochs")
     if options.relayed is not None and not any(kind.is_behind_nat for kind in kinds):
         raise UsageError("--relayed: no machine is behind NAT; add --relay-rate, or set nat = true in --machines")
     relay, helper = _server_rates(options)

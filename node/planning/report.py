@@ -91,8 +91,8 @@ def warnings(found: Prediction) -> list[str]:
         )
     if found.rounds < FEW_ROUNDS:
         notes.append(
-            f"the run has only {several(found.rounds, 'round')}, which is too few for DiLoCo to do well; raise "
-            "--tokens, or lower --inner-steps or --batch"
+            f"the run has only {several(found.rounds, 'round')}, which is too few for DiLoCo to do well; for "
+            f"{FEW_ROUNDS} or more, set a lower --inner-steps or --batch, which may cost utilisation, or raise --tokens"
         )
     if behind := _behind(found):
         notes.append(f"{several(behind, 'node')} cannot download the averages as fast as they are made")

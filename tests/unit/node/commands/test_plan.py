@@ -13,6 +13,7 @@ from atoll.__main__ import run
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.presets import INNER, PRESETS
 from atoll.node.organiser.drafts.manifest_draft import new_manifest, read_draft
+from tests.support import tiny_models
 
 DOCS = Path(__file__).parents[4] / "docs"
 HOME = "--preset 150m --nodes 12 --gpu rtx3090 --up 20Mbit --down 100Mbit --tokens 3B"
@@ -265,6 +266,13 @@ def test_a_model_is_planned_from_its_configuration_alone(plan, tmp_path):
     assert run(["plan", "--model", ".", "--tokens", "1B", "--up", "1Gbit", "--stages", "2"]) == 2  # It is no Llama.
 
 
+@pytest.mark.slow
+def test_fine_tuning_is_planned_for_three_epochs_as_it_is_hosted(plan, tmp_path, small_corpus):
+    tiny_models.write_model(tmp_path / "model")
+    line = f"--model model --lora 2 --context 16 --data {small_corpus} --nodes 2 --up 20Mbit"
+    assert plan(line) == plan(f"{line} --epochs 3")
+
+
 @pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     ("line", "words"),
@@ -321,6 +329,13 @@ def test_the_demo_keeps_its_settings_and_given_values_are_kept(new):
     given = new("--preset 60m --tokens 1B --batch 3 --lr 0.05 -H 7 --decay cosine")
     assert (given.inner["batch"], given.inner["lr"], given.inner["decay"]) == (3, 0.05, "cosine")
     assert given.round.inner_steps == 7
+
+
+def test_half_as_many_nodes_again_get_a_seat_and_more_seats_bring_a_warning(new, capsys):
+    assert new("--nodes 8").round.max_group == 12
+    assert "higher loss" not in capsys.readouterr().err
+    assert new("--nodes 8 --max-group 24").round.max_group == 24
+    assert "higher loss" in capsys.readouterr().err
 
 
 def test_the_quorum_follows_the_expected_nodes_or_their_lanes(new, capsys):
