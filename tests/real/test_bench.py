@@ -56,6 +56,7 @@ TINY = {
         "", "bench.MODELS = bench.MODELS[:1]; bench.BOX_SETTINGS = replace(bench.BOX_SETTINGS, batch=8)"
     ),
     "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2", ""),
+    "homes": ("--nodes 3 --ports 0 --preset demo --rounds 1", "bench.SETTLING = bench.EARNING = 1"),
     "volunteers.crowd": ("--tokens 15000 --cases 3 attacked", ""),
     "volunteers.rehearsal": (
         "--preset demo --tokens 400000 --rates 1",
@@ -64,7 +65,7 @@ TINY = {
     "web": ("--peers 3 --commits 20", "bench.measure = lambda *given, measure=bench.measure: measure(*given[:4], 1)"),
 }  # fmt: skip
 """For each benchmark, the options that make it tiny, and code that shrinks what has no option."""
-SHAPED = {"volunteers.rehearsal", "link", "pace links", "plan links", "stages link", "utilisation"}
+SHAPED = {"homes", "volunteers.rehearsal", "link", "pace links", "plan links", "stages link", "utilisation"}
 TEMPLATE = (
     "{% for turn in messages %}{{ turn.role }}: {{ turn.content }}<|endoftext|>{% endfor %}"
     "{% if add_generation_prompt %}assistant:{% endif %}"
