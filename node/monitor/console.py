@@ -351,7 +351,7 @@ def _credit(event: dict[str, Any], unit: str) -> str:
     parts = []
     if tokens := event.get("credited"):
         share = 100 * (event.get("share") or 0)
-        parts.append(f"contributed {format_count(tokens)} {unit} ({share:.{0 if share >= 10 else 2}f} % of the run)")
+        parts.append(f"contributed {format_count(tokens)} {unit} ({share:.{0 if share >= 10 else 2}f} % of all so far)")
     if (eta := event.get("eta")) is not None:
         parts.append(f"the run ends in about {format_duration(max(round(eta), 1))}")
     return "".join(f"; {part}" for part in parts)
@@ -501,6 +501,8 @@ class ConsoleEcho:
             return self._link.note(event, self._clock())
         if event["event"] in DOWNLOADS:
             return None if (timed := self._downloads.note(event, self._clock())) is None else describe(timed)
+        if self._rest and event["event"] == "state":
+            return None  # It would read as if the node trained again, or left for good.
         if self._is_offline and event["event"] == "state" and below_quorum(event):
             return f"now {event.get('state')}: {OFFLINE}"
         if event["event"] == "reachable" and not event.get("reachable"):

@@ -134,7 +134,7 @@ class Proposal:
         if self.settings is not None and self.outer_step >= self.settings.outer_steps:
             raise UsageError(
                 f"the run has reached outer step {self.outer_step} of {self.settings.outer_steps}, so nothing is left "
-                "to train; use `atoll run extend --rounds N`, which takes new settings too"
+                "to train; use `atoll run extend --rounds N`, which takes new settings too, or `atoll run stop`"
             )
         self.transition(now)
         if self.kind != "rewind" and self.phase.number == self.outer_step == 0:  # A new identity looks like a new run.

@@ -402,7 +402,9 @@ async def _check_traffic(client: RunClient, manifest: Manifest, timeout: float) 
     seconds = manifest.schedule.seconds if rules.by == "time" else 0.0
     seconds = seconds or (steps[len(steps) // 2] * rules.inner_steps / rules.fragments if steps else 0.0)
     day = f", or {human_bytes(each * 86400 / seconds)} a day" if seconds else ""
-    return Finding("traffic", "ok", f"up to {human_bytes(each)} a round{day}; --max-traffic caps a month")
+    return Finding(
+        "traffic", "ok", f"up to {human_bytes(each)} a round{day}, both ways together; --max-traffic caps a month"
+    )
 
 
 async def _check_clock(transport: HivemindTransport) -> Finding:

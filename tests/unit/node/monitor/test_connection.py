@@ -66,7 +66,7 @@ def test_status_shows_the_rates_and_who_sets_the_pace():
 
 def test_the_progress_line_has_the_own_tokens_and_the_end():
     text = describe_progress({"credited": 1_200_000, "share": 0.25, "eta": 9000})
-    assert text.endswith("; contributed 1.2M tokens (25 % of the run); the run ends in about 2.5 h")
+    assert text.endswith("; contributed 1.2M tokens (25 % of all so far); the run ends in about 2.5 h")
 
 
 @pytest.mark.parametrize(

@@ -148,6 +148,14 @@ def test_the_advice_about_nat_appears_once(capsys):
     assert (shown.count("forward it in the router"), shown.count("cannot open connections")) == (1, 2)
 
 
+def test_a_paused_node_does_not_say_that_it_trains(capsys):
+    echo = ConsoleEcho(LogStyle.plain)
+    for state, step in (("paused", "freed"), ("", "over")):
+        echo({"t": 0, "event": "rest", "state": state, "reason": state, "step": step})
+        echo({"t": 0, "event": "state", "state": "training"})
+        assert ("now training" in capsys.readouterr().out) == (step == "over")
+
+
 def test_a_pause_after_a_withdrawn_one_is_not_confirmed_early(start):
     node = start()
     node.rest.set("owner", "paused")

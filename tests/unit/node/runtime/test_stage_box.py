@@ -147,7 +147,7 @@ def test_the_console_shows_one_status_line_for_a_box():
     echo(usual)
     _, warning, status = out.getvalue().splitlines()
     assert warning.endswith("node 1: warning: hot")
-    for words in ("outer step 4,", "200 tokens/s", "out 3.0 kB", "(50 % of the run)", "3 of 4 nodes at work"):
+    for words in ("outer step 4,", "200 tokens/s", "out 3.0 kB", "(50 % of all so far)", "3 of 4 nodes at work"):
         assert words in status
 
 
