@@ -54,7 +54,8 @@ def test_the_specification_lists_every_field_that_the_protocol_reads():
     assert [key for key in keys if f"`{key}`" not in table] == []
 
 
-def test_the_example_of_a_simulated_test_passes():
+def test_two_peers_write_a_checkpoint():
+    """Run the example of this name in the guide to testing."""
     (example,) = re.findall(r"```python\n(.*?)```", (TREE / "docs/dev/testing.md").read_text("utf-8"), re.DOTALL)
     exec(example, names := {})
     names["test_two_peers_write_a_checkpoint"]()

@@ -39,8 +39,8 @@ MAX_BATCH = 1 << 16
 LORA_OUTER_RATE = 1.0
 """Adapters move so slowly that the peers' steps point the same way, and a longer outer step makes up for averaging."""
 MAX_QUORUM = 9
-CROWD = 1.5
-"""The most nodes that train, as a multiple of the planned ones. With more, the loss rises by over 2 %."""
+CROWD, SPARE_SEATS = 1.5, 4
+"""This multiple of the planned nodes may train, or this many more. Beyond both, the loss rises by over 2 %."""
 TESTED_GROUP = 64
 WARMUP_STEPS, MIN_WARMUP, MAX_WARMUP = 40, 0.02, 0.2
 
@@ -84,19 +84,22 @@ def default_quorum(peers: int, max_group: int, *, is_divided: bool = False) -> i
 
 def seats(nodes: int, batch: int) -> int:
     """Return the most nodes that can divide the batch of a run that is planned for ``nodes`` with ``batch`` each."""
-    most = min(math.ceil(min(batch, CROWD) * nodes), max(TESTED_GROUP, nodes + nodes // 4), MAX_MEMBERS // 2)
-    return max(most, nodes, 2)
+    return max(min(batch * nodes, _harmless(nodes), max(TESTED_GROUP, nodes + nodes // 4), MAX_MEMBERS // 2), nodes, 2)
 
 
 def crowding(manifest: Manifest) -> list[str]:
     """Return a warning if so many nodes may divide a run's batch that its model gets worse."""
     nodes, most = manifest.round.nodes, manifest.round.max_group
-    if not manifest.has_seats or most <= math.ceil(CROWD * nodes):
+    if not manifest.has_seats or most <= _harmless(nodes):
         return []
     return [
         f"with round.max_group = {most}, a run that is planned for {nodes} nodes can end sooner but with a higher "
-        f"loss; up to {math.ceil(CROWD * nodes)} cost little"
+        f"loss; up to {_harmless(nodes)} cost little"
     ]
+
+
+def _harmless(nodes: int) -> int:
+    return max(math.ceil(CROWD * nodes), nodes + SPARE_SEATS)
 
 
 def swarm_settings(peers: int | None, rules: Mapping[str, Any], *, may_divide: bool) -> dict[str, int]:

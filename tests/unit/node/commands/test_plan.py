@@ -413,4 +413,4 @@ def test_plan_and_manifest_new_choose_one_quorum_under_both_names(plan, nodes, q
     assert run(f"manifest new --preset tiny --tokens 100M --nodes {nodes} --data private -o new.toml".split()) == 0
     planned, new = (read_draft(name, digest=False).round for name in ("planned.toml", "new.toml"))
     assert (planned.nodes, planned.quorum) == (new.nodes, new.quorum) == (nodes, quorum)
-    assert nodes < planned.max_group == found["useful_nodes"] <= new.max_group <= 3 * nodes
+    assert nodes < planned.max_group == found["useful_nodes"] <= new.max_group <= max(1.5 * nodes, nodes + 4)

@@ -171,11 +171,11 @@ def test_the_current_data_is_handed_over_again_without_a_new_phase(made, monkeyp
 @pytest.mark.parametrize(
     ("word", "every", "steps", "quorum", "group", "rounds"),
     [
-        ("round.inner_steps=20", 2.0, 20, 2, 12, 70),
+        ("round.inner_steps=20", 2.0, 20, 2, 8, 70),
         ("inner.batch=2", 0.5, 10, 2, 8, 160),
-        ("round.nodes=0", 1.0, 10, 3, 12, 100),
-        ("round.nodes=12", 3.0, 10, 4, 36, 60),
-        ("round.every=10240", 0.5, 5, 2, 12, 160),
+        ("round.nodes=0", 1.0, 10, 3, 8, 100),
+        ("round.nodes=12", 3.0, 10, 4, 18, 60),
+        ("round.every=10240", 0.5, 5, 2, 8, 160),
     ],
 )
 def test_a_new_round_length_keeps_the_remaining_tokens(made, word, every, steps, quorum, group, rounds):
