@@ -661,8 +661,9 @@ class Swarm:
         return chain[::-1]
 
     def best_head(self) -> Head:
-        """The best head that a peer has now."""
-        heads = [lives[-1].peer.head for lives in self.lives.values() if lives and lives[-1].peer.replica is not None]
+        """The best head that a peer has now. The commits of ignored peers are not recorded."""
+        peers = [lives[-1].peer for name, lives in self.lives.items() if lives and name not in self.ignored]
+        heads = [peer.head for peer in peers if peer.replica is not None]
         best = GENESIS
         for head in heads:
             best = head if better(head, best) else best

@@ -84,3 +84,10 @@ def test_a_steered_run_must_train_too(is_empty, monkeypatch):
     result = simulate(parse([*options.split(), "--latency=0.2"]), 3)
     assert any("does not train" in violation for violation in result.violations) == is_empty, result.violations
     assert is_empty or result.violations == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("seed", "options"), [(920002, "huge"), (920050, "copy --open 1 --max-group 3")])
+def test_a_liar_with_fragments_or_with_the_newest_head_does_not_confuse_the_checks(seed, options):
+    line = "--peers 5..6 --rounds 12 --step-time 0.5 --vary --faults all,hang,lost-disk,full-disk --dishonest "
+    assert simulate(parse((line + options).split()), seed).violations == []
