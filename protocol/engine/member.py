@@ -253,7 +253,10 @@ class RoundMember:
         if not (rules.nodes and rules.contributors > 1 and seal.parts and len(seal.members) < rules.max_group):
             return False
         present = {self._me, *self._core.directory.recent(self._messenger.unreachable())}
-        last = set[str]().union(*self._core.rosters.contributors) & present
+        # Peers that have restarted bring nothing until a commit leases them samples. Their own records prove it.
+        fresh = {peer for peer, one in self._core.directory.known.items() if one.record and not one.record.tokens}
+        excused = {one.peer for one in seal.members if not one.weight} & {self._me, *fresh}
+        last = set[str]().union(*self._core.rosters.contributors) & present - excused
         if 2 * len(last & {one.peer for one in seal.members if one.weight}) > len(last) or not last:
             return False
         self._objects_until = min(self._objects_until, self._transport.now() + OBJECTS * self._silence)

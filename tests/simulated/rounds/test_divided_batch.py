@@ -126,6 +126,21 @@ def test_members_leave_a_roster_that_omits_most_of_them():
     assert min(len(body.seal.members) for body in bodies[1:]) > 3
 
 
+def test_members_that_have_restarted_and_bring_nothing_do_not_count_as_omitted():
+    swarm = started(planned(6, rounds=100, silence=10.0), [1.6] * 3 + [0.4] * 3, keep_every=0.0)
+
+    async def main():
+        await reach(swarm, 2)
+        await asyncio.sleep(1)
+        for name in ("p0", "p1", "p2"):
+            swarm.crash(name)
+            swarm.restart(name)
+        await reach(swarm, 4)
+
+    play(swarm, main())
+    assert [fields for _, _, fields in swarm.named("void") if "leaves out most" in fields["reason"]] == []
+
+
 def test_a_crowd_stands_by_and_takes_over_and_the_fast_ones_stay(monkeypatch):
     monkeypatch.setattr(seats, "ROTATION", 6)
     monkeypatch.setattr(seats, "STARTS_IN", 20.0)
