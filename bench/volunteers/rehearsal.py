@@ -19,7 +19,7 @@ import signal
 import sys
 import tempfile
 import time
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, as_completed
 from pathlib import Path
 
 import numpy as np
@@ -34,9 +34,9 @@ from atoll.node.training.learner import Learner
 from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.rules.manifest import Manifest
 
-from ..support.common import Failed, end_on_sigterm
+from ..support.common import Failed, Row, end_on_sigterm, read_rows, stamp, write_rows
 from ..support.network import Unavailable
-from ..support.options import above_zero, at_least
+from ..support.options import above_zero, at_least, output
 
 NODES, SLOWDOWN, PERIOD = 8, 4, 0.2
 """The volunteers, how much slower the slow ones are, and the seconds in which their trainers run and stop once."""
@@ -55,7 +55,7 @@ class Rehearsal:
     def __init__(self, here: Place, internet: Internet, options: argparse.Namespace) -> None:
         self._here, self._internet = here, internet
         words = ["--preset", options.preset, "--data", "stdlib", "--tokens", str(options.tokens), "--nodes", str(NODES)]
-        words += ["--gpu", "cpu", "--public-name", internet.addresses[0]]
+        words += ["--gpu", "cpu", "--public-name", internet.addresses[0], *(f"--set={one}" for one in options.set)]
         self.server = self._start(0, "server", "host", *words)
         joining = re.compile(r"^    atoll node (\S+)", re.MULTILINE)
         self._address = self.server.wait("its address", lambda: joining.findall(self.server.out.read_text()))[0]
@@ -164,40 +164,52 @@ def plot(swarm: Curve, single: Curve, contributors: Curve, path: Path) -> None:
     figure.savefig(path)
 
 
+def rehearse(options: argparse.Namespace) -> Row:
+    kinds = ["public", *[("cone", "symmetric")[node // 2 % 2] for node in range(NODES)]]
+    up, down = ([1000.0, *[factor * options.mbit] * NODES] for factor in (1, 5))
+    with (
+        tempfile.TemporaryDirectory(prefix="atoll-rehearsal-") as folder,
+        Internet(kinds, down, up) as internet,
+        place(Path(folder)) as here,
+    ):
+        run = Rehearsal(here, internet, options)
+        return {"contributors": run.play(), "losses": run.losses(), "manifest": run.manifest.to_toml()} | stamp()
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.volunteers.rehearsal", description=__doc__)
     parser.add_argument("--preset", default="tiny")
     parser.add_argument("--tokens", type=at_least(1), default=16_500_000)
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="another manifest setting")
     parser.add_argument("--mbit", type=above_zero, default=20.0, help="the rate of an uplink")
     parser.add_argument("--rates", type=above_zero, nargs="+", default=[1, 2], help="factors on the run's rates")
     parser.add_argument("--plot", type=Path, default=Path("rehearsal.png"))
+    parser.add_argument("--json", type=output, metavar="FILE", help="keep the curves, and reuse those that it holds")
     options = parser.parse_args()
     end_on_sigterm()
-    kinds = ["public", *[("cone", "symmetric")[node // 2 % 2] for node in range(NODES)]]
-    up, down = ([1000.0, *[factor * options.mbit] * NODES] for factor in (1, 5))
-    try:
-        with (
-            tempfile.TemporaryDirectory(prefix="atoll-rehearsal-") as folder,
-            Internet(kinds, down, up) as internet,
-            place(Path(folder)) as here,
-        ):
-            rehearsal = Rehearsal(here, internet, options)
-            contributors, swarm = rehearsal.play(), rehearsal.losses()
-    except (Unavailable, Failed, TooLate) as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 1
-    tokens, loss = int(swarm[-1][0]), swarm[-1][1]
+    rows, settings = read_rows(options.json), [options.preset, options.tokens, options.set, options.mbit]
+    if (row := next((one for one in rows if one.get("settings") == settings), None)) is None:
+        try:
+            rows.append(row := rehearse(options) | {"settings": settings, "alone": {}})
+        except (Unavailable, Failed, TooLate) as error:
+            print(f"error: {error}", file=sys.stderr)
+            return 1
+        write_rows(options.json, rows)
+    (tokens, loss), curves = row["losses"][-1], row["alone"]
     print(
         f"the swarm: loss {loss:.4f} after {tokens:,} tokens, {tokens / options.tokens:.1%} of the budget", flush=True
     )
     with ProcessPoolExecutor(os.cpu_count(), multiprocessing.get_context("spawn")) as pool:
-        runs = [pool.submit(alone, rehearsal.manifest.to_toml(), tokens, factor) for factor in options.rates]
-        curves = [run.result() for run in runs]
-    for factor, curve in zip(options.rates, curves, strict=True):
-        print(f"one process at {factor:g} times the rates: loss {curve[-1][1]:.4f}")
-    best = min(curves, key=lambda curve: curve[-1][1])
+        missing = [factor for factor in options.rates if f"{factor:g}" not in curves]
+        runs = {pool.submit(alone, row["manifest"], tokens, factor): f"{factor:g}" for factor in missing}
+        for run in as_completed(runs):
+            curves[runs[run]] = run.result()
+            write_rows(options.json, rows)
+    for factor, curve in curves.items():
+        print(f"one process at {factor} times the rates: loss {curve[-1][1]:.4f}")
+    best = min(curves.values(), key=lambda curve: curve[-1][1])
     print(f"the swarm's loss is {loss / best[-1][1] - 1:+.1%} from the best; see {options.plot}")
-    plot(swarm, best, contributors, options.plot)
+    plot(row["losses"], best, row["contributors"], options.plot)
     return 0
 
 

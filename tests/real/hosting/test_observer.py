@@ -57,7 +57,7 @@ def test_a_helper_averages_and_the_nodes_take_over_when_it_is_killed(tmp_path):
         words = ["helper", swarm.address, "--listen", "127.0.0.1:0", "--state", str(tmp_path / "helper")]
         helper = Process(here, "helper", words)
         assert helper.wait_for("helped", 300)["members"] == 3
-        nodes[0].wait("a round with the helper", lambda: any(one["helpers"] for one in nodes[0].all("seal")))
+        nodes[0].wait("a round with the helper", lambda: any(one.get("helpers") for one in nodes[0].all("seal")))
         helper.signal(signal.SIGKILL)
         step = nodes[0].last("commit")["outer_step"] + 3
         commit = nodes[0].wait_for("commit", 300, outer_step=step)
