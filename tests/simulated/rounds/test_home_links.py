@@ -172,7 +172,8 @@ def test_a_slow_member_recovers_from_one_late_portion():
     swarm.hooks.append(delay_one_portion)
     assert trial.run().violations == []
     assert len(stated) >= 6
-    assert min(stated[1:]) > upload / 4, stated
+    assert min(stated[1:]) > max(0.49 * stated[1], upload / 8), stated  # A late portion at most halves the rate.
+    assert stated[-1] > min(stated), stated
 
 
 def test_a_slow_uplink_is_not_taken_for_a_slow_download():
