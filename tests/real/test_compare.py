@@ -14,7 +14,7 @@ import pytest
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 
 from . import leaks
-from .harness import until
+from .harness import START, until
 
 pytestmark = [pytest.mark.long, pytest.mark.real]
 
@@ -110,7 +110,7 @@ def test_ctrl_c_ends_real_nodes(tmp_path: Path) -> None:
     process = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True)
     below: dict[int, str] = {}
     try:
-        until("a node that trains", lambda: list(tmp_path.glob("out/work/*/node-0/store")), 60)
+        until("a node that trains", lambda: list(tmp_path.glob("out/work/*/node-0/store")), START)
         below = leaks.below(process.pid)
         assert sum("atoll node" in command for command in below.values()) == 2
         process.send_signal(signal.SIGINT)

@@ -27,6 +27,7 @@ from . import leaks
 from .harness import (
     LEAVE,
     SILENCE,
+    START,
     Process,
     Swarm,
     common_round,
@@ -46,8 +47,8 @@ pytestmark = [
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
 ]
 
-BACK = 40.0
-"""Seconds within which a node contributes again: a start of its process and a round, on a busy machine."""
+BACK = 60.0
+"""Seconds within which a node that has started contributes again, on a busy machine."""
 
 
 @pytest.fixture(scope="module")
@@ -74,7 +75,7 @@ def node(swarm: Swarm, name: str) -> Process:
 def contributes(swarm: Swarm, process: Process, seconds: float = BACK) -> Event:
     """Wait until a commit that ``a`` logs from now on has averaged something of this node; that commit."""
     a = swarm.nodes["a"]
-    peer = process.wait("its first event", lambda: process.poll() and process.peer, seconds)
+    peer = process.wait_for("start")["peer"]
     before = len(a.all("commit"))
 
     def contributed() -> list[Event]:
@@ -269,7 +270,7 @@ def test_a_killed_trainer_is_started_again(swarm: Swarm) -> None:
     victim = node(swarm, "c")
     before = victim.trainer()
     os.kill(before, signal.SIGKILL)
-    assert victim.next("trainer", 40)["pid"] != before
+    assert victim.next("trainer")["pid"] != before
     contributes(swarm, victim)
     assert any("SIGKILL" in event["message"] for event in victim.all("warning"))
     agree(swarm)
@@ -282,7 +283,7 @@ def test_a_node_whose_trainer_cannot_be_started_again_ends_and_says_so(swarm: Sw
     contributes(swarm, victim)
     shutil.rmtree(data)
     os.kill(victim.trainer(), signal.SIGKILL)
-    assert victim.ended(BACK) == 5, victim.story()
+    assert victim.ended(2 * START) == 5, victim.story()
     (said,) = victim.err.read_text().splitlines()
     assert said.startswith("atoll: error: the trainer was started 2 times in a row and failed again:")
     assert victim.all("exit", code=5)

@@ -24,6 +24,7 @@ from . import leaks
 from .harness import (
     LEAVE,
     MODEL,
+    START,
     STEPS,
     Place,
     Process,
@@ -154,7 +155,7 @@ def swarm_story(process: Process) -> str:
 def test_ctrl_c_ends_a_swarm_with_a_report_and_leaves_nothing_behind(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         process = swarm_command(here, "whole")
-        until("commits", lambda: '"commit"' in child_events(process, "node-1") or process.code is not None, 90,
+        until("commits", lambda: '"commit"' in child_events(process, "node-1") or process.code is not None, START,
               state=lambda: swarm_story(process))  # fmt: skip
         assert process.code is None, swarm_story(process)
         held = process.note_sockets()
@@ -233,7 +234,7 @@ def test_a_swarm_runs_rounds_of_several_fragments_concurrently(tmp_path: Path) -
 def test_a_killed_swarm_takes_its_children_along(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         process = swarm_command(here, "killed")
-        until("a node with a trainer", lambda: any("islands.trainer.child" in c for c in process.below().values()), 90,
+        until("a node with a trainer", lambda: any("islands.trainer.child" in c for c in process.below().values()), START,
               state=lambda: swarm_story(process))  # fmt: skip
         held = process.note_sockets()
         process.signal(signal.SIGKILL)

@@ -70,7 +70,7 @@ def train_in(phase, *nodes):
     """Wait until every node's work has been averaged in a phase, and check that equal commits gave equal states."""
     digests = {}
     for node in nodes:
-        node.wait_for("commit", 90, phase=phase or None, took_part=True, averaged=True)
+        node.wait_for("commit", phase=phase or None, took_part=True, averaged=True)
         for event in node.all("digest", phase=phase or None):
             assert digests.setdefault((event.get("stage"), event["commit"]), event["digest"]) == event["digest"]
 
@@ -171,7 +171,7 @@ def test_stages_and_an_observer_follow(tmp_path):
         steer(here, swarm.address, "rewind", "--to", first["outer_step"])
         steer(here, swarm.address, "resume")
         train_in(5, *nodes)
-        assert observer.wait_for("evaluation", 60, phase=5)["val_loss"] == first["val_loss"]
+        assert observer.wait_for("evaluation", phase=5)["val_loss"] == first["val_loss"]
         steer(here, swarm.address, "pause")
         nodes[0].wait_for("state", state="paused", phase=6)
         nodes[0].signal(signal.SIGINT)
@@ -276,5 +276,5 @@ def test_a_new_bootstrap_peer_joins_the_run_and_training_continues(tmp_path):
         train_in(0, node)
         steer(here, swarm.address, "set", "--peer", address.partition("@")[2])
         train_in(1, node)
-        second.wait_for("phase", 60)
+        second.wait_for("phase")
         assert answer(here, "run", "history", address)["phases"][-1]["number"] == 1

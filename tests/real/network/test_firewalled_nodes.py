@@ -47,7 +47,7 @@ def test_three_firewalled_nodes_join_every_round_through_one_reachable_node(tmp_
                 last = [event["contributors"].values() for event in nodes[0].all("commit", averaged=True)[-ROUNDS:]]
                 return [sum(share > 0 for share in shares) for shares in last] == [len(nodes)] * ROUNDS
 
-            nodes[0].wait(f"{ROUNDS} commits in a row to which all have contributed", together, 90)
+            nodes[0].wait(f"{ROUNDS} commits in a row to which all have contributed", together)
             assert disagreements(nodes) == []
     except Unavailable as error:
         pytest.skip(str(error))

@@ -20,7 +20,7 @@ from atoll.node.monitor.events import Event
 from atoll.protocol.base import child_process
 from atoll.protocol.diloco.initial_weights import theta0
 
-from ..harness import Process
+from ..harness import START, Process
 
 
 def together(a: Process, b: Process, since: float) -> list[Event]:
@@ -79,7 +79,7 @@ def run(body: Callable[[TrainerProcess, Events], Awaitable[None]], **options: An
     assert not pid or not os.path.exists(f"/proc/{pid}")
 
 
-async def until(condition: Callable[[], bool], seconds: float = 60) -> None:
+async def until(condition: Callable[[], bool], seconds: float = START) -> None:
     async with asyncio.timeout(seconds):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.02)
