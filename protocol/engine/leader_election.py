@@ -101,8 +101,12 @@ class LeaderElection:
     def _place(self, peer: PeerId) -> tuple[bool, bytes]:
         """Return a peer's sort key. Unreachable peers come last, because other unreachable peers cannot connect to
         them."""
-        hidden = not self._reachable if peer == self._me else self._directory.hidden(peer)
-        return hidden, self._rank(peer)
+        known = self._directory.known.get(peer)
+        if known is not None and known.record is not None:
+            return not known.record.reachable, self._rank(peer)
+        # A peer can lack a record for minutes after its clock was wrong. We must not wait for it while it waits for us.
+        stated = (one.reachable for one in self.rosters.members if one.peer == peer != self._me)
+        return not next(stated, self._reachable), self._rank(peer)
 
     def _rank(self, peer: PeerId) -> bytes:
         known = self._ranks.get(peer)

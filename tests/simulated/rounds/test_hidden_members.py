@@ -1,11 +1,13 @@
 """Members behind NAT that have no relay never hear each other, and must not take that for a crash."""
 
 import asyncio
+from itertools import pairwise
 
 import pytest
 
 from atoll.protocol.base.rates import Caps
 
+from ..support.home_links import homes, rounds, told
 from ..swarm import Swarm, manifest
 
 RATE = 20_000.0
@@ -50,3 +52,14 @@ def test_a_hidden_member_gives_up_with_the_last_reachable_one():
     (first, one, _), (second, other, _) = swarm.named("void")
     assert (one, other) == ("p0", "p1")
     assert second - first < swarm.manifest.round.silence
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ports", [0, 1])
+def test_nobody_waits_for_a_hidden_peer_whose_record_is_unreadable(ports):
+    swarm = homes(4, ports, codec={"name": "int8"})
+    swarm.hosts["p0"].clock_offset = 600.0
+    rounds(swarm, 8)
+    assert any("in the future" in fields["reason"] for fields in told(swarm, "refused"))
+    times = sorted(swarm.committed_at.values())[-7:]
+    assert max(after - before for before, after in pairwise(times)) < 10 * 0.5 + 2 * swarm.manifest.round.silence
