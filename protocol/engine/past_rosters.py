@@ -29,6 +29,8 @@ STRETCH = 0.6, 1.25
 """The least and the most of its usual tokens that a round has in order to bring the run back to its budget."""
 RATION = 0.75
 """The share of its usual samples that a peer asks for while the shortest rounds do not bring the run back."""
+OVERSHOOT = 0.03
+"""The share of the budget by which a run may exceed it without a warning."""
 RECENT = 4
 GROWTH = 4
 """The largest factor by which one commit raises a node's batch. Its trainer must not seem to hang."""
@@ -100,7 +102,7 @@ class PastRosters:
             self._suspects = suspects_of(self._doubted)
             believed = believed_tokens(members, self._suspects, manifest)
             counts = list(zip(members, believed, averaged_of(body.seal, body.chunks, manifest.layout), strict=True))
-            self._disbelieved += sum(done * (1 - count / one.weight) for one, count, done in counts if one.weight)
+            self._disbelieve(sum(done * (1 - count / one.weight) for one, count, done in counts if one.weight))
             # A peer that has only just started has trained for a part of the round, which says little of its speed.
             is_known = {peer for peer, tokens in self._work.items() if tokens} or {one.peer for one in members}
             work = {one.peer: count * (one.peer in is_known) for one, count, _ in counts if one.weight or one.want}
@@ -115,6 +117,18 @@ class PastRosters:
             self.share = share_of(me, {peer: tokens for peer, tokens in work.items() if peer not in self._suspects})
             self.batch = min(max(self.share * stretch * manifest.batch, 1), GROWTH * self.batch)
             self._core.island.set_batch(self.batch)
+
+    def _disbelieve(self, tokens: float) -> None:
+        """Take tokens out of the budget's count, and say so once when they make the run overshoot it."""
+        limit = OVERSHOOT * self._manifest.round_tokens * self._manifest.budget.rounds
+        if self._disbelieved < limit <= self._disbelieved + tokens:
+            self._core.events(
+                "warning",
+                message=f"the run will train at least {OVERSHOOT:.0%} more tokens than its budget, and may repeat some "
+                "data, because the work of members that are clipped or exceed their allowance does not count. "
+                "`atoll status` and the run's page show who they are",
+            )
+        self._disbelieved += tokens
 
     def _stretch(self, body: Body) -> float:
         """Return the factor on the next round's tokens that makes up for those that earlier rounds lacked or added."""

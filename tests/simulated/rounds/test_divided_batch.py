@@ -49,6 +49,10 @@ def play(swarm, main=None):
     return [commit.body for commit in swarm.chain(swarm.best.id) if commit.body.chunks]
 
 
+def warned_of_overshoot(swarm):
+    return [name for _, name, fields in swarm.named("warning") if "more tokens than its budget" in fields["message"]]
+
+
 def batches(swarm, body):
     return {swarm.name_of(one.peer): one.weight / one.steps / TOKENS for one in body.seal.members if one.weight}
 
@@ -81,8 +85,9 @@ def test_the_budget_holds_for_any_number_of_nodes(present, rules):
         2, rounds=16, max_group=8, **{key: value for key, value in rules.items() if key in ("fragments", "overlap")}
     )
     run = run.replace(round=rules, outer={"group_scaling": True})
-    bodies = play(started(run, [0.2 if run.round.nodes else 0.8] * present))
-    assert bodies[-1].tokens == pytest.approx(16 * run.round.every, rel=0.03)
+    swarm = started(run, [0.2 if run.round.nodes else 0.8] * present)
+    assert play(swarm)[-1].tokens == pytest.approx(16 * run.round.every, rel=0.03)
+    assert warned_of_overshoot(swarm) == []
 
 
 @pytest.mark.long
@@ -108,6 +113,7 @@ def test_clipped_members_cannot_use_up_the_budget():
     liars = {swarm.hosts[name].peer_id for name in ("p0", "p1")}
     honest = sum(one.weight for body in play(swarm) for one in body.seal.members if one.peer not in liars)
     assert honest > 0.85 * 12 * swarm.manifest.round.every
+    assert sorted(warned_of_overshoot(swarm)) == sorted(swarm.hosts)
 
 
 def test_members_leave_a_roster_that_omits_most_of_them():
