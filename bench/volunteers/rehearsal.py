@@ -10,7 +10,6 @@ Afterwards, one process trains on as many tokens with the batch of all nodes tog
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import multiprocessing
 import os
@@ -37,9 +36,10 @@ from atoll.protocol.rules.manifest import Manifest
 from ..support.common import Failed, Row, end_on_sigterm, read_rows, stamp, write_rows
 from ..support.network import Unavailable
 from ..support.options import above_zero, at_least, output
+from .speeds import slow_down
 
-NODES, SLOWDOWN, PERIOD = 8, 4, 0.2
-"""The volunteers, how much slower the slow ones are, and the seconds in which their trainers run and stop once."""
+NODES, SLOWDOWN = 8, 4
+"""The volunteers, and how much slower the slow ones are."""
 PRESENT = 4, 8, 6, 3, 2, 5, 8, 4
 """The number of volunteers in each stretch of the run. While they are too few for a round, it lasts :data:`NIGHT`."""
 NIGHT, PATIENCE = 60.0, 900.0
@@ -56,6 +56,7 @@ class Rehearsal:
         self._here, self._internet = here, internet
         words = ["--preset", options.preset, "--data", "stdlib", "--tokens", str(options.tokens), "--nodes", str(NODES)]
         words += ["--gpu", "cpu", "--public-name", internet.addresses[0], *(f"--set={one}" for one in options.set)]
+        words += ["--every", "2"]  # The observer shares the cores with the nodes.
         self.server = self._start(0, "server", "host", *words)
         joining = re.compile(r"^    atoll node (\S+)", re.MULTILINE)
         self._address = self.server.wait("its address", lambda: joining.findall(self.server.out.read_text()))[0]
@@ -81,20 +82,6 @@ class Rehearsal:
                 host, name, "node", self._address, "--name", name, "--device", "cpu", "--threads", "1"
             )
 
-    def pass_time(self) -> None:
-        """Let about a second pass, in which the slow volunteers' trainers run only now and then."""
-        trainers = []
-        for host, node in self.nodes.items():
-            if host % 2 and node.code is None and node.all("start"):
-                with contextlib.suppress(StopIteration):
-                    trainers.append(node.trainer())
-        for _ in range(round(1 / PERIOD)):
-            for number, share in ((signal.SIGSTOP, 1 - 1 / SLOWDOWN), (signal.SIGCONT, 1 / SLOWDOWN)):
-                for trainer in trainers:
-                    with contextlib.suppress(ProcessLookupError):
-                        os.kill(trainer, number)
-                time.sleep(share * PERIOD)
-
     def play(self) -> Curve:
         """Run to the end, and return the number of contributors in each commit."""
         contributors, step, last = dict[float, float](), 0, time.monotonic()
@@ -103,7 +90,7 @@ class Rehearsal:
             until, is_night = time.monotonic() + NIGHT, count < self.manifest.round.quorum
             print(f"outer step {step} of {self.manifest.outer_steps}: {count} volunteers", flush=True)
             while time.monotonic() < until if is_night else step < self.manifest.outer_steps * stretch / len(PRESENT):
-                self.pass_time()
+                slow_down((node for host, node in self.nodes.items() if host % 2), SLOWDOWN)
                 for commit in (one for node in self.nodes.values() for one in node.all("commit", averaged=True)):
                     contributors[commit["tokens"]] = sum(map(bool, commit["contributors"].values()))
                     if commit["outer_step"] > step:

@@ -58,6 +58,7 @@ TINY = {
     "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2", ""),
     "homes": ("--nodes 3 --ports 0 --preset demo --rounds 1", "bench.SETTLING = bench.EARNING = 1"),
     "volunteers.crowd": ("--tokens 15000 --cases 3 attacked", ""),
+    "volunteers.speeds": ("--factor 2 --rounds 1", "bench.SETTLING = 1"),
     "volunteers.rehearsal": (
         "--preset demo --tokens 400000 --rates 1",
         "bench.PRESENT = 3, 4; sys.argv += ['--plot', MODEL + '.png']",

@@ -234,8 +234,8 @@ def test_a_swarm_runs_rounds_of_several_fragments_concurrently(tmp_path: Path) -
 def test_a_killed_swarm_takes_its_children_along(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         process = swarm_command(here, "killed")
-        until("a node with a trainer", lambda: any("islands.trainer.child" in c for c in process.below().values()), START,
-              state=lambda: swarm_story(process))  # fmt: skip
+        until("a node with a trainer", lambda: any("islands.trainer.child" in c for c in process.below().values()),
+              START, state=lambda: swarm_story(process))  # fmt: skip
         held = process.note_sockets()
         process.signal(signal.SIGKILL)
         process.ended(5)

@@ -7,10 +7,13 @@ import signal
 
 import pytest
 
+from atoll.node.models.files import publish
+from atoll.node.organiser.drafts.manifest_draft import Tables, new_manifest
 from atoll.protocol.wire.messages import Span
+from tests.support import tiny_models
 
-from ..harness import LEAVE, Swarm, disagreements, place, small_manifest, text_folder
-from .processes import run, until
+from ..harness import LEAVE, OWNER, Swarm, disagreements, place, small_manifest, text_folder
+from .processes import run, together, until
 
 pytestmark = pytest.mark.long
 
@@ -60,3 +63,29 @@ def test_a_trainer_takes_its_share_on_average_also_after_a_restart():
             os.kill(island.pid, signal.SIGKILL)
 
     run(body)
+
+
+def test_a_lora_node_takes_over_the_batch_of_one_that_leaves(tmp_path, monkeypatch):
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+    model = {"source": "hf", "name": str(tiny_models.write_model(tmp_path / "model", "llama")), "context": 16}
+    rules = {"nodes": 2, "quorum": 1, "inner_steps": 30, "silence": 5.0}
+    manifest = new_manifest(
+        "lora", data=tiny_models.write_corpus(tmp_path / "text"), model=model | {"lora_rank": 2}, inner={"batch": 3},
+        round=rules, access={"steerable": True}, rounds=10_000,
+    ).sign(OWNER)  # fmt: skip
+    publish(list(Tables.of(manifest.model_dump()).model.pins().values()), tmp_path / "run.files")
+    with place(tmp_path) as here:
+        environment = here.environment
+        here.environment = lambda: environment() | {"ATOLL_CACHE": str(tmp_path / "cache")}
+        swarm = Swarm(here, manifest)
+        stays, leaves = swarm.start("stays"), swarm.start("leaves")
+        shared = stays.wait("commits of both", lambda: together(stays, leaves, 0.0)[2:])[0]
+        leaves.signal(signal.SIGTERM)
+        assert leaves.ended(LEAVE) == 0
+        step = stays.next("commit")["outer_step"]
+        before, after = (stays.wait_for("commit", outer_step=step + later) for later in (3, 6))
+        assert shared["batch"] < 0.8 * manifest.batch <= after["batch"]
+        assert after["tokens"] - before["tokens"] == pytest.approx(3 * manifest.round_tokens, rel=0.3)
+        assert disagreements([stays, leaves]) == []
+        losses = [event["loss"] for event in stays.all("progress") if event["loss"] is not None]
+        assert min(losses[-3:]) < losses[0]
