@@ -93,10 +93,8 @@ def train(case: str, seed: int, options: argparse.Namespace) -> tuple[float, flo
             island = LearningIsland(
                 start.size, step_time=batch * SEQUENCE / speeds[name], batch=batch, tokens_per_unit=MODEL["context"]
             )
-            text = evaluator.corpus.train
-            island.learner = Learner(
-                tables.model, tables.inner, rules.inner_steps, run.budget.rounds, text, island.local, device="cpu"
-            )
+            settings = tables.model, tables.inner, rules.inner_steps, run.budget.rounds, evaluator.corpus.train
+            island.learner = Learner(*settings, island.local, device="cpu", fragments=rules.fragments)
             island.sign = -1.0 if case == "attacked" and speeds[name] > 1 else 1.0
             return island
 

@@ -119,12 +119,12 @@ class PastRosters:
             self._core.island.set_batch(self.batch)
 
     def _disbelieve(self, tokens: float) -> None:
-        """Take tokens out of the budget's count, and say so once when they make the run overshoot it."""
+        """Take tokens out of the budget's count, and say so once when they can make the run overshoot it."""
         limit = OVERSHOOT * self._manifest.round_tokens * self._manifest.budget.rounds
         if self._disbelieved < limit <= self._disbelieved + tokens:
             self._core.events(
                 "warning",
-                message=f"the run will train at least {OVERSHOOT:.0%} more tokens than its budget, and may repeat some "
+                message=f"the run may train over {OVERSHOOT:.0%} more tokens than its budget, and repeat some "
                 "data, because the work of members that are clipped or exceed their allowance does not count. "
                 "`atoll status` and the run's page show who they are",
             )
@@ -191,14 +191,14 @@ class PastRosters:
         if self._surplus_rounds < SURPLUS_ROUNDS:
             return
         wanted = min(round(times), self._manifest.most_speed)
-        if self._rules.nodes:
-            remedy = "In a loop of your own, take `run.batch_size` samples in each step"
-        elif speed == self._manifest.most_speed:
+        if speed == self._manifest.most_speed:
             remedy = "No run allows more; with several GPUs, run one node on each"
         elif self._core.manifest.access.admit == "ticket":
             remedy = f"Ask the organiser for an invitation from `atoll ticket issue --speed {wanted}`"
         else:
             remedy = f"An organiser who trusts all peers can raise it with `atoll run set round.allowance={wanted}`"
+        if self._rules.nodes:  # It also happens if most members cannot take a round's steps even with a batch of one.
+            remedy += ". If this is a loop of your own, take `run.batch_size` samples in each step instead"
         self._core.events(
             "warning",
             message=f"this node trains {times:.1f} times as much as the median member, but its allowance is "

@@ -108,6 +108,14 @@ def test_a_node_beyond_the_open_limit_trains_only_what_counts(fragments):
     assert counted_of(body, swarm.manifest)[swarm.hosts["p0"].peer_id].limit == "speed"
 
 
+def test_a_node_is_told_the_remedy_if_most_members_are_too_slow_for_a_batch_of_one():
+    swarm = started(planned(rounds=8, batch=1), [0.07, 0.4, 0.4, 0.4])
+    play(swarm)
+    ((_, name, fields),) = swarm.named("warning")
+    assert name == "p0"
+    assert "`atoll run set round.allowance=" in fields["message"]
+
+
 def test_clipped_members_cannot_use_up_the_budget():
     swarm = started(planned(8, rounds=12, quorum=3), [0.1] * 2 + [0.4] * 6, targets={"p0": -30.0, "p1": -30.0})
     liars = {swarm.hosts[name].peer_id for name in ("p0", "p1")}
