@@ -25,6 +25,8 @@ from ..harness import START, Process
 
 def together(a: Process, b: Process, since: float) -> list[Event]:
     """Return the commits after ``since`` to which both nodes contributed."""
+    if not (a.poll() and b.poll()):  # a node has no peer id until it has logged something
+        return []
     peers = {a.peer, b.peer}
     return [
         event for event in a.all("commit")
