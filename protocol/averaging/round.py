@@ -309,6 +309,7 @@ class Round(Reassignment, Voting):
         around, reducer = self.around, self.peers[part.reducer]
         if self.theta is not None and not self._is_sent_to(part):
             # Each stream begins with the roster, which would keep a small portion from arriving in time.
+            self._deferred.add(part.first)
             due = sum(map(self._is_sent_to, self.seal.parts))
             while self.meter.receipts < due and not (self.outcome.done() or self.proposals):
                 await self._changed.wait(self.silence)

@@ -414,6 +414,13 @@ class Voting(Checking):
         if is_on_time or (self._is_paced and (self.has_commit or self.me in self._slow)):
             # This member lets its streams finish for as long as they deliver.
             parts = [part for part in parts if not self._work[part.first, part.count].done()]
+            if self.has_commit and self._deferred:
+                # A reducer that has left the round does not answer a deferred stream, so only one that delivers counts.
+                parts = [
+                    part for part in parts
+                    if self.chunks[part.first + part.count - 1] is None
+                    and (part.first not in self._deferred or self.chunks[part.first] is not None)
+                ]  # fmt: skip
             since = max(since, self._held_at)
             patience += 2 * len(parts) * self._download_seconds / len(self.chunks)
         are_alive = all(self._alive(part.reducer) and part.reducer not in self._distrusted for part in parts)

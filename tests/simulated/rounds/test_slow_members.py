@@ -194,6 +194,13 @@ def test_slow_members_work_with_other_features(changes):
     assert swarm.named("refused") == swarm.named("void") == []
 
 
+def test_a_slow_member_does_not_wait_for_a_reducer_that_has_left_the_round():
+    swarm = play(capped(round={"overlap": 2, "fragments": 2}), 12)
+    own = [fields for _, name, fields in swarm.named("commit") if name == "p0"]
+    assert sum(bool(fields.get("slow")) for fields in own) >= 8
+    assert all(fields["took_part"] and fields["seconds"] < 0.5 for fields in own)
+
+
 @pytest.mark.parametrize("rules", [{}, {"overlap": 2, "fragments": 2}], ids=str)
 def test_a_slow_member_that_encodes_on_its_device_gives_the_same_bits(rules):
     hosts, mixed = (play(capped(kind, round=rules, budget={"rounds": 5}), 25) for kind in (Hosts, Mixed))
