@@ -85,7 +85,7 @@ def main() -> None:
         small = measure(browser, Path(a), 3, 100, 0)
         large = measure(browser, Path(b), options.peers, options.commits, 60)
     for name, value in large.items():
-        baseline = f"  ({value / small[name]:.2f} times the small run's {small[name]:.2f})" if name in small else ""
+        baseline = f"  ({value / small[name]:.2f} times the small run's {small[name]:.2f})" if small.get(name) else ""
         print(f"{name:28}{value:8.2f}{baseline}")
 
 

@@ -33,7 +33,8 @@ TINY = {
     "volunteers.guest pause": ("", ""),
     "volunteers.guest ranks": ("", ""),
     "learning_sweep": ("--cpu-seconds 0.2", "del bench.VARIANTS[1:]"),
-    "link": ("--mbit 100 --rtt 20 --peers 2 --params 100000 --repeats 1", ""),
+    # A machine may forbid cubic in a namespace, but always allows reno.
+    "link": ("--mbit 100 --rtt 20 --peers 2 --params 100000 --repeats 1 --congestion reno", ""),
     "lowrank": ("--rounds 1", "bench.STEPS = 2; bench.WAYS = dict(list(bench.WAYS.items())[:2])"),
     "merging poisoned": ("--jobs 1", 'bench.CASES["poisoned"] = [bench.Run("a", rounds=1, robust=True, poisoners=2)]'),
     "merging reducer": ("", "bench.time_reducer = partial(bench.time_reducer, size=4096)"),
@@ -43,7 +44,7 @@ TINY = {
     "pace loss": ("--rounds 2 --seeds 1 --jobs 1", ""),
     "phases": ("--only cost", "bench.CHANGES = bench.CHANGES[:1]"),
     "plan churn": ("", "bench.CHURN = bench.CHURN[:1]"),
-    "plan links": ("--seconds 10", "bench.LINKS = bench.LINKS[1:2]"),
+    "plan links": ("--seconds 25", "bench.LINKS = bench.LINKS[1:2]"),
     "plan optimizer": ("--presets demo", ""),
     "reduction": ("--peers 3 --params 300000 --repeats 1", 'bench.CLOSEST["int8"] = ["uniform8"]'),
     "simulated_gpu memory": ("", "bench.compare_memory = lambda at, rows=bench.compare_memory: [next(rows(at))]"),
@@ -55,7 +56,7 @@ TINY = {
     "stages pipeline": (
         "", "bench.MODELS = bench.MODELS[:1]; bench.BOX_SETTINGS = replace(bench.BOX_SETTINGS, batch=8)"
     ),
-    "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2", ""),
+    "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2 --congestion reno", ""),
     "homes": ("--nodes 3 --ports 0 --preset demo --rounds 1", "bench.SETTLING = bench.EARNING = 1"),
     "volunteers.crowd": ("--tokens 15000 --cases 3 attacked", ""),
     "volunteers.speeds": ("--factor 2 --rounds 1", "bench.SETTLING = 1"),

@@ -79,7 +79,7 @@ def test_a_released_node_and_a_current_node_follow_a_change_of_a_run_that_the_re
 @pytest.mark.long
 def test_a_released_node_follows_a_pause_a_ban_and_a_rewind(tmp_path, sources):
     with runs_in(tmp_path, sources) as runs:
-        nodes = runs.steered({"0.3.0": "0.3.0", "first": CURRENT}, maker="0.3.0")
+        nodes = runs.steered({"0.3.0": "0.3.0", "first": CURRENT, "banned": CURRENT}, maker="0.3.0")
     assert len({node.all("digest", outer_step=ROUNDS + 2)[-1]["digest"] for node in nodes}) == 1
     assert nodes[0].last("digest")["digest"] == nodes[1].all("digest", outer_step=ROUNDS + 1)[0]["digest"]
     assert runs.outputs["verify"][0]["ok"]

@@ -218,10 +218,10 @@ def test_new_sign_check_show(
         ({'width = "auto"': "width = 48"}, {"model": {"width": 48}}),
         ({"inner_steps = 50": "inner_steps = 200", "batch = 4": "batch = 8"}, {"inner_steps": 200, "batch": 8}),
         ({'\nheads = "auto"': "\nheads = 6"}, {"model": {"heads": 6, "kv_heads": 6}}),
-        ({"overlap = 0": "overlap = 30", "quorum = 2": "fragments = 3\nquorum = 2"}, {"overlap": 30, "fragments": 3}),
+        ({"overlap = 0": "overlap = 30", "nodes = 2": "fragments = 3\nnodes = 2"}, {"overlap": 30, "fragments": 3}),
         ({'name = "int8"': 'name = "lowrank"'}, {"codec": "lowrank"}),
         ({'name = "int8"': 'name = "sparse"'}, {"codec": "sparse"}),
-        ({"quorum = 2": 'by = "time"\nevery = 60\nquorum = 2'}, {"by": "time", "every": 60}),
+        ({"nodes = 2": 'by = "time"\nevery = 60\nnodes = 2'}, {"by": "time", "every": 60}),
         ({'source = "stdlib"': 'source = "text"\npath = "texts"'}, {"data": "texts"}),
     ],
 )
