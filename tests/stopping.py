@@ -1,6 +1,6 @@
-"""SIGSTOP that has taken effect.
+"""Waits for SIGSTOP and SIGKILL to take effect.
 
-The kernel gives the signal to one thread of a process, as a rule its first. Until that one has been given a processor
+The kernel gives a signal to one thread of a process, as a rule its first. Until that one has been given a processor
 the others run on: on a busy machine long enough to answer what they are asked.
 """
 
@@ -9,11 +9,12 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import subprocess
 import time
 from pathlib import Path
 
 LIMIT = 60.0
-"""Seconds until every thread must have been given a processor to stop on."""
+"""Seconds until every thread must have been given a processor to stop or end on."""
 
 
 def stop(*pids: int) -> None:
@@ -29,6 +30,17 @@ def stop(*pids: int) -> None:
         if time.monotonic() > deadline:
             raise TimeoutError(f"{LIMIT:.0f} s after SIGSTOP there still run threads of {running}")
         time.sleep(0.002)
+
+
+def wait_for_end(pid: int) -> None:
+    """Return when a process that is not our child has ended. Otherwise kill it and raise :class:`TimeoutError`."""
+    deadline = time.monotonic() + LIMIT
+    query = ["ps", "-o", "stat=", "-p", str(pid)]
+    while subprocess.run(query, capture_output=True, text=True, check=False).stdout.strip()[:1] not in ("", "Z", "X"):
+        if time.monotonic() > deadline:
+            os.kill(pid, signal.SIGKILL)
+            raise TimeoutError(f"process {pid} still ran after {LIMIT:.0f} s")
+        time.sleep(0.02)
 
 
 def _stands(pid: int) -> bool:

@@ -107,7 +107,7 @@ def test_two_machines_learn_like_one_process_and_survive_a_hung_rank(tmp_path, m
                     with pytest.raises(ResourceError, match="did not answer"):
                         await island.freeze()
                 await until(lambda: len(events.named("trainer")) == 2, START)
-                assert not leaks.alive(rank)
+                await until(lambda: not leaks.alive(rank), START)
                 await island.resume(reload=True, spent=1, outer_step=1)
                 island.lease([Span(1000, 8)])
                 await until(lambda: island.progress().steps == 2, START)

@@ -25,6 +25,7 @@ from atoll.protocol.pipeline.whole import StageState, WholeModel
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.phases import Phase, base_at
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Head
+from tests.stopping import wait_for_end
 
 ROOT = Path(__file__).parents[4]
 MODEL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 32, "context": 64}
@@ -107,11 +108,12 @@ def test_a_failure_is_one_warning_and_the_next_call_takes_place(observer):
 
 
 def test_a_command_that_hangs_is_ended_with_its_children(observer):
-    (warning,) = observer.follow("sh -c 'sleep 600 & echo $!; wait'", [1], timeout=0.3)
-    assert "raise --on-checkpoint-timeout" in warning
-    child = (observer.folder / "on-checkpoint" / "command.out").read_text().strip()
-    state = subprocess.run(["ps", "-o", "stat=", "-p", child], capture_output=True, text=True, check=False).stdout
-    assert state.strip()[:1] in ("", "Z")
+    for timeout in 0.3, 3, 30:  # On a busy machine, the command can be ended before it has a child.
+        *_, warning = observer.follow("sh -c 'sleep 600 & echo $!; wait'", [1], timeout=timeout)
+        assert "raise --on-checkpoint-timeout" in warning
+        if child := (observer.folder / "on-checkpoint" / "command.out").read_text():
+            break
+    wait_for_end(int(child))
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs PR_SET_PDEATHSIG")
@@ -121,12 +123,10 @@ def test_the_command_does_not_outlive_an_observer_that_is_killed(tmp_path):
         import asyncio, pathlib, sys, types
         from {checkpoint_command.__name__} import CheckpointCommand, CommandOptions
         command = CheckpointCommand(types.SimpleNamespace(folder=pathlib.Path(sys.argv[1])), CommandOptions([]), [])
-        asyncio.run(command._call("command", ["sh", "-c", "echo $$; kill -9 $PPID; exec sleep 20"]))
+        asyncio.run(command._call("command", ["sh", "-c", "echo $$; kill -9 $PPID; exec sleep 600"]))
     """
     assert subprocess.run([sys.executable, "-c", script, tmp_path], check=False).returncode == -9
-    child = (tmp_path / "on-checkpoint" / "command.out").read_text().strip()
-    state = subprocess.run(["ps", "-o", "stat=", "-p", child], capture_output=True, text=True, check=False).stdout
-    assert state.strip()[:1] in ("", "Z")
+    wait_for_end(int((tmp_path / "on-checkpoint" / "command.out").read_text()))
 
 
 @pytest.mark.parametrize(("base", "count"), [(0, 0), (10, 1)])
