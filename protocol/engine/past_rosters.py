@@ -112,6 +112,8 @@ class PastRosters:
         stretch = self._stretch(body)
         self._is_far_ahead = stretch == STRETCH[0]
         if self._rules.by == "tokens":
+            if body.outer_step == manifest.outer_steps:
+                self._warn_of_overshoot(body.tokens)
             self.schedule, stretch = replace(manifest.schedule, every=self._rules.every * stretch), 1.0
         if manifest.batch and self._core.island is not None:
             self.share = share_of(me, {peer: tokens for peer, tokens in work.items() if peer not in self._suspects})
@@ -129,6 +131,18 @@ class PastRosters:
                 "`atoll status` and the run's page show who they are",
             )
         self._disbelieved += tokens
+
+    def _warn_of_overshoot(self, tokens: int) -> None:
+        """Say so if even the shortest rounds have not kept a run that ends with ``tokens`` within its budget."""
+        start, rules, rounds = self._manifest.start, self._rules, self._manifest.budget.rounds
+        planned = rounds - start.head.outer_step / rules.fragments
+        excess = (tokens - start.tokens - self._disbelieved) / rules.every - planned
+        if excess > max(OVERSHOOT * rounds, 1 / rules.inner_steps):
+            self._core.events(
+                "warning",
+                message=f"the run has trained {excess / rounds:.0%} more tokens than its budget, probably because "
+                "nodes keep training while a round forms. Raise round.inner_steps to make rounds longer",
+            )
 
     def _stretch(self, body: Body) -> float:
         """Return the factor on the next round's tokens that makes up for those that earlier rounds lacked or added."""

@@ -10,7 +10,7 @@ import pytest
 from atoll.protocol.membership import seats
 from atoll.protocol.rules.shares import OPEN_SPEED, counted_of
 
-from ..lanes import SHAPE, StagedRun, staged_manifest
+from ..lanes import SHAPE, FakeStage, StagedRun, staged_manifest
 from ..support.crowds import Crowd
 from ..swarm import Swarm, manifest
 
@@ -94,8 +94,22 @@ def test_the_budget_holds_for_any_number_of_nodes(present, rules):
 @pytest.mark.parametrize("rules", [{}, {"fragments": 2, "overlap": 5}])
 def test_the_budget_holds_if_nodes_train_a_round_before_its_call_reaches_them(rules):
     run = planned(2, rounds=100, robust=False, allowance=0, **rules)
-    bodies = play(started(run, [0.002] * 3, log=False))
-    assert bodies[-1].tokens == pytest.approx(100 * run.round.every, rel=0.03)
+    swarm = started(run, [0.002] * 3, log=False)
+    assert play(swarm)[-1].tokens == pytest.approx(100 * run.round.every, rel=0.03)
+    assert warned_of_overshoot(swarm) == []
+
+
+def test_every_node_warns_if_too_few_rounds_remain_to_return_to_the_budget():
+    run = planned(2, rounds=4, robust=False, allowance=0)
+    swarm = started(run, [0.002] * 3)
+
+    async def main():
+        await reach(swarm, 4)
+        await asyncio.sleep(5)
+
+    excess = play(swarm, main())[-1].tokens / (4 * run.round.every) - 1
+    assert sorted(warned_of_overshoot(swarm)) == sorted(swarm.hosts)
+    assert all(f"trained {excess:.0%} more" in fields["message"] for _, _, fields in swarm.named("warning"))
 
 
 @pytest.mark.long_after(1)
@@ -237,3 +251,42 @@ def test_lanes_divide_the_batch_by_speed():
     last = {name: len(swarm.units[attempt]) for attempt, name in swarm.applied[0].items()}
     assert last["a0"] >= 2 * last["b0"]
     assert last["a0"] + last["b0"] in range(10, 15)
+
+
+def divided_lanes(lanes, rounds, pass_seconds, **rules):
+    """Return a run of two stages that is planned for ``lanes`` lanes and counts its rounds in tokens."""
+    run = staged_manifest(2, rounds=rounds, batch=6, inner_steps=8, first_lease=96, max_lease=384)
+    rules |= {"nodes": lanes, "by": "tokens", "every": lanes * 6 * 8 * SHAPE.context, "grace": 0.0}
+    run = run.replace(model={"context": SHAPE.context}, inner={"batch": 6}, round=rules)
+    return StagedRun(run, shape=replace(SHAPE, batch=6 * lanes, is_divided=True), pass_seconds=pass_seconds)
+
+
+@pytest.mark.long
+def test_the_budget_holds_if_the_lanes_of_boxes_train_a_round_before_its_call_reaches_them():
+    swarm = divided_lanes(2, 100, 0.0005)
+    for name in "abc":
+        swarm.add_box(name, 2)
+    swarm.network.run(swarm.until(lambda: len(swarm.done) == 6, 600))
+    assert swarm.violations == swarm.named("warning") == []
+    for applied in swarm.applied:
+        assert sum(len(swarm.units[attempt]) for attempt in applied) == pytest.approx(100 * 2 * 6 * 8, rel=0.03)
+
+
+def test_a_reversed_update_is_removed_from_its_own_stage_only(monkeypatch):
+    update = FakeStage.update
+
+    async def reversing(self, *arguments):
+        before = self.local.copy()
+        await update(self, *arguments)
+        if self.name == "a1":
+            self.local[:] = 2 * before - self.local
+
+    monkeypatch.setattr(FakeStage, "update", reversing)
+    swarm = divided_lanes(5, 3, 0.05, robust=True, allowance=1, quorum=5)
+    swarm.add_lanes(5)
+    swarm.network.run(swarm.until(lambda: len(swarm.done) == 10, 600))
+    assert swarm.violations == []
+    counted = {event.name: event.fields["counted"] for event in swarm.named("commit") if event.fields["averaged"]}
+    assert counted.pop("a1") < 0.05
+    assert len(counted) == 9
+    assert min(counted.values()) > 0.7
