@@ -72,15 +72,6 @@ def folders() -> set[Path]:
     return set(Path(tempfile.gettempdir()).iterdir())
 
 
-@pytest.fixture
-def temporary(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A temporary folder of this process's own (short, for the sockets' names), so that what is left shows."""
-    with tempfile.TemporaryDirectory(prefix="atest-", dir="/tmp", ignore_cleanup_errors=True) as folder:
-        monkeypatch.setenv("TMPDIR", folder)
-        monkeypatch.setattr(tempfile, "tempdir", None)
-        yield Path(folder)
-
-
 def test_frames_of_any_size_travel_in_both_directions(tmp_path: Path) -> None:
     async def run() -> None:
         server = await make(tmp_path, "server")

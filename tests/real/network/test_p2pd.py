@@ -118,6 +118,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("has_prctl", [sys.platform.startswith("linux"), False], ids=["here", "as-on-macos"])
+@pytest.mark.usefixtures("temporary")
 def test_a_daemon_dies_with_its_owner_and_its_folder_is_swept(tmp_path: Path, has_prctl: bool) -> None:
     code = f"from atoll.protocol.libp2p.daemon import p2pd\np2pd.HAS_PRCTL = {has_prctl}\n{ORPHAN}"
     owner = subprocess.Popen([sys.executable, "-c", code, str(tmp_path / "key")], stdout=subprocess.PIPE, text=True)

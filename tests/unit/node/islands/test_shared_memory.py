@@ -43,12 +43,10 @@ m.array[0] = 7
 
 
 def test_it_is_zero_nameless_and_gone_after_close() -> None:
-    before = set(os.listdir("/dev/shm")) if os.path.isdir("/dev/shm") else set()
     memory = SharedMemory.create(10)
     assert not memory.array.any()
-    if before:
-        assert set(os.listdir("/dev/shm")) <= before
     fd = memory.fd
+    assert os.fstat(fd).st_nlink == 0
     memory.close()
     with pytest.raises(OSError, match="descriptor"):
         os.fstat(fd)
