@@ -105,9 +105,9 @@ class RoundState:
         self.ends = self.started + self.times.deadline
         self.meter = LinkMeter(seal, self.me, self.silence, self.times.ideal + self.times.spare)
         self._held_at = self.started
+        """The time at which the latest average arrived."""
         self._deferred: set[int] = set()
         """The first chunks of the partitions whose streams wait until a slow member's portion has arrived."""
-        """The time at which the latest average arrived."""
         self.place = place_of(seal, around.layout)
         """The round's outer-step slot: the outer step of the head that its commit must build on."""
         self.outcome: asyncio.Future[Commit] = asyncio.get_running_loop().create_future()

@@ -119,6 +119,8 @@ class RoundRunner:
         self._refuse = core.refuse
         self._spawn = core.tasks.spawn
         self._began = asyncio.Event()
+        self._has_run = False
+        """Whether this process has been in a round."""
         self._early: deque[tuple[float, PeerId, RoundMessage]] = deque(maxlen=EARLY_LIMIT)
         """Buffered messages for unknown rosters, each with its arrival time and sender."""
         self._unfit: dict[PeerId, None] = {}
@@ -157,6 +159,10 @@ class RoundRunner:
         if isinstance(message, Ballot) and self._flights.limbo_of(message.roster) is not None:
             self._incoming.merge(message)
             return
+        is_outside = not self._has_run and self._engagement.whose is None and self._island is not None
+        if isinstance(message, Ping) and is_outside:
+            # The roster names an earlier process of this peer. Ours is not silent, so the members would wait for it.
+            self._core.messenger.post(peer, Voided(message.roster, "this peer has restarted"))
         self._keep_early(self._transport.now(), peer, message)
 
     def _round_of(self, roster_id: bytes) -> Round | None:
@@ -326,6 +332,7 @@ class RoundRunner:
             self._next_place()
         began, self._began = self._began, asyncio.Event()
         began.set()
+        self._has_run = True
         early, self._early = list(self._early), deque(maxlen=EARLY_LIMIT)
         for came, peer, message in early:
             if message.roster != roster_id:

@@ -121,6 +121,23 @@ def test_a_link_that_carries_no_chunk_in_a_round_is_waited_for_now_and_then(alon
     assert swarm.life("d").peer.contributed > 0
 
 
+def test_members_that_restart_in_a_long_round_are_not_waited_for():
+    swarm = shaped((LINK / 8, LINK), is_declared=True, pace="slowest")
+
+    async def main():
+        while not (swarm.best.outer_step and swarm.life("a").peer._flights and swarm.life("d").peer._flights):
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(1)
+        for name in "bc":
+            swarm.crash(name)
+            swarm.restart(name)
+        await asyncio.sleep(2 * swarm.manifest.round.silence)
+
+    swarm.network.run(main(), limit=300)
+    assert swarm.violations == []
+    assert {name for _, name, _ in swarm.named("void")} == {"a", "d"}
+
+
 def test_false_receipts_do_not_choose_the_rates_that_others_state(monkeypatch):
     swarm, acknowledge = shaped((LINK, LINK)), Round._acknowledge
 
