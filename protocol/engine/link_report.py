@@ -67,6 +67,8 @@ class LinkReport:
                 self._shares.append(contributed(body.seal, body.chunks, self._manifest.layout)[me])
             elif self._is_slow and not self._shares:  # A newcomer has sent nothing yet, and its portion tells best.
                 self._shares.append(body.seal.slow[me] / len(body.chunks))
+        elif self._is_slow and len(body.seal.members) < self._manifest.round.max_group:
+            self._shares.append(0.0)  # It has missed a round that had room for it.
         self._tell()
 
     def fetching(self, done: int, total: int) -> None:

@@ -84,6 +84,9 @@ def test_a_slow_newcomer_that_has_sent_nothing_is_told_its_portion():
     report = LinkReport("3", RUN, rates, lambda _, **fields: told.update(fields), lambda: 0.0)
     report.applied(SimpleNamespace(seal=seal, chunks=[None] * 100, outer_step=1))
     assert (told["slow"], told["share"]) == (True, 0.05)
+    for step in range(2, 6):  # It gets each commit only after the next round has been called.
+        report.applied(SimpleNamespace(seal=sealed(FAST, FAST, FAST), chunks=[None] * 100, outer_step=step))
+    assert (told["slow"], told["share"]) == (True, 0)
 
 
 def test_a_newcomer_reduces_nothing_until_its_link_is_measured():
