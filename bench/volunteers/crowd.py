@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 from tests.simulated.island import SimulatedIsland
-from tests.simulated.support.crowds import Crowd
+from tests.simulated.swarm import Swarm
 
 from atoll.node.models.catalog import spec_of
 from atoll.node.organiser.drafts.manifest_draft import Tables, initial_digest
@@ -48,21 +48,15 @@ SWING = 3, 8, 24, 8
 
 
 class LearningIsland(SimulatedIsland):
-    """Trains a real model, and rounds its share of the batch anew for each step, as a trainer does."""
+    """Trains a real model."""
 
     learner: Learner
     outer_step = 0
-    share = owed = 0.0
     sign = 1.0
 
-    def set_batch(self, batch: float) -> None:
-        self._advance()
-        self.step_time, self.share = self.step_time * batch / (self.share or self.batch), batch
-
     def _take(self, count: int) -> int:
-        size, self.owed = divmod(self.owed + (self.share or count), 1)
         self._before = self.count
-        return super()._take(int(size))
+        return super()._take(count)
 
     def _train(self, first: int) -> None:
         units = np.array([unit for span in self.units(self._before, self.count) for unit in span])
@@ -87,12 +81,13 @@ def train(case: str, seed: int, options: argparse.Namespace) -> tuple[float, flo
     evaluator, start = Evaluator(tables.model, tables.data), spec_of(tables.model).initial()
     speeds = {f"p{number}": speed for number, speed in enumerate(CASES[case])}
 
-    class Learning(Crowd):
+    class Learning(Swarm):
         def island_for(self, name: str) -> SimulatedIsland:
             batch, rules = tables.inner.batch, run.round
             island = LearningIsland(
-                start.size, step_time=batch * SEQUENCE / speeds[name], batch=batch, tokens_per_unit=MODEL["context"]
-            )
+                start.size, step_time=batch * SEQUENCE / speeds[name], batch=batch, tokens_per_unit=MODEL["context"],
+                overlap=rules.overlap > 0,
+            )  # fmt: skip
             settings = tables.model, tables.inner, rules.inner_steps, run.budget.rounds, evaluator.corpus.train
             island.learner = Learner(*settings, island.local, device="cpu", fragments=rules.fragments)
             island.sign = -1.0 if case == "attacked" and speeds[name] > 1 else 1.0
@@ -104,7 +99,7 @@ def train(case: str, seed: int, options: argparse.Namespace) -> tuple[float, flo
         def _check_mean(self, *arguments: Any) -> None:
             """Leave that check to the tests, whose islands it knows."""
 
-    swarm = Learning(run, seed=seed, log=False)
+    swarm = Learning(run, seed=seed, log=False, rests=True)
 
     async def main() -> float:
         while (step := swarm.best.outer_step) < run.outer_steps:

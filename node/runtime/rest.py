@@ -30,10 +30,14 @@ class Resting(Exception):
 
 
 class Rest:
-    """The reasons for which a node does not train. It trains while there is none."""
+    """The reasons for which a node does not train. It trains while there is none.
 
-    def __init__(self, session: Session) -> None:
+    While it trains, it looks every ``look_every`` seconds whether it should stand by.
+    """
+
+    def __init__(self, session: Session, look_every: float = LOOK_EVERY) -> None:
         self._session, self._changed = session, Wakeup()
+        self._look_every = look_every
         self.reasons: dict[str, tuple[str, str]] = {}
         """For each cause, the state to show and a sentence for the user. The oldest is shown."""
         self.has_rested = False
@@ -81,7 +85,7 @@ class Rest:
         trainer, fragments, is_parked, last = keeper.trainer, peer.layout.fragments, False, 0
         is_whole = trainer is peer.island
         while True:
-            await self._changed.wait(LOOK_EVERY)
+            await self._changed.wait(LOOK_EVERY if self.reasons else self._look_every)
             if not self.reasons and (reason := peer.standby):
                 self.set(STANDBY, reason, "standing by")
             if not self.reasons:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from atoll.protocol.membership.bandwidth import Account, Reading
 from atoll.protocol.rules.commits import members_in
-from atoll.protocol.wire.messages import Commit, Seal, encode
+from atoll.protocol.wire.messages import Commit, Seal, size_of
 
 LATE = 0.1
 """A member's download was its limit if the averages arrived this share of the failure timeout after the commit."""
@@ -104,7 +104,7 @@ class LinkMeter:
             is_cut = is_late or is_fruitless
         elif is_cut and is_portion:
             # Missing bytes show only that the link is slower than the portion needed, and not by how much.
-            needed = max(arrived, due / 2) * account.contribution + min(due, len(seal.parts)) * len(encode(seal))
+            needed = max(arrived, due / 2) * account.contribution + min(due, len(seal.parts)) * size_of(seal)
             upload = max(upload, needed / min(self._allowed, max(self.committed_at, 1e-3)))
         elif is_cut and not upload:  # Not even the first chunk reached each reducer in time.
             most = min(due, len(seal.parts)) * account.contribution / max(self.committed_at, 1e-3)
@@ -121,7 +121,7 @@ class LinkMeter:
         if is_portion and rates:
             # A portion counts as a whole, because all of it has to arrive in time. Each stream begins with the roster.
             at, total = list(self._receipts.values())[-1]
-            return (total + len(rates) * len(encode(self._seal))) / at
+            return (total + len(rates) * size_of(self._seal)) / at
         # The last receipts may come from reducers whose own links are slow, and the first from one that lies.
         return max(rates[(len(rates) - 1) // 2 :], default=0.0)
 

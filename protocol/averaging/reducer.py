@@ -125,6 +125,8 @@ class Reducer:
         self._end = part.first + part.count
         self._encoded = bytearray()
         """The buffer into which each average is encoded."""
+        self._payload_size = 0
+        """The bytes of the values in the newest average."""
         self._inside: dict[int, list[int]] = {}
         self._locks: dict[int, asyncio.Lock] = {}
         self._next = {i: self._course.start(i) for i, member in enumerate(members) if member.weight and i != me}
@@ -295,7 +297,7 @@ class Reducer:
             await self._wait_for_slow(index)
             await self._finish(index)
             if self._throttle is not None and index in self._averages:
-                await self._throttle(len(self._averages[index][0]) * len(self._members))
+                await self._throttle(self._payload_size * len(self._members))
 
     def _missing(self, index: int) -> list[int]:
         return [member for member, upto in self._next.items() if upto <= index and member not in self._out]
@@ -354,6 +356,7 @@ class Reducer:
                 np.clip(values, -MAX_MAGNITUDE, MAX_MAGNITUDE, out=values)
                 payload = self._averages_codec.encode(values, self._encoded)
             self._aggregator.recycle(values)
+        self._payload_size = len(payload)
         contributors, weight = bitmap(inside, len(self._members)), self._merging.total(self._members, inside)
         average = pack(index, contributors, weight, payload, merged.norms, merged.clipped)
         if self._attester is not None:
@@ -403,11 +406,12 @@ class Reducer:
     async def _read(self, member: int, stream: Stream, written: asyncio.Event) -> None:
         """Read a member's contributions, then check that it sends nothing more until just after the last average."""
         extra = NORM_BYTES * self._merging.most_norms + SUFFIX * (self._attester is not None)
-        limit = FRAME_HEADER.size + max(extra + self._codec.encoded_size(self._layout.chunk), END_SIZE)
+        values = self._codec.encoded_size(self._layout.chunk)
+        limit = FRAME_HEADER.size + max(extra + values, END_SIZE)
 
         async def receive() -> memoryview:
             frame = await stream.receive_view(limit)
-            self._bursts[member].add(len(frame))
+            self._bursts[member].add(min(len(frame), values))
             return frame.toreadonly()  # Whoever keeps it then makes no copy.
 
         if member in self._course.starts:

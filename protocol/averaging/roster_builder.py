@@ -28,9 +28,9 @@ from atoll.protocol.wire.messages import (
     Portion,
     Seal,
     Vote,
-    encode,
     hash_of,
     helped,
+    size_of,
 )
 from atoll.protocol.wire.transport import PeerId
 
@@ -171,7 +171,7 @@ def make_seal(
                 contributors=rules.contributors,
                 idle=[number for number, member in enumerate(members) if not member.weight and rules.contributors > 1],
                 routes=routes,
-                roster=len(encode(members)) + SEAL_BYTES,
+                roster=size_of(members) + SEAL_BYTES,
             )
             awaited = [number for number in awaited if number not in pacing.slow]
             if pacing.slow:

@@ -13,7 +13,7 @@ from atoll.protocol.rules.commits import contributed, number_of
 from atoll.protocol.rules.cost import Load, Relay, Routes, busy_seconds, links_of, shares_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import SPARE, sufficient_upload
-from atoll.protocol.wire.messages import Body, Member, Seal, encode
+from atoll.protocol.wire.messages import Body, Member, Seal, size_of
 
 RECENT = 4
 """The number of rounds over which the share of the work and the time between rounds are taken."""
@@ -103,7 +103,7 @@ class LinkReport:
         # The rate of a member that keeps up is only a lower bound.
         limit = self._fetched or (self._rates.download if self._is_slow else 0.0)
         # Requests and votes, which carry the roster, must go up before averages come down.
-        talk = len(encode(seal)) * (len(seal.parts) + len(seal.members))
+        talk = size_of(seal) * (len(seal.parts) + len(seal.members))
         is_choked = self._is_slow and 0 < self._rates.upload < needed * talk / load.average * CHOKED
         is_behind = last - first > 1 and 0 < limit < needed and not is_choked
         rates = {member: min(links[member]) for member in awaited}

@@ -16,6 +16,7 @@ from atoll.protocol.wire.transport import Dht, PeerId, Standing, Stream, Transpo
 from .dht import Record, RecordStore, Validator
 from .links import Downlink, Link, Uplink
 from .loop import DEAD, FROZEN, RUNNING, SimLoop
+from .scale import Scale
 from .stream import Nic, SimStream, Wire
 from .trace import Trace
 
@@ -36,6 +37,7 @@ class Network(Protocol):
 
     loop: SimLoop
     seed: int
+    scale: Scale
     trace: Trace
     hosts: dict[str, SimHost]
     records: RecordStore
@@ -123,7 +125,7 @@ class SimTransport(Transport):
         self.host = host
         self.incarnation = incarnation
         self.process = network.loop.process(f"{host.name}#{incarnation}")
-        self.nic = Nic(host, self.process, network.loop, host.upload, host.download)
+        self.nic = Nic(host, self.process, network.loop, host.upload, host.download, network.scale)
         self.nic.box = host.box
         self.peer_id = host.peer_id
         self.random = random.Random(f"{network.seed}/{host.name}/{incarnation}")
@@ -137,6 +139,14 @@ class SimTransport(Transport):
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._waiting: list[Dial] = []
         self._quota = StreamQuota(overruled=lambda peer: self.admission.standing(peer))
+
+    @property
+    def bytes_sent(self) -> int:
+        return self.host.bytes_sent
+
+    @property
+    def bytes_received(self) -> int:
+        return self.host.bytes_received
 
     def nonce(self) -> bytes:
         return self.random.randbytes(16)  # the generator's seed includes the incarnation

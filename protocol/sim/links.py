@@ -123,14 +123,16 @@ class Piece(msgspec.Struct, eq=False):
 class Uplink:
     """Sends the pieces of all of a host's streams, one at a time."""
 
-    def __init__(self, loop: SimLoop, rate: float) -> None:
+    def __init__(self, loop: SimLoop, rate: float, small: int = SMALL, small_turns: int = 1) -> None:
         self.loop = loop
         self.rate = rate
+        self._small_size = small
+        self._cycle = small_turns + 1
         self.free_at = 0.0
         self.paused = False
         self._small: deque[Flow] = deque()
         self._bulk: deque[Flow] = deque()
-        self._turn = False
+        self._turn = 0
         self._scheduled = False
 
     def wake(self, pipe: Flow) -> None:
@@ -145,7 +147,7 @@ class Uplink:
 
     def _append(self, pipe: Flow) -> None:
         pipe.waits_up = True
-        (self._small if pipe.accepted - pipe.transmitted <= SMALL else self._bulk).append(pipe)
+        (self._small if pipe.accepted - pipe.transmitted <= self._small_size else self._bulk).append(pipe)
 
     @property
     def idle(self) -> bool:
@@ -169,7 +171,7 @@ class Uplink:
         if self.paused:
             return
         while (self._small or self._bulk) and self.free_at <= self.loop.clock:
-            self._turn = not self._turn
+            self._turn = (self._turn + 1) % self._cycle
             queue = self._small if self._small and (self._turn or not self._bulk) else self._bulk
             pipe = queue.popleft()
             pipe.waits_up = False
@@ -189,14 +191,16 @@ class Uplink:
 class Downlink:
     """Receives the pieces of all of a host's streams, one at a time."""
 
-    def __init__(self, loop: SimLoop, rate: float) -> None:
+    def __init__(self, loop: SimLoop, rate: float, small: int = SMALL, small_turns: int = 1) -> None:
         self.loop = loop
         self.rate = rate
+        self._small_size = small
+        self._cycle = small_turns + 1
         self.free_at = 0.0
         self._current: Piece | None = None
         self._small: deque[Inflow] = deque()
         self._bulk: deque[Inflow] = deque()
-        self._turn = False
+        self._turn = 0
 
     def offer(self, piece: Piece) -> None:
         pipe = piece.pipe
@@ -212,17 +216,17 @@ class Downlink:
             return
         pipe.arriving.append(piece)
         if len(pipe.arriving) == 1:
-            (self._small if piece.size <= SMALL else self._bulk).append(pipe)
+            (self._small if piece.size <= self._small_size else self._bulk).append(pipe)
 
     def _done(self) -> None:
         piece, self._current = self._current, None
         if self._small or self._bulk:
-            self._turn = not self._turn
+            self._turn = (self._turn + 1) % self._cycle
             queue = self._small if self._small and (self._turn or not self._bulk) else self._bulk
             pipe = queue.popleft()
             self._current = pipe.arriving.popleft()
             if pipe.arriving:
-                (self._small if pipe.arriving[0].size <= SMALL else self._bulk).append(pipe)
+                (self._small if pipe.arriving[0].size <= self._small_size else self._bulk).append(pipe)
             self.free_at = self.loop.clock + self._current.size / self.rate
             self.loop.kernel_at(self.free_at, self._done)
         assert piece is not None

@@ -38,6 +38,7 @@ from .links import Downlink, Link, Uplink
 from .loop import SimLoop
 from .loop import run as run_loop
 from .relay import SimRelay
+from .scale import UNSCALED, Scale
 from .stream import SimStream, Wire, WireObserver
 from .trace import Trace
 
@@ -85,6 +86,7 @@ class SimNetwork(WireObserver):
         offload_seconds: Returns the virtual seconds that an offloaded call takes, given (function, args, kwargs).
         keep_trace: Keep the trace's entries as well as its hash.
         loop: The event loop. By default a new one is created.
+        scale: The real size of frames, if the model stands for a larger one.
     """
 
     def __init__(
@@ -107,7 +109,9 @@ class SimNetwork(WireObserver):
         offload_seconds: Callable[[Callable[..., Any], tuple[Any, ...], dict[str, Any]], float] | None = None,
         keep_trace: bool = False,
         loop: SimLoop | None = None,
+        scale: Scale = UNSCALED,
     ) -> None:
+        self.scale = scale
         self.loop = SimLoop() if loop is None else loop
         self.seed = seed
         self.random = random.Random(f"{seed}/network")
@@ -416,6 +420,7 @@ class SimNetwork(WireObserver):
             piece=self._piece,
             timeout=self._silence,
             observe=self,
+            scale=self.scale,
             relay=self.relay.queue if self.relay is not None and self.relay.carries(near.host, far.host) else None,
         )
         self.trace.add("stream", wire.serial, near.host.name, far.host.name, protocol)

@@ -37,7 +37,7 @@ class SimRelay:
         self, host: SimHost, rate: float, *, punches: float = 0.0, max_streams: int = 4096, max_per_peer: int = 256
     ) -> None:
         self.host = host
-        self.queue = Downlink(host.network.loop, rate)
+        self.queue = Downlink(host.network.loop, rate, host.network.scale.small, host.network.scale.small_turns)
         self.punches = punches
         self.max_streams = max_streams
         self.max_per_peer = max_per_peer

@@ -16,8 +16,9 @@ from typing import Protocol
 from atoll.protocol.base.errors import FrameTooLarge, StreamClosed
 from atoll.protocol.wire.transport import DEFAULT_FRAME_LIMIT, PeerId, Stream
 
-from .links import HEADER, PACKET, PIECE_TIME, Detour, Downlink, Link, Piece, Uplink
+from .links import HEADER, PACKET, Detour, Downlink, Link, Piece, Uplink
 from .loop import DEAD, FROZEN, RUNNING, SimHandle, SimLoop, SimProcess
+from .scale import UNSCALED, Scale
 
 
 class Machine(Protocol):
@@ -36,12 +37,14 @@ class Machine(Protocol):
 class Nic:
     """The network card and sockets of one incarnation of a host. They die with its process."""
 
-    def __init__(self, host: Machine, process: SimProcess, loop: SimLoop, upload: float, download: float) -> None:
+    def __init__(
+        self, host: Machine, process: SimProcess, loop: SimLoop, upload: float, download: float, scale: Scale = UNSCALED
+    ) -> None:
         self.host = host
         self.process = process
         self.loop = loop
-        self.uplink = Uplink(loop, upload)
-        self.downlink = Downlink(loop, download)
+        self.uplink = Uplink(loop, upload, scale.small, scale.small_turns)
+        self.downlink = Downlink(loop, download, scale.small, scale.small_turns)
         self.wires: dict[int, Wire] = {}
         self.box: tuple[Uplink, Downlink] | None = None
         """The link that this host shares with the others of its box. Its own then serves only among them."""
@@ -68,6 +71,7 @@ class Pipe:
         "_offset",
         "_queue",
         "_refused",
+        "_size_of",
         "_uplink",
         "accepted",
         "acknowledged",
@@ -100,6 +104,7 @@ class Pipe:
         fill = 2 * rate * (link.latency + back.latency)
         self.window = max(window, int(fill)) if math.isfinite(fill) else window
         self._loop = link.loop
+        self._size_of = writer.wire.size_of
         # The sender's side.
         self._queue: deque[bytes | None] = deque()  # None marks the end of the stream
         self._offset = 0
@@ -128,7 +133,8 @@ class Pipe:
     # -- the sender's side
 
     def push(self, frame: bytes) -> None:
-        size, uplink = HEADER + len(frame), self._uplink
+        size, uplink = HEADER + self._size_of(frame), self._uplink
+        self.writer.bytes_sent += self.writer.wire.counted(size - HEADER)
         fits = size <= PACKET and self.accepted + size <= self.acknowledged + self.window
         if fits and not self._queue and uplink.idle:
             # Fast path for the common case of a small frame on an idle uplink. The queues would give the same result.
@@ -157,8 +163,8 @@ class Pipe:
 
     def _piece_size(self) -> int:
         rate = min(self._uplink.rate, self._downlink.rate, self.link.bandwidth)
-        largest = self.writer.wire.piece
-        return largest if rate * PIECE_TIME >= largest else max(PACKET, int(rate * PIECE_TIME))
+        largest, carried = self.writer.wire.piece, rate * self.writer.wire.scale.piece_time
+        return largest if carried >= largest else max(PACKET, int(carried))
 
     def sendable(self) -> bool:
         if not self._queue:
@@ -174,11 +180,11 @@ class Pipe:
         """Cut the next piece from the send queue. Call this only if :meth:`sendable` is true."""
         piece = Piece(self)
         queue = self._queue
-        if len(queue) == 1 and queue[0] is not None and not self._offset and len(queue[0]) <= PACKET - HEADER:
+        if len(queue) == 1 and queue[0] is not None and not self._offset and self.accepted - self.transmitted <= PACKET:
             frame = queue.popleft()  # most pieces are one small message
             assert frame is not None
             piece.frames.append(frame)
-            piece.size = HEADER + len(frame)
+            piece.size = HEADER + self._size_of(frame)
             self.transmitted += piece.size
             return piece
         room = self._piece_size()
@@ -188,7 +194,7 @@ class Pipe:
                 queue.popleft()
                 piece.eof = True
                 break
-            rest = HEADER + len(frame) - self._offset
+            rest = HEADER + self._size_of(frame) - self._offset
             if rest <= room - piece.size:
                 queue.popleft()
                 self._offset = 0
@@ -290,12 +296,12 @@ class Pipe:
         self.arrived += piece.size
         self.partial = piece.head
         if reader.closed:
-            self.whole += sum(HEADER + len(frame) for frame in piece.frames)
+            self.whole += sum(HEADER + self._size_of(frame) for frame in piece.frames)
             self.consume(self.arrived)
             return
         wire = reader.wire
         for frame in piece.frames:
-            self.whole = whole = self.whole + HEADER + len(frame)
+            self.whole = whole = self.whole + HEADER + self._size_of(frame)
             self.frames.append((whole, frame))
             wire.observe.delivered(wire, self.writer, reader, frame)
         if piece.eof:
@@ -348,7 +354,6 @@ class SimStream(Stream):
         self._check_send()
         data = parts[0] if len(parts) == 1 and type(parts[0]) is bytes else b"".join(parts)
         pipe = self.outgoing
-        self.bytes_sent += len(data)
         pipe.push(data)
         while pipe.accepted - pipe.acknowledged > pipe.window:
             waiter: asyncio.Future[None] = self.nic.loop.create_future()
@@ -360,9 +365,8 @@ class SimStream(Stream):
         pipe = self.outgoing
         if self.closed or self.broken is not None or self.incoming.eof or self.nic.process.state == DEAD:
             return False
-        if pipe.accepted - pipe.acknowledged + HEADER + len(frame) > pipe.window:
+        if pipe.accepted - pipe.acknowledged + HEADER + self.wire.size_of(frame) > pipe.window:
             return False
-        self.bytes_sent += len(frame)
         pipe.push(frame)
         return True
 
@@ -416,7 +420,7 @@ class SimStream(Stream):
             if size > limit:
                 self._check_limit(size, limit)
             pipe.frames.popleft()
-            self._frames_received += size
+            self._frames_received += self.wire.counted(self.wire.size_of(frame))
             if self.bytes_received < self._frames_received:
                 self.bytes_received = self._frames_received
             pipe.consume(position)
@@ -469,7 +473,7 @@ class SimStream(Stream):
         pipe = self.incoming
         if pipe.partial is not None:
             part = max(0, pipe.arrived - pipe.whole - HEADER)
-            self.bytes_received = max(self.bytes_received, self._frames_received + part)
+            self.bytes_received = max(self.bytes_received, self._frames_received + self.wire.counted(part))
         if pipe.arrived > pipe.consumed:
             pipe.consume(pipe.arrived)
 
@@ -580,7 +584,11 @@ class Wire:
         timeout: float,
         observe: WireObserver,
         relay: Downlink | None = None,
+        scale: Scale = UNSCALED,
     ) -> None:
+        self.scale = scale
+        self.size_of = scale.sizer(protocol)
+        """Returns the bytes that a frame takes on a link."""
         self.relay = relay
         """The queue of the relay that carries this stream, if one does."""
         self.serial = serial
@@ -600,6 +608,10 @@ class Wire:
     @property
     def open(self) -> bool:
         return not (self.near.ended or self.far.ended)
+
+    def counted(self, size: int) -> int:
+        """Return what ``size`` bytes on a link add to the byte count of a stream."""
+        return round(size / self.scale.factor)
 
     def other(self, nic: Nic) -> Nic:
         return self.far.nic if nic is self.near.nic else self.near.nic

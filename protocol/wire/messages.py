@@ -341,6 +341,11 @@ def encode(value: Any) -> bytes:
     return _ENCODER.encode(value)
 
 
+def size_of(value: Any) -> float:
+    """Return the bytes that ``value`` takes on a link, for estimates of a transfer's time."""
+    return len(encode(value))
+
+
 _REMEMBERED = 1 << 16
 """:func:`hash_of` caches only objects whose encoding has at most this many bytes."""
 _HASHED: list[tuple[Any, bytes] | None] = [None] * 61

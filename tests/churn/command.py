@@ -27,7 +27,7 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.codecs import kernels
 
 from .options import parse
-from .result import Result, describe
+from .result import Result, describe, describe_time
 from .trial import simulate
 
 MANY = 20
@@ -49,7 +49,7 @@ def code() -> str:
 
 def results(args: argparse.Namespace, seeds: Sequence[int]) -> Generator[Result]:
     """Yield the results as they come. Some are missing if a worker is killed."""
-    compiled = len(seeds) >= MANY
+    compiled = len(seeds) >= MANY or args.scenario is not None
     if args.jobs == 1 or len(seeds) < 2:
         if compiled:
             kernels.warm_up()
@@ -107,7 +107,7 @@ def take_up(path: Path, wanted: set[str] | None, version: str) -> list[dict[str,
     return rows
 
 
-def tell(result: Result, path: Path | None) -> None:
+def tell(result: Result, path: Path | None, *, has_peers: bool = False) -> None:
     """Append a result to the file, and print it. Raises ResourceError if the file cannot be written."""
     try:
         if path is not None:
@@ -117,6 +117,9 @@ def tell(result: Result, path: Path | None) -> None:
         raise ResourceError(f"cannot write to {path}: {error.strerror}; make room, or name another file") from None
     finally:
         print(describe(result), flush=True)
+        for name, shares in result.progress.peer_time.items() if has_peers else ():
+            reached = f"{result.progress.peers[name]:.0%} of its ideal; " if name in result.progress.peers else ""
+            print(f"  {name}: {reached}{describe_time(shares) or 'stood by'}")
         for violation in result.violations[:10]:
             print(f"  VIOLATED: {violation}")
         if result.violations:
@@ -141,7 +144,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             for result in coming:
                 result.replay, result.code = replay(given, result.seed), version
                 rows.append(asdict(result))
-                tell(result, args.json)
+                tell(result, args.json, has_peers=args.ledger)
     except KeyboardInterrupt:
         again = "; the same command goes on with the others" if args.json is not None and args.seeds else ""
         print(f"interrupted after {len(rows)} of {len(seeds)} seeds{again}")
@@ -151,10 +154,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2
     bad = sorted(row["seed"] for row in rows if not is_as_expected(row, args.expect))
     if len(rows) > 1:
-        mean = sum(row["goodput"] for row in rows) / len(rows)
+        reached = [row["progress"]["whole"] for row in rows if row["progress"]["whole"] is not None]
         cpu = sum(row["cpu_seconds"] for row in rows) / len(rows)
-        goodput = "" if args.changes else f"mean goodput {mean:.1%}, "
-        print(f"{len(rows)} seeds, {goodput}{cpu:.2f} s of CPU each, {len(bad)} with unexpected results {bad}")
+        mean = f"{sum(reached) / len(reached):.0%} of the ideal on average, " if reached else ""
+        print(
+            f"{len(rows)} seeds, {mean}{len(rows) - len(reached)} unchecked, {cpu:.2f} s of CPU each, {len(bad)} with "
+            f"unexpected results {bad}"
+        )
     missing = sorted({*seeds} - {row["seed"] for row in rows})
     if missing:
         print(f"a process was killed, maybe for its memory; missing: --seeds {','.join(map(str, missing))}")

@@ -11,6 +11,8 @@ from atoll.protocol.sim.relay import SimRelay
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from ..simulated import sizes
+from ..simulated.ideal import Volunteer
+from ..simulated.real_scale import RealScale
 
 DOWNLINK, RELAY = 5, 5
 """A downlink and the relay's rate as multiples of an uplink. ``atoll host`` assumes the same."""
@@ -22,9 +24,8 @@ PUNCHES = 0.0, 0.3, 0.7
 """The shares of the pairs behind NAT that can punch a hole, one of which a seed draws."""
 HELPERS = 0, RELAY, RELAY, 20
 """The rates at which the server helps, as multiples of an uplink, one of which a seed draws."""
-CONTROL = 0.1
-"""The share of a round's training time that its control messages take on an uplink. They do not shrink with the model,
-so the links get this capacity on top of what the planner is told."""
+UPLINK = 2.5e6
+"""The bytes per second of a usual uplink. The model stands for one that takes as long on it as the seed has drawn."""
 
 
 @dataclass
@@ -38,7 +39,17 @@ class Machines:
     caps: dict[str, Caps] = field(default_factory=dict)
     """The caps that peers declare."""
     links: sizes.Sizes | None = None
-    """The scale of the links, unless they are so fast that it does not matter."""
+    """The scaled-down links of a plain swarm, unless they are so fast that it does not matter."""
+    scale: RealScale | None = None
+    """What the model stands for, if the hosts have real rates."""
+
+    def volunteers(self) -> dict[str, Volunteer]:
+        """Return the machines as the ideal run has them."""
+        factor = self.scale.factor if self.scale is not None else 1.0
+        return {
+            name: Volunteer(step, *(self.hosts[name].get(key, math.inf) / factor for key in ("upload", "download")))
+            for name, step in self.steps.items()
+        }
 
 
 def draw_planned(peers, rng):
@@ -65,16 +76,11 @@ def draw_home(args, settings, seed):
 
 
 def home_machines(settings, manifest, seed):
-    """Return the volunteers of a seed, whose last ones have the open ports. Adds the relay's rate to ``settings``."""
+    """Return the volunteers of a seed, whose last ones have the open ports. Adds the real rates to ``settings``."""
     rng, peers = random.Random(f"machines {seed}"), settings["peers"]
-    length, group = settings["inner_steps"] * settings["step_time"], min(peers, manifest.round.max_group)
-    words = manifest.round.fragments * sizes.control_bytes(group, manifest.layout.fragment(0).count)
-    control = words / (CONTROL * length)
-    upload = settings["bandwidth"] + control
-    settings["relay"] = RELAY * settings["bandwidth"] + group * control
-    size = manifest.state.parameters
-    share = 2 * size / settings["bandwidth"] / length
-    machines = Machines(links=sizes.Sizes(manifest.codec.name, share, (upload,) * peers, 8 * size / upload / length))
+    machines = Machines(scale=RealScale(manifest, max(UPLINK / settings["bandwidth"], 1.0)))
+    upload = settings["upload"] = settings["bandwidth"] * machines.scale.factor
+    settings["relay"] = RELAY * upload
     slow = rng.sample(range(peers), peers // 3) if settings.get("pace") else []
     for index, rank in enumerate(rng.sample(range(peers), peers)):
         name, place = f"p{index}", rank / (peers - 1) - 0.5 if peers > 1 else 0.0
@@ -82,7 +88,7 @@ def home_machines(settings, manifest, seed):
         own = upload / (sizes.FASTER * rng.uniform(*sizes.UNEQUAL)) if index in slow else upload
         machines.hosts[name] = {"upload": own, "download": DOWNLINK * own, "reachable": index >= settings["hidden"]}
         if index in slow and rng.random() < 0.5:
-            machines.caps[name] = Caps(own)
+            machines.caps[name] = machines.scale.caps(Caps(own))
     return machines
 
 
@@ -101,9 +107,9 @@ def plain_machines(settings, links, seed, rng):
     return machines
 
 
-def server_caps(settings, machines):
-    """Return the caps of the run's server."""
-    rate = max(settings["helper"] * machines.links.bandwidths[0], settings["relay"])
+def server_caps(settings):
+    """Return the real caps of the run's server."""
+    rate = max(settings["helper"] * settings["upload"], settings["relay"])
     return Caps(rate, rate, settings["relay"], is_helper=settings["helper"] > 0)
 
 

@@ -9,12 +9,13 @@ from typing import Any
 from atoll.node.organiser.drafts.new_draft import make_draft
 from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.protocol.base.errors import ManifestError
+from atoll.protocol.codecs.sparse import STRETCH
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.lowrank import largest_rank
 from atoll.protocol.rules.manifest import Manifest
 
+from ..simulated.ideal import STEP_TOKENS
 from ..simulated.swarm import manifest, start_params
-from ..simulated.throughput import STEP_TOKENS
 from .homes import DOWNLINK, RELAY
 from .settings import MAX_GROUP, chunk_of, makers, several_in_flight
 
@@ -22,6 +23,8 @@ BATCH = 4
 """The sample units in an inner step of a simulated island."""
 ROUNDS = 10**5
 """The rounds in the budget of a new run, which no simulation reaches."""
+CHUNKS, SMALL_CHUNK = 16, 256
+"""A real fragment has 128 to 256 chunks. With fewer, a transfer takes one chunk's time longer, here 6 %."""
 FIXED = ("quorum", "max_group", "silence", "overlap", "fragments", "merge", "stale", "allowance")
 """The options that fix a field of ``[round]`` in a new run, as ``--set`` would."""
 
@@ -77,6 +80,18 @@ def new_run(**options) -> Manifest:
     """Plan a run as ``atoll host`` does. Only the initial weights are replaced, by those of the simulated islands."""
     options = {name: list(value) if isinstance(value, tuple) else value for name, value in options.items()}
     run = make_draft(plan_for_host(PlanOptions.read(options)).draft_options(), options["preset"]).manifest
+    return _with_simulated_weights(run)
+
+
+def shrunk(run: Manifest) -> Manifest:
+    """Return a run with the same rules for a model that is cheap to simulate, with :data:`CHUNKS` in a fragment."""
+    chunk, fragments = STRETCH if run.codec.name == "sparse" else SMALL_CHUNK, run.round.fragments
+    layers = [[CHUNKS * chunk]] * fragments if fragments > 1 else []
+    state = {"parameters": fragments * CHUNKS * chunk, "chunk": chunk, "layers": layers, "buffers": 0}
+    return _with_simulated_weights(run.replace(state=state))
+
+
+def _with_simulated_weights(run: Manifest) -> Manifest:
     digest = GlobalState.fresh(run.layout, start_params(run.state.parameters)).digest()
     return run.replace(state={"theta0": digest.hex()})
 

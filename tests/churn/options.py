@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Sequence
 
 from bench.support.options import above_zero, at_least, output
@@ -14,15 +15,17 @@ from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 from ..commands import add_faults
 from ..simulated.faults import KINDS, NAMED
 from ..simulated.liars import EVASIONS, LIES, RIDES
-from ..simulated.throughput import PERIOD, SHARE
 from .manifests import manifest_of
+from .scenarios import SCENARIOS, world_of
 from .settings import draw, draw_sizes
 
 DESCRIPTION = """Run simulated swarms under faults, check the protocol's invariants, and report what the faults cost.
 
 By default the run is one that `atoll host` would plan, and its peers are volunteers at home. The exit code is 1 after
 a violation, 2 for a mistake in the command and 130 after Ctrl-C."""
-PARAMETERS = {"home": 1 << 15, "plain": 128}
+PARAMETERS = {"home": 1 << 14, "plain": 128}
+WITH_SCENARIO = {"scenario", "rounds", "set", "faults", "every", "back", "dishonest"}
+WITH_SCENARIO |= {"ledger", "seed", "seeds", "expect", "json", "jobs"}
 LEAST_PARAMS = 1 << 14
 """The smallest model for slow links. With a smaller one, they would mostly carry control messages."""
 
@@ -51,12 +54,17 @@ def expectation(text: str) -> tuple[int, str]:
 
 def _add_run(add) -> None:
     add(
+        "--scenario", choices=list(SCENARIOS),
+        help="a real model on real cards and links, without faults unless --faults names some; "
+        + "; ".join(f"{name}: {scenario.about}" for name, scenario in SCENARIOS.items()),
+    )  # fmt: skip
+    add(
         "--protocol", type=int, choices=range(1, NEWEST_PROTOCOL + 1),
         help="instead of a new run: only the features that other options name, up to this protocol version",
     )  # fmt: skip
     add("--planned", type=at_least(1), help="the number of peers that a new run is planned for [by the seed]")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="set a field of a new run, as in `atoll host`")
-    add("--params", type=at_least(1), help="the model's parameters [about 32768, or 128 in a plain swarm]")
+    add("--params", type=at_least(1), help="the model's parameters [about 16384, or 128 in a plain swarm]")
     add("--inner-steps", type=at_least(1), default=20)
     add("--overlap", type=at_least(0), help="round.overlap; with --protocol and --vary, the most that is drawn")
     add("--merge", choices=[str(rule) for rule in Merge])
@@ -119,10 +127,7 @@ def _parser() -> argparse.ArgumentParser:
     length.add_argument("--rounds", type=at_least(1), help="instead of hours: about as long as so many rounds take")
     seeds.add_argument("--seed", type=int, default=0)
     seeds.add_argument("--seeds", type=numbers, metavar="A..B,C", help="many seeds, instead of --seed")
-    add(
-        "--share", type=at_least(0, float), default=SHARE,
-        help=f"the share of the healthy peers' tokens that any {PERIOD} rounds must average [{SHARE}]",
-    )  # fmt: skip
+    add("--ledger", action="store_true", help="print where each peer's time went")
     add(
         "--expect", type=expectation, action="append", default=[], metavar="SEED:TEXT",
         help="a known fault: the seed must have a violation with this text, and none that is not listed",
@@ -132,10 +137,25 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
+def _with_scenario(parser: argparse.ArgumentParser, args: argparse.Namespace, words: Sequence[str]):
+    given = {word[2:].partition("=")[0] for word in words if word.startswith("--")}
+    if others := sorted(given.difference(WITH_SCENARIO)):
+        parser.error(f"a scenario has its own run and machines; leave out --{', --'.join(others)}")
+    args.faults = args.faults if "faults" in given else []
+    args.rounds = args.rounds or SCENARIOS[args.scenario].rounds
+    try:
+        world_of(SCENARIOS[args.scenario], args.rounds, tuple(args.set))
+    except (AtollError, ValueError) as error:
+        parser.error(f"these options make no run: {error}")
+    return args
+
+
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Return the options. Exits with code 2 if they make no run for one of the seeds."""
     parser = _parser()
     args = parser.parse_args(arguments)
+    if args.scenario is not None:
+        return _with_scenario(parser, args, sys.argv[1:] if arguments is None else arguments)
     args.swarm = args.swarm or ("home" if args.protocol is None else "plain")
     args.params = args.params or PARAMETERS[args.swarm]
     is_home, seeds = args.swarm == "home", args.seeds or [args.seed]

@@ -8,6 +8,7 @@ from typing import Any
 from atoll.protocol.rules.commits import contributed
 
 from ..simulated.accounts import SAMPLE_EVERY, Accounts
+from ..simulated.ideal import Progress
 
 
 @dataclass
@@ -20,8 +21,10 @@ class Result:
     settings: dict[str, Any] = field(default_factory=dict)
     """Everything that shapes the run, including what was drawn from the seed."""
     faults: dict[str, int] = field(default_factory=dict)
-    delivered: float | None = None
-    """The lowest share of the healthy peers' tokens that a period averaged, or None if there was no whole period."""
+    progress: Progress = field(default_factory=Progress)
+    """The ledger of the healthy time, and the shares of the ideal that were reached."""
+    budget: float | None = None
+    """The share of its token budget that the run has trained, if it has one."""
     goodput: float = 0.0
     """The time whose inner steps were averaged on the final chain, at the latest by the first commit after the end."""
     loss: dict[str, float] = field(default_factory=dict)
@@ -125,16 +128,33 @@ def conclude(result: Result, accounts: Accounts, seconds: float, used: int, pend
     swarm.violations += complaints
 
 
+def describe_time(shares: dict[str, float]) -> str:
+    return ", ".join(f"{kind.replace('_', ' ')} {share:.0%}" for kind, share in shares.items() if share >= 0.005)
+
+
+def _judged(result: Result) -> str:
+    progress = result.progress
+    if progress.whole is None:
+        return "UNCHECKED, because no quorum was healthy for five rounds"
+    text = f"{progress.whole:.0%} of the ideal"
+    if progress.peers:
+        text += f", each peer {min(progress.peers.values()):.0%} or more"
+    text += f" ({describe_time(progress.time)})"
+    return text if result.budget is None else f"{text}, {result.budget:.0%} of the budget"
+
+
 def describe(result: Result) -> str:
     settings, start = result.settings, f"seed {result.seed}, {result.peers} peers"
     if "planned" in settings:
         start += f" ({settings['planned']} planned, {settings['hidden']} behind NAT)"
-    start += ": no whole period" if result.delivered is None else f": {result.delivered:.0%} of the tokens or more"
+    start += f": {_judged(result)}"
     if scenes := settings.get("scenes"):
         return (
             f"{start}; changes {', '.join(scenes)}; {sum(result.faults.values())} "
             f"faults, {result.outer_steps} outer steps; {result.cpu_seconds:g} s of CPU"
         )
+    if not result.loss:
+        return f"{start}; {result.outer_steps} outer steps in {result.seconds:.0f} s; {result.cpu_seconds:g} s of CPU"
     waits = ", ".join(f"{name} {value:g} s" for name, value in result.commit_seconds.items())
     loss = ", ".join(f"{kind} {value:.1%}" for kind, value in result.loss.items())
     took = (
@@ -145,7 +165,7 @@ def describe(result: Result) -> str:
     if result.joined:
         took += f"in a commit {', '.join(f'{rounds:g}' for rounds in result.joined)} rounds after an empty disk; "
     return (
-        f"{start}; goodput {result.goodput:.1%} ({loss}), uptime {result.uptime:.1%}, "
+        f"{start}; of all time, goodput {result.goodput:.1%} ({loss}), uptime {result.uptime:.1%}, "
         f"all paused for a round {result.in_round:.1%}, for {result.longest_pause:g} s at most; "
         f"{sum(result.faults.values())} faults, {result.outer_steps} outer steps, {result.commits} commits "
         f"({result.lone} lone) of {result.rosters} rosters, {result.void} void, {result.unsealed} without a seal; "

@@ -104,8 +104,8 @@ def draw_sizes(args: argparse.Namespace, settings: dict[str, Any], seed: int) ->
 
 
 def chunk_of(parameters: int) -> int:
-    """Return the elements in a chunk. The smallest model has two chunks, and large ones about 32."""
-    return max(CHUNK, 1 << max(parameters // 32 - 1, 1).bit_length())
+    """Return the elements in a chunk. The smallest model has two chunks, and large ones about 16."""
+    return max(CHUNK, 1 << max(parameters // 16 - 1, 1).bit_length())
 
 
 def makers(peers: int) -> int:

@@ -14,8 +14,9 @@ from pathlib import Path
 
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.sim.loop import current_process
+from atoll.protocol.wire.messages import hash_of
 
-from ..simulated import sizes, throughput
+from ..simulated import fairness, ideal, sizes
 from ..simulated.accounts import RECOVERS, SAMPLE_EVERY, Accounts
 from ..simulated.archive import Archived, with_owner
 from ..simulated.faults import Chaos
@@ -25,15 +26,22 @@ from ..simulated.server import Server
 from ..simulated.steered import SCENES, Organiser, SteeredRun, steerable
 from ..simulated.swarm import Swarm
 from ..simulated.tickets import OWNER, TicketSwarm, with_tickets
+from ..simulated.time_ledger import TimeLedger
 from . import homes
 from .manifests import manifest_of
 from .result import Result, conclude
+from .scenarios import DAY, SCENARIOS, world_of
 from .settings import computing_seconds, draw, draw_sizes, makers, round_seconds
 
 POISONED = -10.0
 """With ``--robust``, the value towards which the last peer trains its weights. The others train towards 1."""
 CALM = 6
 """The rounds without faults at the end, within which all peers must be together again and have contributed."""
+ERASING = "lost-disk", "old-disk", "corrupt-disk"
+PATIENCE = 6
+LOOKS = 23.3
+"""How often the ledger looks at each peer in a round. An odd number keeps it from always meeting the same phase."""
+CHECKED_MEANS = 4
 THIN = 1 / 3
 """The share of the planned peers with which a run must still train."""
 
@@ -45,6 +53,8 @@ class DishonestTicketSwarm(Dishonest, TicketSwarm):
 
 class Trial:
     """The run of one seed. A test may alter ``swarm`` before it calls :meth:`run`, and inspect it afterwards."""
+
+    batch = 4
 
     def __init__(self, args, seed):
         self.args, self.seed, self.settings = args, seed, draw(args, seed)
@@ -58,7 +68,8 @@ class Trial:
 
     def run(self):
         """Run the swarm to its end, and return the result."""
-        with sizes.scaled(self.links.factor) if self.links is not None else nullcontext():
+        scaled = sizes.scaled(self.links.factor) if self.links is not None else nullcontext()
+        with self.machines.scale.applied() if self.machines.scale is not None else scaled:
             self.play()
         relay = self.swarm.network.relay
         if relay is not None and relay.refusals:
@@ -68,16 +79,17 @@ class Trial:
         self.result.trace = self.swarm.network.trace.hexdigest()
         return self.result
 
+    def draw_machines(self, rng):
+        if self.is_home:
+            return homes.home_machines(self.settings, self.manifest, self.seed)
+        return homes.plain_machines(self.settings, self.links, self.seed, rng)
+
     def conditions(self, rng):
         """Draw the machines, and return the arguments of a :class:`Swarm` of them."""
-        settings = self.settings
-        if self.is_home:
-            self.machines = homes.home_machines(settings, self.manifest, self.seed)
-        else:
-            self.machines = homes.plain_machines(settings, self.links, self.seed, rng)
+        settings, self.machines = self.settings, self.draw_machines(rng)
         links = self.links = self.machines.links
         self.last = f"p{settings['peers'] - 1}"
-        return {
+        found = {
             "seed": self.seed,
             "latency": settings["latency"],
             "jitter": settings["jitter"],
@@ -88,7 +100,15 @@ class Trial:
             "targets": {self.last: POISONED} if settings.get("robust") else {},
             "steps": self.machines.steps,
             "caps": self.machines.caps,
+            "batch": self.batch,
         }
+        if (scale := self.machines.scale) is not None:
+            found |= {
+                "scale": scale.network,
+                "donors": sizes.donor_limits(scale.factor),
+                "checked_means": CHECKED_MEANS,
+            }
+        return found
 
     def strike(self, every, length):
         """Start the faults. A round takes ``length`` seconds."""
@@ -116,26 +136,48 @@ class Trial:
             )
         return peers < quorum
 
-    def calm_period(self, rules):
-        """Return the seconds after the last fault that contain a whole period of the check that the run trains."""
-        steps = self.machines.steps.values()
-        return RECOVERS * rules.silence + throughput.PERIOD * throughput.round_length(rules, steps) + 2
+    def ideal_of(self, manifest):
+        return ideal.Ideal(manifest, self.machines.volunteers(), self.batch)
 
-    def worst_period(self, commits, rules_at):
-        """Return the period so far with the lowest share of tokens. See :func:`.throughput.worst_period`."""
-        steps = {name: step for name, step in self.machines.steps.items() if name != self.liar}
-        faults = throughput.faults_of(self.swarm.network, self.chaos)
-        return throughput.worst_period(commits, steps, faults, rules_at, self.swarm.network.loop.time())
+    def open_ledger(self):
+        """Start the ledger of the peers that train honestly."""
+        names = [name for name in self.machines.steps if name not in self.dishonest]
+        self.ledger = TimeLedger(self.swarm, names, self.ideal_of(self.manifest).period(self.machines.steps) / LOOKS)
 
-    def check_training(self, worst):
-        if worst is not None:
-            self.result.delivered = round(worst.share, 3)
-            if worst.share < self.args.share:
-                self.swarm.violations.append(f"the run does not train: {worst}; the least is {self.args.share:.0%}")
+    def calm_period(self, manifest):
+        """Return the seconds after the last fault that are needed to judge the swarm without faults."""
+        period = self.ideal_of(manifest).period(self.machines.steps)
+        return RECOVERS * manifest.round.silence + (ideal.PERIOD + ideal.PENDING + 1) * period
+
+    def check_progress(self, manifest_at, calm_since, absences=()):
+        """Close the ledger, and compare it with the ideal."""
+        swarm, ideals = self.swarm, {}
+
+        def ideal_at(now):
+            if (manifest := manifest_at(now)) is not None and manifest.run_id not in ideals:
+                ideals[manifest.run_id] = self.ideal_of(manifest)
+            return None if manifest is None else ideals[manifest.run_id]
+
+        self.ledger.close()
+        strikes = self.chaos.log if self.chaos is not None else []
+        erased = [(strike.victims[0], strike.at) for strike in strikes if strike.kind in ERASING]
+        faults, end = ideal.faults_of(swarm.network, self.chaos), swarm.network.loop.time()
+        judge = ideal.Judge(self.ledger, self.machines.volunteers(), faults, ideal_at, absences, erased)
+        self.result.progress = judge.progress(calm_since, settled_until(swarm.swarms()[-1]), end)
+        swarm.violations += self.result.progress.shortfalls(self.limits)
+
+    @property
+    def limits(self):
+        return ideal.NEW_RUN if self.args.protocol is None else ideal.OLDER_RUN
 
     @property
     def liar(self):
         return self.last if self.args.dishonest else None
+
+    @property
+    def dishonest(self):
+        """The peers that lie or send bad updates."""
+        return {self.last} if self.args.dishonest or self.settings.get("robust") else set()
 
 
 class FixedTrial(Trial):
@@ -153,21 +195,29 @@ class FixedTrial(Trial):
             run = run.sign(OWNER)
         elif args.archive:
             run = with_owner(run)
+        self.assemble(run, args.tickets)
+
+    def assemble(self, run, has_tickets):
+        """Start the peers and the server of a signed run."""
+        args, settings = self.args, self.settings
         conditions = self.conditions(random.Random(f"speeds {self.seed}"))
-        kind = TicketSwarm if args.tickets else Swarm
+        kind = TicketSwarm if has_tickets else Swarm
         if args.dishonest:
-            kind = DishonestTicketSwarm if args.tickets else Dishonest
+            kind = DishonestTicketSwarm if has_tickets else Dishonest
             conditions |= {"conduct": {self.liar: args.dishonest}, "hides_rate": args.dishonest == "empty"}
-        swarm = self.swarm = kind(run, log=False, **conditions)
+        swarm = self.swarm = kind(run, log=False, rests=self.is_home and run.has_seats, **conditions)
         if self.is_home:
             homes.add_relay(swarm.network, settings)
-            caps, host = homes.server_caps(settings, self.machines), swarm.network.relay.host
+            caps, host = self.server_caps(), swarm.network.relay.host
             host.bandwidth(upload=caps.upload, download=caps.download)
-            self.server = Server(swarm, host, caps)
+            self.server = Server(swarm, host, self.machines.scale.caps(caps))
         for name, host in self.machines.hosts.items():
-            if args.tickets:
-                swarm.seat(name, swarm.issue(until=settings["expiry"] if name == "p0" else None))
+            if has_tickets:
+                swarm.seat(name, swarm.issue(until=settings.get("expiry") if name == "p0" else None))
             swarm.add(name, **host)
+
+    def server_caps(self):
+        return homes.server_caps(self.settings)
 
     def play(self):
         settings, swarm, result, rules = self.settings, self.swarm, self.result, self.manifest.round
@@ -178,22 +228,18 @@ class FixedTrial(Trial):
         needed = makers(settings["peers"]) if rules.by == "tokens" else 1
         if self.is_home:  # The bound on the time to a commit must hold for the slowest quorum.
             steps = sorted(self.machines.steps.values())
-            look, needed = throughput.round_length(rules, steps), 1
-            inner = throughput.round_length(rules, steps[-rules.quorum :])
-        accounts = Accounts(swarm, self.chaos, inner, self.links is not None, computing_seconds(settings), needed)
+            look, needed = ideal.round_length(rules, steps), 1
+            inner = ideal.round_length(rules, steps[-rules.quorum :])
+        is_slow_to_fetch = self.is_home or self.links is not None
+        accounts = Accounts(swarm, self.chaos, inner, is_slow_to_fetch, computing_seconds(settings), needed)
+        self.open_ledger()
         self.take_time(accounts.works)
         quiet = CALM * inner + 5 * RECOVERS * rules.silence
-        if self.links is not None:  # All peers that were away may fetch the state at once, from the same peers.
-            quiet += self.links.rounds * inner * (1 + self.links.share) * max(settings["peers"] // 2, 1)
+        if is_slow_to_fetch:  # All peers that were away may fetch the state at once, from the same peers.
+            quiet += 8 * self.manifest.state.parameters / settings["bandwidth"] * max(settings["peers"] // 2, 1)
         caps = Caps(is_helper=self.is_home and self.seed % 2 == 1)  # It is a stranger that helps, and crashes.
         archived = Archived.under_churn(swarm, self.seed, seconds, self.length, caps) if self.args.archive else None
         used, pending, dead, trained = 0, 0, 0.0, {}
-
-        def worst():
-            return self.worst_period(throughput.averaged(swarm), lambda _: rules)
-
-        def trains():
-            return (period := worst()) is None or period.share >= self.args.share
 
         async def main():
             nonlocal used, pending, dead, trained
@@ -213,11 +259,7 @@ class FixedTrial(Trial):
             if self.chaos is not None:
                 self.chaos.stop()
             if not lacks_quorum:
-                swarm.violations += await calm(accounts, seconds, look, quiet, lambda: self.is_home and not trains())
-                if self.is_home and trains():
-                    ends = self.calm_period(rules) + (seconds if self.args.faults or self.args.tickets else 0)
-                    await asyncio.sleep(max(ends - swarm.network.loop.time(), 0))
-                self.check_training(worst())
+                await self.judge_calm(accounts, look, quiet)
                 if archived is not None:
                     swarm.violations += await archived.judge()
                     if self.is_home:
@@ -246,6 +288,93 @@ class FixedTrial(Trial):
         result.averaging = round(accounts.averaging() / self.length, 3)
         result.joined = [round(rounds, 1) for rounds in accounts.joined(self.length)]
 
+    async def judge_calm(self, accounts, look, limit):
+        """Let the run settle after the faults, and judge its progress, its fairness and its budget."""
+        swarm, loop, rules = self.swarm, self.swarm.network.loop, self.manifest.round
+        ended = self.result.seconds
+        swarm.violations += await calm(accounts, ended, look, limit)
+        has_faults = bool(self.args.faults or self.args.tickets)
+        if self.args.protocol is None:
+            await asyncio.sleep(max(ended + RECOVERS * rules.silence - loop.time(), 0) if has_faults else 0)
+            blame = fairness.Blame(swarm, self.dishonest)
+            until = self.calm_period(self.manifest) + (ended if has_faults else 0)
+            await asyncio.sleep(max(until - loop.time(), 2 * look))
+            swarm.violations += blame.stop()
+            self.check_budget()
+        self.check_progress(
+            lambda _: self.manifest, ended + RECOVERS * rules.silence if has_faults else 0, swarm.rests_taken
+        )
+
+    def check_budget(self):
+        self.result.budget, wrong = fairness.check_budget(self.swarm, self.dishonest)
+        self.swarm.violations += wrong
+
+
+class ScenarioTrial(FixedTrial):
+    """A :class:`.scenarios.World`, from its start to the end of its budget. Faults strike in its first half."""
+
+    def __init__(self, args, seed, world, *, has_tickets=False):
+        self.args, self.seed, self.world, self.has_tickets = args, seed, world, has_tickets
+        self.manifest, self.batch, self.length = world.manifest, world.batch, world.round_seconds
+        hosts, rules = world.machines.hosts.values(), world.manifest.round
+        self.settings = {
+            "peers": len(hosts), "planned": rules.nodes, "hidden": sum(not host["reachable"] for host in hosts),
+            "latency": world.latency, "jitter": 0.5, "keep": self.length / 4, "relay": world.server.relay,
+            "punches": world.punches, "every": args.every or 20 * self.length / len(hosts),
+            "back": 2 * self.length if args.back is None else args.back, "codec": world.manifest.codec.name,
+            **rules.model_dump(include={"inner_steps", "fragments", "overlap", "quorum", "max_group", "silence"}),
+        }  # fmt: skip
+        self.result = Result(seed, len(hosts), 0.0, self.settings)
+        self.is_home, self.chaos, self.links = True, None, None
+        self.assemble(with_tickets(self.manifest) if has_tickets else self.manifest.sign(OWNER), has_tickets)
+        self.result.violations = self.swarm.violations
+
+    def draw_machines(self, rng):
+        return self.world.machines
+
+    def server_caps(self):
+        return self.world.server
+
+    def keep_hours(self, name, start, seconds):
+        """Pause and resume a peer at its hours, from now on."""
+        loop, day = self.swarm.network.loop, DAY * self.length
+        since = (loop.time() - start) % day
+        self.swarm.pause(name, "" if since < seconds else "it trains only during its hours")
+        until = (seconds if since < seconds else day) - since
+        loop.kernel_at(loop.time() + until + 1e-3, self.keep_hours, name, start, seconds)
+
+    def play(self):
+        swarm, loop, rules = self.swarm, self.swarm.network.loop, self.manifest.round
+        planned = self.manifest.budget.rounds * self.length
+        for name, hours in self.world.hours.items():
+            self.keep_hours(name, *hours)
+        self.open_ledger()
+
+        def is_finished():
+            return swarm.best.outer_step >= self.manifest.outer_steps
+
+        async def main():
+            calm_since = 0.0
+            if self.args.faults:
+                self.strike(self.settings["every"], self.length)
+                await asyncio.sleep(planned / 2)
+                self.chaos.stop()
+                await asyncio.sleep(RECOVERS * rules.silence)
+                calm_since = loop.time()
+            blame = fairness.Blame(swarm, self.dishonest)
+            while not is_finished() and loop.time() < PATIENCE * planned:  # noqa: ASYNC110
+                await asyncio.sleep(rules.silence)
+            if not is_finished():
+                swarm.violations.append(f"the run has not finished in {PATIENCE} times its planned time")
+            swarm.violations += blame.stop()
+            self.check_budget()
+            self.check_progress(lambda _: self.manifest, calm_since, swarm.rests_taken)
+            self.result.seconds, self.result.outer_steps = loop.time(), swarm.best.outer_step
+            self.result.commits, self.result.rosters = len(swarm.commits), len(swarm.seals)
+
+        swarm.network.run(main())
+        swarm.check_samples()
+
 
 class SteeredTrial(Trial):
     """A run that its owner changes. It is short, so faults strike twice as often.
@@ -265,7 +394,8 @@ class SteeredTrial(Trial):
         run = steerable(self.manifest, admit="ticket" if has_tickets else "open")
         conditions, link = self.conditions(rng), {}
         if self.is_home and settings["helper"]:
-            caps = conditions["caps"]["archive"] = homes.server_caps(settings, self.machines)
+            caps = homes.server_caps(settings)
+            conditions["caps"]["archive"] = self.machines.scale.caps(caps)
             link = {"upload": caps.upload, "download": caps.download}
         self.swarm = SteeredRun(run, **conditions)
         if self.is_home:
@@ -278,8 +408,10 @@ class SteeredTrial(Trial):
         steered, loop = self.swarm, self.swarm.network.loop
         self.strike(self.settings["every"] / 2 if self.args.faults else 1e12, self.length)
         self.take_time(lambda *_: None)
+        if "stages" not in self.settings:
+            self.open_ledger()
         # On slow links, float32 would be a mistake of the owner's.
-        codecs = ("float32", "int8") if self.links is None else ("int4", "int8")
+        codecs = ("float32", "int8") if self.links is None and not self.is_home else ("int4", "int8")
         organiser, lacks_quorum = Organiser(steered, self.seed, self.length, codecs), self.lacks_quorum()
 
         async def main():
@@ -289,14 +421,14 @@ class SteeredTrial(Trial):
                 await organiser.play(scene)
             await asyncio.sleep(2 * self.length)
             self.chaos.stop()
-            ends = loop.time() + self.calm_period(steered.log.newest.manifest.round)
+            newest, calm_since = steered.log.newest.manifest, loop.time()
+            ends = calm_since + self.calm_period(newest)
             await organiser.settle()
             if self.is_home:
                 await asyncio.sleep(max(ends - loop.time(), 0))
             steered.check()
             if "stages" not in self.settings:
-                commits = [commit for judge in steered.judges.values() for commit in throughput.averaged(judge)]
-                self.check_training(self.worst_period(commits, steered.rules_at))
+                self.check_progress(steered.manifest_at, calm_since + RECOVERS * newest.round.silence)
             self.result.outer_steps, self.result.seconds = steered.outer_step(), loop.time()
 
         steered.network.run(main())
@@ -304,7 +436,21 @@ class SteeredTrial(Trial):
 
 def prepare(args, seed):
     """Return the trial of a seed, ready to run."""
+    if args.scenario is not None:
+        scenario = SCENARIOS[args.scenario]
+        world = world_of(scenario, args.rounds, tuple(args.set))
+        return ScenarioTrial(args, seed, world, has_tickets=scenario.has_tickets)
     return (SteeredTrial if args.changes else FixedTrial)(args, seed)
+
+
+def settled_until(swarm):
+    """Return the virtual second until which all work has had a round of each fragment on the final chain."""
+    last = {}
+    for commit in swarm.chain(swarm.best_head().id):
+        if commit.body.chunks:
+            last[commit.body.fragment] = swarm.sealed_at[hash_of(commit.body.seal)]
+    slowest = max(swarm.steps.values(), default=0.1)
+    return min(last.values()) - slowest if len(last) == swarm.layout.fragments else 0.0
 
 
 def simulate(args, seed):
@@ -330,10 +476,10 @@ def check_refusals(swarm):
         swarm.violations.append(f"the ticket of p0 expired and that of p1 was revoked; refused were {swarm.refusals}")
 
 
-async def calm(accounts, since, look, limit, has_failed):
+async def calm(accounts, since, look, limit):
     """Wait until all peers are together and have contributed after ``since``, at two checks ``look`` seconds apart.
 
-    Returns what is still missing after ``limit`` seconds, as sentences. It stops early once ``has_failed()``.
+    Returns what is still missing after ``limit`` seconds, as sentences.
     """
     loop = asyncio.get_running_loop()
     ends, good = loop.time() + limit, 0
@@ -341,7 +487,5 @@ async def calm(accounts, since, look, limit, has_failed):
         await asyncio.sleep(min(look, max(ends - loop.time(), 0)))
         missing = accounts.check_together(since + 1) + accounts.check_everyone_contributes(since)
         good = 0 if missing else good + 1
-        if has_failed():
-            return []
         if good == 2 or loop.time() >= ends:
             return missing

@@ -174,6 +174,8 @@ class Accounts:
 
     def state(self, name: str) -> str:
         """What a peer is doing."""
+        if self.swarm.is_resting(name):
+            return "down"
         life = self.swarm.life(name)
         island = life.island
         if not life.running:
@@ -524,7 +526,7 @@ class Accounts:
         found = []
         for name in self.swarm.hosts:
             life = self.swarm.life(name)
-            if self.chaos is not None and self.chaos.touched(name, since):
+            if self.swarm.is_resting(name) or (self.chaos is not None and self.chaos.touched(name, since)):
                 continue
             if not life.running:
                 found.append(f"{name} does not run at {now:.1f} s")
@@ -542,6 +544,7 @@ class Accounts:
             for name, units in self.swarm.brought(commit) if units
         }  # fmt: skip
         inside |= {name for name, lives in self.swarm.lives.items() if lives and lives[-1].peer.standby}
+        inside |= {name for name, node in self.swarm.nodes.items() if node.rested_at > since or node.is_resting}
         return [f"{name} contributed nothing after {since:.1f} s" for name in self.swarm.hosts if name not in inside]
 
 

@@ -58,6 +58,11 @@ class SimulatedIsland(Island):
         self.target = np.ones(parameters, np.float32) if target is None else target
         self.step_time = step_time
         self.batch = batch
+        self.share = float(batch)
+        """The sample units in a step, on average. Each step takes a whole number."""
+        self._owed = 0.0
+        self.is_parked = self.is_retired = False
+        """Whether its node has freed the device, and whether it then has nothing more to hand in."""
         self.tokens_per_unit = tokens_per_unit
         self.freeze_time = freeze_time
         self.pending: list[range] = []
@@ -163,7 +168,28 @@ class SimulatedIsland(Island):
 
     @property
     def lacks(self) -> str:
+        if self.is_parked:
+            return "the end of its pause" if self.is_retired else ""
         return "memory" if self._now() < self._fed else ""
+
+    @property
+    def is_paused(self) -> bool:
+        return self.is_parked
+
+    def park(self) -> None:
+        """Stop training, as a node does that rests. Rounds can still average its steps."""
+        self._advance()
+        self.is_parked = True
+
+    def unpark(self) -> None:
+        self._advance()
+        self.is_parked = self.is_retired = False
+
+    @property
+    def next_unit(self) -> int | None:
+        """The first sample unit of the step in progress, or None without samples."""
+        self._advance()
+        return self._spans[0].start if self._spans else None
 
     def starve(self) -> None:
         """Its trainer child dies, and until :meth:`feed` there is no memory for another. Its parameters stay."""
@@ -223,7 +249,7 @@ class SimulatedIsland(Island):
         if self.paused or self.closed or self._hung:
             return
         now = self._now()
-        self._since = max(self._since, min(self._up, now))
+        self._since = now if self.is_parked else max(self._since, min(self._up, now))
         if now - self._since < self.step_time:
             return
         for _ in range(int((now - self._since) / self.step_time)):
@@ -234,7 +260,8 @@ class SimulatedIsland(Island):
                 self._since = now
                 break
             self.in_flight += self._until is not None
-            self._train(self._take(self.batch))
+            size, self._owed = divmod(self._owed + self.share, 1)
+            self._train(self._take(int(size)))
             self._steps += 1
             self._ends.append(self._ever)
             self._since += self.step_time
@@ -267,7 +294,8 @@ class SimulatedIsland(Island):
     def standing(self) -> bool:
         """Whether it does not train because of a round: paused, or as far ahead of it as it may be."""
         self._advance()
-        return self.paused or self._still > 0
+        is_at_limit = self._until is not None and self._steps >= self._until
+        return self.paused or is_at_limit
 
     def progress(self) -> Progress:
         self._advance()
@@ -276,7 +304,8 @@ class SimulatedIsland(Island):
     def set_batch(self, batch: float) -> None:
         """A step takes time in proportion to its units."""
         self._advance()
-        self.step_time, self.batch = self.step_time * round(batch) / self.batch, round(batch)
+        self.step_time *= batch / self.share
+        self.share, self.batch = batch, round(batch)
 
     def lease(self, spans: list[Span]) -> None:
         self._advance()

@@ -17,6 +17,9 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Body, decode
 from atoll.protocol.wire.ticket import Seat
 
+CANCELLATION = 256
+"""How much clipping magnifies the rounding errors of float32 if its radius is at least a fifth of the median norm."""
+
 
 def weights(body: Body, manifest: Manifest, *, cap: bool = True) -> list[int]:
     """What each member's contribution weighs."""
@@ -60,16 +63,27 @@ def norm_factors(norms: np.ndarray, lengths: np.ndarray) -> np.ndarray:
 
 def centered(x, weight, uncapped, lengths, guarded=False, divided=False):
     """The rows of ``x`` after centered clipping, computed on the vectors themselves. Their mean is the result."""
+    return clipped(x, weight, uncapped, lengths, guarded, divided)[0]
+
+
+def clipped(x, weight, uncapped, lengths, guarded, divided):
+    """Return the result of :func:`centered`, and the factor by which it magnifies rounding errors in float32.
+
+    A reducer takes each squared distance from inner products, so its error is a share of the squared norm. What
+    clipping leaves of a vector is then off by a share of norm² / radius, which is large if the rows are nearly equal.
+    """
     if len(x) < 3:
-        return x
+        return x, CANCELLATION
     y = x / lengths[:, None]
     norms = np.linalg.norm(y, axis=1)
     # The centre is a combination of the rows, with these coefficients.
     parts = np.array(weight) / sum(weight) * norm_factors(norms * lengths, lengths)
 
+    def radius():
+        return max(1.25 * np.median(np.linalg.norm(y - parts @ y, axis=1)), 0.01 * np.median(norms))
+
     def kept():
-        distances = np.linalg.norm(y - parts @ y, axis=1)
-        r = max(1.25 * np.median(distances), 0.01 * np.median(norms))
+        distances, r = np.linalg.norm(y - parts @ y, axis=1), radius()
         factors = np.array([kept_of(d, r) for d in distances])
         seen = np.tile(parts, (len(y), 1))
         if divided:
@@ -86,7 +100,9 @@ def centered(x, weight, uncapped, lengths, guarded=False, divided=False):
     centre = parts @ y
     fair = [min(u, w * max(length / 2, 1)) for u, w, length in zip(uncapped, weight, lengths, strict=True)]
     shortfall = max(np.average(lengths, weights=fair) - np.average(lengths, weights=weight), 0)
-    return (centre + kept() * (y - centre)) * lengths[:, None] + shortfall * centre
+    closeness = np.median(norms) / radius() if radius() else 1.0
+    rows = (centre + kept() * (y - centre)) * lengths[:, None] + shortfall * centre
+    return rows, CANCELLATION * max(closeness / 5, 1.0)
 
 
 def share(chain_so_far: Sequence[Body], manifest: Manifest) -> Fraction:
@@ -147,7 +163,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
                 for value, most in zip(weight, speed, strict=True)
             ]
         whole = sum(weight[i] for i in inside)
-        sums, largest = np.zeros(span.stop - span.start), 0.0
+        sums, largest, magnified = np.zeros(span.stop - span.start), 0.0, CANCELLATION
         values = {i: np.asarray(x[i])[span].astype(np.float64) for i in inside}
         robust = manifest.round.robust and bool(inside)
         steps = np.array([min(max(body.seal.members[i].steps, 1), manifest.round.inner_steps) for i in inside])
@@ -161,7 +177,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
             rows = np.array(list(values.values()))
             rows *= trim_of(np.linalg.norm(rows, axis=1), lengths, surplus)[:, None]
             both = np.array([weight, weights(body, manifest, cap=False)])[:, inside]
-            pulled = centered(rows, *both, lengths, guarded, manifest.round.nodes > 0)
+            pulled, magnified = clipped(rows, *both, lengths, guarded, manifest.round.nodes > 0)
             values = dict(zip(inside, pulled, strict=True))
         elif robust:
             rest = np.ones(len(sums), bool)
@@ -191,7 +207,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
             sums += weight[i] * values[i]
             largest += weight[i] * float(np.abs(values[i]).max())
         if robust and not radial:
-            largest *= 256  # The reducer's distances come from float32 inner products, in which digits cancel.
+            largest *= magnified
         mean = sums / whole if inside else sums
         directions.append(mean)
         bounds.append(np.full(len(mean), float(np.abs(mean).max()) + (largest / whole if inside else 0.0)))

@@ -1,14 +1,16 @@
 """Scaled-down links, on which averaging and state downloads take a realistic share of the time.
 
 A model that is cheap to simulate is so small that it would cross a real link instantly. The links are therefore slowed
-down, and the protocol's thresholds for slow rates and small sizes are reduced by the same factor.
+down, and the protocol's thresholds for slow rates and small sizes are reduced by the same factor. Control messages
+keep their size, so they weigh far too much. Only the plain swarms of older protocols use these links; new runs are
+simulated with :mod:`.real_scale`.
 """
 
 from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -20,7 +22,7 @@ LINK = 2e6
 """Bytes per second of the link that the slowest here stand for."""
 WINDOW = 1 << 18
 """Bytes under way on a stream over that link."""
-BYTES = ("ASSUMED", "SLOWEST", "MEASURABLE", "USUAL_RELAY")
+BYTES = ("ASSUMED", "SLOWEST", "MEASURABLE", "USUAL_RELAY", "SEAL_BYTES")
 """The names of what the protocol's modules say in bytes, or bytes per second, of links and transfers."""
 SLOW, FASTER = 1 / 3, 3.0
 """Share of the peers with such a link; that of the others is so many times as fast, and they do the reducing."""
@@ -56,11 +58,16 @@ class Sizes:
     @property
     def donors(self) -> Limits:
         """What each gives at most."""
-        real, factor = Limits(), self.factor
-        return Limits(
-            rate=real.rate / factor, burst=real.burst / factor, slowest=real.slowest / factor,
-            request_cost=real.request_cost / factor,
-        )  # fmt: skip
+        return donor_limits(self.factor)
+
+
+def donor_limits(factor: float) -> Limits:
+    """Return what a peer gives at most to those who fetch a state that stands for one ``factor`` times as large."""
+    real = Limits()
+    return Limits(
+        rate=real.rate / factor, burst=real.burst / factor, slowest=real.slowest / factor,
+        request_cost=real.request_cost / factor,
+    )  # fmt: skip
 
 
 def control_bytes(members: int, chunks: int) -> float:
@@ -92,16 +99,20 @@ def uplinks(seed: int, links: Sizes) -> list[tuple[float, bool]]:
 
 
 @contextmanager
-def scaled(factor: float) -> Iterator[None]:
-    """All that the protocol says of links and transfers in bytes is so many times less in here."""
-    found: list[tuple[Any, str, float]] = [
+def scaled(factor: float, functions: Mapping[str, Any] | None = None) -> Iterator[None]:
+    """All that the protocol says of links and transfers in bytes is so many times less in here.
+
+    ``functions`` replaces those of the same names. With it, control messages do not grow relative to the links.
+    """
+    names = [*BYTES, *functions] if functions else [name for name in BYTES if name != "SEAL_BYTES"]
+    found: list[tuple[Any, str, Any]] = [
         (module, name, getattr(module, name))
         for key, module in sorted(sys.modules.items()) if key.startswith("atoll.protocol.")
-        for name in BYTES if hasattr(module, name)
+        for name in names if hasattr(module, name)
     ]  # fmt: skip
     try:
         for module, name, value in found:
-            setattr(module, name, value / factor)
+            setattr(module, name, value / factor if name in BYTES else functions[name])
         yield
     finally:
         for module, name, value in found:

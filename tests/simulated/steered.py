@@ -96,7 +96,7 @@ class SteeredRun:
         self.root = (TicketSwarm if self.has_tickets else Swarm)(manifest, **self.conditions)
         """Owns the network, the hosts and their disks, and admits peers. It runs no chain."""
         self.network, self.hosts, self.disks = self.root.network, self.root.hosts, self.root.disks
-        self.violations = self.root.violations
+        self.violations, self.pauses = self.root.violations, self.root.pauses
         self.judges = {}
         """By phase id, the swarm that checks the invariants of that phase."""
         self.followers, self.peers, self.exits, self.events = {}, {}, {}, []
@@ -127,6 +127,20 @@ class SteeredRun:
     def life(self, name):
         peer = next(iter(self.peers[name]), SimpleNamespace(replica=None))
         return SimpleNamespace(running=self.hosts[name].running, ended=None, island=self._islands[name], peer=peer)
+
+    def current(self, name):
+        """Return the swarm of the phase in which a peer trains, and its life there."""
+        for judge in self.swarms():
+            life = next(reversed(judge.lives.get(name, [])), None)
+            if life is not None and life.peer in self.peers[name]:
+                return judge, life
+        return None, None
+
+    def swarms(self):
+        return [judge for judge in self.judges.values() if isinstance(judge, Swarm)]
+
+    def is_standing_by(self, name):
+        return bool((life := self.current(name)[1]) and life.peer.standby)
 
     def _start(self, name):
         async def program(transport):
@@ -313,14 +327,15 @@ class SteeredRun:
         peers = [self.running(phase, chain.index) for chain in phase.manifest.chains]
         return min(max((peer.head.outer_step for _, peer in found), default=0) for found in peers)
 
-    def rules_at(self, now):
-        """Return the ``[round]`` table at a virtual second, or None if the run is changing, paused or at its end."""
+    def manifest_at(self, now):
+        """Return the manifest at a virtual second, or None if the run is changing, paused or at its end."""
         since, phase = next(change for change in reversed(self.changes) if change[0] <= now)
         rules, judge = phase.manifest.round, self.judges.get(phase.id)
         commits = judge.commits.items() if judge is not None else ()
         last = phase.manifest.outer_steps
         has_ended = any(commit.body.outer_step >= last and judge.committed_at[key] <= now for key, commit in commits)
-        return None if phase.state != "running" or has_ended or now < since + RECOVERS * rules.silence else rules
+        is_changing = now < since + RECOVERS * rules.silence
+        return None if phase.state != "running" or has_ended or is_changing else phase.manifest
 
     def stragglers(self, outer_step):
         """Return the peers that have not reached ``outer_step`` in the newest phase."""

@@ -27,6 +27,7 @@ from atoll.protocol.rules.commits import contributed, members_in
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.loop import DEAD
 from atoll.protocol.sim.network import SimHost, SimTransport
+from atoll.protocol.sim.scale import UNSCALED, Scale
 from atoll.protocol.storage.store import RUN_FILE, Store
 from atoll.protocol.sync.server import Limits
 from atoll.protocol.wire.control_messages import Call, Sealed
@@ -35,11 +36,12 @@ from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Body, Commit, Head,
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .accounts import Accounts, inner_seconds
-from .bound import round_seconds
+from .bound import Fault, round_seconds
 from .island import SimulatedIsland
 from .ledger import Ledger
 from .merged import expected
 from .merged import share as expected_share
+from .resting import RestingNode
 from .struck import StruckNetwork
 
 if TYPE_CHECKING:
@@ -204,6 +206,13 @@ class Swarm:
     """By peer name, the value towards which it trains all weights; 1 for the others."""
     caps: Mapping[str, Caps] = field(default_factory=dict)
     """By peer name, the caps that it declares. Only its host's bandwidth enforces them."""
+    scale: Scale = UNSCALED
+    batch: int = 4
+    """The sample units in the step that ``steps`` times."""
+    rests: bool = False
+    """Whether peers stand by and pause as nodes do (:mod:`.resting`). Otherwise they follow the run meanwhile."""
+    checked_means: int = 1
+    """The averages of one commit in so many are compared with the reference. That takes longer than making them."""
 
     def __post_init__(self) -> None:
         self.network = self.make_network()
@@ -233,6 +242,14 @@ class Swarm:
         self.hooks: list[Callable[[str, str, dict[str, Any]], None]] = []
         self.chaos: Chaos | None = None
         """What strikes it, if anything."""
+        self.nodes: dict[str, RestingNode] = {}
+        """With ``rests``, the newest process of each peer."""
+        self.pauses: dict[str, str] = {}
+        """The peers that their owners have paused, each with the reason."""
+        self.rests_taken: list[Fault] = []
+        """When nodes rested. A rest that still lasts ends at infinity."""
+        self.sealed_at: dict[bytes, float] = {}
+        """When each roster first reached a member."""
         self._names: dict[str, str] = {}
 
     # --- peers
@@ -251,12 +268,16 @@ class Swarm:
         async def program(transport: SimTransport) -> None:
             try:
                 await self.admit(name, transport)
-                await live(transport)
+                if self.rests and trains:
+                    self.nodes[name] = RestingNode(self, name, transport)
+                    await self.nodes[name].run(live)
+                else:
+                    await live(self._life(name, transport, trains))
             except TicketRefused as error:
                 self.refused(name, error)
 
-        async def live(transport: SimTransport) -> None:
-            life = self._life(name, transport, trains)
+        async def live(life: Life) -> None:
+            transport = life.peer.transport
             try:
                 await life.peer.run()
                 life.done = True
@@ -272,6 +293,34 @@ class Swarm:
 
         self.hosts[name].run(program)
 
+    def pause(self, name: str, reason: str) -> None:
+        """Pause a peer as its owner would, or resume it if ``reason`` is empty. The swarm needs ``rests``."""
+        self.pauses[name] = reason
+        if not reason:
+            del self.pauses[name]
+        if name in self.nodes:
+            self.nodes[name].rest.set("owner", reason)
+
+    def is_resting(self, name: str) -> bool:
+        """Return whether a running node has a reason not to train, or starts its trainer after one."""
+        return name in self.nodes and self.hosts[name].running and self.nodes[name].is_resting
+
+    def is_standing_by(self, name: str) -> bool:
+        return name in self.nodes and bool(self.nodes[name].standby)
+
+    def current(self, name: str) -> tuple[Swarm, Life | None]:
+        """Return the swarm in which a peer trains, and its newest life there."""
+        return self, next(reversed(self.lives[name]), None)
+
+    def swarms(self) -> list[Swarm]:
+        return [self]
+
+    @property
+    def standing_by(self) -> dict[str, str]:
+        """The reason of each running peer that stands by."""
+        reasons = {name: node.standby for name, node in self.nodes.items() if self.hosts[name].running}
+        return {name: reason for name, reason in reasons.items() if reason}
+
     async def admit(self, name: str, transport: SimTransport) -> None:
         """Get a starting peer admitted, in a run with tickets."""
 
@@ -279,17 +328,19 @@ class Swarm:
         self.violations.append(f"{name} was refused: {error}")
 
     def make_network(self) -> StruckNetwork:
-        window = {} if self.window is None else {"window": self.window}
+        sizes: dict[str, Any] = {} if self.window is None else {"window": self.window}
+        if self.scale is not UNSCALED:
+            sizes |= {"scale": self.scale, "piece": 1 << 19}
         return StruckNetwork(
             self._check_bound, seed=self.seed, latency=self.latency, jitter=self.jitter, upload=self.bandwidth,
-            download=self.bandwidth, **window,
+            download=self.bandwidth, **sizes,
         )  # fmt: skip
 
     def island_for(self, name: str) -> SimulatedIsland:
         """What a peer trains with."""
         return SimulatedIsland(
             self.layout.parameters, step_time=self.steps.get(name, 0.1), overlap=self.manifest.round.overlap > 0,
-            several=self.manifest.round.in_flight > 1,
+            several=self.manifest.round.in_flight > 1, batch=self.batch,
             target=np.full(self.layout.parameters, self.targets.get(name, 1.0), np.float32),
         )  # fmt: skip
 
@@ -351,6 +402,7 @@ class Swarm:
                 self.violations.append(
                     f"round {seal.round}: a deadline of {seal.deadline:.1f} s where {due:.1f} follow"
                 )
+            self.sealed_at.setdefault(hash_of(seal), self.network.loop.time())
             return launch(sealed, snapshot)
 
         peer._rounds._launch = launched  # type: ignore[method-assign]
@@ -410,7 +462,7 @@ class Swarm:
         host = self.hosts[name]
         if not host.dead:
             host.crash(power_cut=power_cut)
-            if self.lives[name]:
+            if self.lives[name] and not self.life(name).done:
                 self.lives[name][-1].ended = self.network.loop.time()
 
     def restart(self, name: str) -> None:
@@ -595,8 +647,6 @@ class Swarm:
         weights are what those had trained on."""
         body = commit.body
         peer = self.life(name).peer
-        chunks = peer.store.chunks(hash_of(body))
-        means = peer.replica.means(body, chunks)
         brought = [self.contributions.get((self.name_of(m.peer), roster.hex())) for m in body.seal.members]
         for member, what in zip(body.seal.members, brought, strict=True):
             if what is not None and not body.seal.leases and self.name_of(member.peer) not in self.ignored:
@@ -618,6 +668,9 @@ class Swarm:
                     who = body.seal.members[i].peer
                     self.violations.append(f"round {body.round}: {who} contributed to a roster it never saw")
                     return
+        if (len(self.commits) + self.seed) % self.checked_means:
+            return
+        means = peer.replica.means(body, peer.store.chunks(hash_of(body)))
         codec = averages_codec(self.manifest.codec.format)
         wanted = expected(body, self.manifest, [self._decoded(body, what) for what in brought])
         for index, (mean, (merged, magnitude)) in enumerate(zip(means, wanted, strict=True)):
@@ -645,6 +698,10 @@ class Swarm:
         for span in map(wire.span, range(wire.count)):
             codec.decode(codec.encode(what.x[span]), span.stop - span.start, found[span])
         return found
+
+    def is_peer(self, peer: str) -> bool:
+        """Return whether a peer id is that of one of ``hosts``, and not of a server."""
+        return any(host.peer_id == peer for host in self.hosts.values())
 
     def name_of(self, peer: str) -> str:
         """The host's name of a peer id."""

@@ -5,9 +5,8 @@ import asyncio
 import numpy as np
 import pytest
 
-from ..support.pausing import PausingSwarm
 from ..support.small_swarms import build, run
-from ..swarm import manifest, start_params
+from ..swarm import Swarm, manifest, start_params
 
 BUFFERS = 140
 
@@ -47,22 +46,22 @@ def test_buffers_take_the_plain_average(changes):
 )
 def test_a_paused_peer_counts_for_the_quorum_and_is_not_waited_for(rules):
     # The bound on the time between commits does not hold while every peer is paused, so it is not checked.
-    swarm = PausingSwarm(manifest(round=rules, budget={"rounds": 60}), log=False)
+    swarm = Swarm(manifest(round=rules, budget={"rounds": 60}), log=False)
     swarm.add("a")
     swarm.add("b")
 
     async def main():
         await asyncio.sleep(15)
         a, b, peer = swarm.life("a").island, swarm.life("b").island, swarm.life("a").peer
-        b.is_paused, before = True, peer.head.outer_step
+        b.is_parked, before = True, peer.head.outer_step
         await asyncio.sleep(40)
         assert peer.head.outer_step >= before + 8
-        a.is_paused = True
+        a.is_parked = True
         await asyncio.sleep(10)
         head = peer.head
         await asyncio.sleep(300)
         assert peer.head == head, "nothing is committed while nobody trains"
-        a.is_paused = b.is_paused = False
+        a.is_parked = b.is_parked = False
         contributed = swarm.life("b").peer.contributed
         await asyncio.sleep(15)
         assert swarm.life("b").peer.contributed > contributed

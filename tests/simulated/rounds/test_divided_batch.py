@@ -11,7 +11,6 @@ from atoll.protocol.membership import seats
 from atoll.protocol.rules.shares import OPEN_SPEED, counted_of
 
 from ..lanes import SHAPE, FakeStage, StagedRun, staged_manifest
-from ..support.crowds import Crowd
 from ..swarm import Swarm, manifest
 
 pytestmark = pytest.mark.slow
@@ -172,7 +171,7 @@ def test_members_that_have_restarted_and_bring_nothing_do_not_count_as_omitted()
 def test_a_crowd_stands_by_and_takes_over_and_the_fast_ones_stay(monkeypatch):
     monkeypatch.setattr(seats, "ROTATION", 6)
     monkeypatch.setattr(seats, "STARTS_IN", 20.0)
-    swarm = started(planned(2, rounds=1000, batch=8, max_group=3), [0.8] * 4, Crowd)
+    swarm = started(planned(2, rounds=1000, batch=8, max_group=3), [0.8] * 4, rests=True)
 
     def seated():
         return {swarm.name_of(member.peer) for member in swarm.commits[swarm.best.id].body.seal.members}
@@ -198,7 +197,7 @@ def test_a_crowd_stands_by_and_takes_over_and_the_fast_ones_stay(monkeypatch):
 
 
 def test_those_who_stand_by_do_not_train_a_finished_run_again():
-    swarm = started(planned(2, rounds=5, max_group=2), [0.4] * 4, Crowd, log=False)
+    swarm = started(planned(2, rounds=5, max_group=2), [0.4] * 4, rests=True, log=False)
 
     async def main():
         await reach(swarm, 5)

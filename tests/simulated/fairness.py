@@ -1,0 +1,92 @@
+"""Checks that a run without faults blames nobody, and that it trains its budget."""
+
+from __future__ import annotations
+
+from atoll.protocol.rules.commits import contributed
+from atoll.protocol.wire.messages import hash_of
+
+BUDGET = 0.03
+"""The share by which a run may miss its budget, in either direction."""
+
+
+def penalties_of(peer):
+    """Return every penalty that a peer has imposed, as the penalised peer, its kind and a value that tells it apart."""
+    election = peer._succession
+    backoffs = {name: getattr(election, name)._until for name in ("reluctant", "sealless", "hasty", "misleading")}
+    tables = backoffs | {"deaf": peer._timing.deaf._until, "unfair": election._unfair, "shunned": election._shunned}
+    tables["unfit to reduce"] = peer._rounds._strikes
+    return {(other, kind, value) for kind, table in tables.items() for other, value in table.items()}
+
+
+class Blame:
+    """Notes the penalties against honest peers, and the rosters that abort, from now on."""
+
+    def __init__(self, swarm, dishonest=()):
+        self._swarm, self._dishonest = swarm, set(dishonest)
+        self._since = swarm.network.loop.time()
+        self._known = {name: penalties_of(lives[-1].peer) for name, lives in swarm.lives.items() if lives}
+        self._found = {}
+        swarm.hooks.append(self._note)
+
+    def stop(self):
+        """Return what has happened, as sentences."""
+        self._swarm.hooks.remove(self._note)
+        chain = self._swarm.chain(self._swarm.best_head().id)
+        committed = {self._swarm.commit_rosters[hash_of(commit.body)].hex() for commit in chain}
+        return [sentence for key, sentence in self._found.items() if key not in committed]
+
+    def _note(self, name, event, fields):
+        swarm, now = self._swarm, self._swarm.network.loop.time()
+        if name in self._dishonest or event not in ("seal", "commit", "void"):
+            return
+        penalties = penalties_of(swarm.life(name).peer)
+        for other, kind, _ in penalties - self._known.get(name, set()):
+            if swarm.is_peer(other) and (victim := swarm.name_of(other)) not in self._dishonest:
+                sentence = f"without faults {name} penalised {victim} at {now:.0f} s: {kind}"
+                self._found.setdefault((victim, kind), sentence)
+        self._known[name] = penalties
+        if event == "void" and fields["roster"] and self._is_honest_and_new(fields["roster"]):
+            sentence = f"without faults round {fields['round']} was aborted at {now:.0f} s: {fields['reason']}"
+            self._found.setdefault(fields["roster"], sentence)
+
+    def _is_honest_and_new(self, roster):
+        swarm = self._swarm
+        if (seal := swarm.seals.get(roster)) is None:  # Nobody has started this round.
+            return not self._dishonest
+        names = {swarm.name_of(member.peer) for member in seal.members}
+        return swarm.sealed_at[bytes.fromhex(roster)] >= self._since and names.isdisjoint(self._dishonest)
+
+
+def averaged_tokens(swarm, names):
+    """Return the tokens that these peers have trained and the final chain has averaged, by their islands' count."""
+    total = 0.0
+    for commit in swarm.chain(swarm.best_head().id):
+        body, roster = commit.body, swarm.commit_rosters[hash_of(commit.body)].hex()
+        for member, share in zip(body.seal.members, contributed(body.seal, body.chunks, swarm.layout), strict=True):
+            name = swarm.name_of(member.peer)
+            if name in names and (brought := swarm.contributions.get((name, roster))) is not None:
+                total += share * swarm.share(body) * brought.count * swarm.life(name).island.tokens_per_unit
+    return total
+
+
+def check_budget(swarm, dishonest=()):
+    """Return the share of its token budget that a run has trained, and what is wrong with it, as sentences.
+
+    The budget of an unfinished run is as much as its schedule has used, and a round may still make up for an error.
+    The work of ``dishonest`` peers may count or not. The share is None if the run has no budget in tokens.
+    """
+    manifest, head = swarm.manifest, swarm.best_head()
+    rules = manifest.round
+    if rules.by != "tokens" or not rules.nodes or head.outer_step < rules.fragments:
+        return None, []
+    is_finished = head.outer_step >= manifest.outer_steps
+    # The first round of all fragments but one is shorter, and the closing rounds make up for that.
+    rounds = manifest.budget.rounds if is_finished else (head.outer_step - (rules.fragments - 1) / 2) / rules.fragments
+    budget = rounds * rules.every
+    allowed = BUDGET * budget if is_finished else max(BUDGET * budget, rules.every)
+    most = averaged_tokens(swarm, swarm.hosts)
+    least = averaged_tokens(swarm, swarm.hosts.keys() - set(dishonest))
+    if least <= budget + allowed and most >= budget - allowed:
+        return most / budget, []
+    share = (least if least > budget else most) / budget
+    return share, [f"the run has trained {share:.0%} of its budget{'' if is_finished else ' so far'}"]
