@@ -95,6 +95,10 @@ test-install: wheel ## install from the wheel, a git URL and a zip archive, and 
 CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.protocol.base.host_limits import cores; print(cores())')
 .PHONY: churn
 churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set of seeds
+	$(CHURN) --scenario 150m --rounds 3
+	$(CHURN) --scenario slow-links --rounds 3
+	$(CHURN) --scenario qlora --rounds 6
+	$(CHURN) --scenario day-and-night --rounds 1
 	$(CHURN) --peers 4..6 --rounds 6 --step-time 0.5 --seeds 1,3,4
 	$(CHURN) --tickets --archive --unequal --peers 4..5 --rounds 8 --step-time 0.5 --vary --computing 2 \
 	    --faults all,hang,lost-disk,full-disk --seeds 3,4
@@ -104,6 +108,18 @@ churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set o
 	$(CHURN) --protocol 3 --peers 3..8 --rounds 25 --step-time 0.5 --vary --seeds 1..4
 	$(CHURN) --protocol 3 --peers 4..8 --rounds 25 --step-time 0.5 --vary --overlap 20 --fragments 4 --seeds 1..2
 	$(CHURN) --protocol 4 --changes 3 --peers 4..5 --vary --seeds 4
+
+# The seeds of one night are the date followed by three digits, so no two nights share one.
+FRESH = $(CHURN) --peers 4..6 --rounds 12 --step-time 0.5 --vary --faults all,hang,lost-disk,full-disk --archive --unequal
+.PHONY: churn-fresh
+churn-fresh: $(STAMP) ## simulate swarms with new seeds, and print how to replay each failure
+	@code=0; day=$$(date -u +%y%m%d); set -x; \
+	$(FRESH) --tickets --seeds $${day}001..$${day}150 || code=$$?; \
+	for conduct in empty huge copy; do $(FRESH) --dishonest $$conduct --seeds $${day}201..$${day}215 || code=$$?; done; \
+	for name in 150m slow-links qlora day-and-night; do \
+	    $(CHURN) --scenario $$name --faults crash,power,cut --seed $${day}301 || code=$$?; \
+	done; \
+	exit $$code
 
 .PHONY: lint
 lint: $(STAMP) ## check the style and the formatting with ruff

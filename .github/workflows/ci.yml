@@ -29,7 +29,7 @@ jobs:
       fail-fast: false
       matrix:
         steps: >-
-          ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '["long"]'
+          ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '["long", "fresh"]'
           || '["quick", "real", "simulated churn", "other", "lint types package"]') }}
     steps:
       - uses: actions/checkout@v4

@@ -28,6 +28,7 @@ STARTS = 2
 """The failure timeouts at the start of a run that do not count."""
 PENDING = 3
 """The most rounds at the end whose work may still be on its way."""
+VACANT = "vacant"
 STARTS_AGAIN = 45.0
 """The seconds in which a node that stands by can learn of a free seat and start its trainer."""
 
@@ -68,6 +69,8 @@ class Progress:
     peer_time: dict[str, dict[str, float]] = field(default_factory=dict)
     standing_by: float = 0.0
     """The share of all healthy time that was spent without a seat, weighted by speed."""
+    vacant: float = 0.0
+    """The share of the judged time in which a peer stood by although a seat had long been free."""
     ideal: float | None = None
     """The share of the judged time that the ideal run merges."""
     whole: float | None = None
@@ -189,16 +192,16 @@ class Judge:
         if ideal.manifest.has_seats:
             # Of the peers that stand by, as many count as there are free seats. An excused peer may still hold one.
             waiting = sorted((look for look in fit if STANDING_BY in look.parts), key=lambda x: self._speeds[x.name])
-            vacant = rules.max_group - len(self._holders(looks, period))
-            seated += [Look(look.at, look.name, {"lost": 1.0}) for look in waiting[: max(vacant, 0)]]
+            vacant = rules.max_group - len(self._holders(looks))
+            seated += [Look(look.at, look.name, {VACANT: 1.0}) for look in waiting[: max(vacant, 0)]]
         room = min(rules.max_group / len(seated), 1.0) if seated else 0.0
         due = [(look, room * ideal.share(look.name, period)) for look in seated]
         return [(look, share) for look, share in due if share]
 
-    def _holders(self, looks, period):
+    def _holders(self, looks):
         """Return the peers that hold a seat at the moment of ``looks``, or did until too recently to be replaced."""
         at, names = looks[0].at, {look.name for look in looks if STANDING_BY not in look.parts}
-        recent = at - STARTS_AGAIN - period
+        recent = at - STARTS_AGAIN
         names |= {name for fault in self._faults if fault.at <= at and fault.until > recent for name in fault.victims}
         return names | {name for gap in self._absences if recent < gap.at <= at for name in gap.victims}
 
@@ -238,6 +241,9 @@ class Judge:
         if moments:
             spent = sum(speeds[look.name] for _, _, due in judged for look, _ in due)
             found.ideal = sum(moment.possible for moment in moments) / spent
+            found.vacant = (
+                sum(speeds[look.name] for _, _, due in judged for look, _ in due if VACANT in look.parts) / spent
+            )
         found.whole = _reached(moments)
         found.calm = _reached([moment for moment in moments if moment.at >= calm_since])
         found.worst_period, found.worst_since = min(_periods(moments), default=(None, 0.0))

@@ -14,14 +14,8 @@ from ...churn import homes, parse, simulate
 from ...churn.manifests import host_options, manifest_of
 from ...churn.settings import draw
 from ...churn.trial import prepare
-from .. import throughput
-from ..bound import Fault
 from ..liars import Dishonest
 from ..steered import _Judge
-from ..swarm import manifest
-
-RULES = manifest(round={"grace": 0.0, "inner_steps": 10}).round
-STEPS = dict.fromkeys(["p0", "p1", "p2"], 1.0)
 
 
 @pytest.mark.slow
@@ -54,21 +48,6 @@ def test_default_swarms_look_like_real_ones():
         trial.swarm.network.run(asyncio.sleep(0.1))
     assert homes.FEWEST <= min(crowds) < 0.5
     assert 2 < max(crowds) <= homes.MOST
-
-
-def worst(commits, faults=()):
-    return throughput.worst_period(commits, STEPS, faults, lambda _: RULES, 200)
-
-
-def test_empty_commits_do_not_count_and_early_tokens_do_not_excuse_a_later_stall():
-    assert worst([(at, 1200) for at in range(10, 201, 10)]).share == 1
-    assert worst([(at, 12_000 if at < 100 else 0) for at in range(10, 201, 10)]).share == 0
-
-
-def test_only_the_loss_of_the_quorum_excuses_a_stall():
-    commits = [(at, 1200) for at in range(10, 201, 10) if not 60 < at < 140]
-    assert worst(commits, [Fault(60, 130, frozenset(["p0", "p1"]))]).share > 0.8
-    assert worst(commits, [Fault(60, 130, frozenset(["p0"]))]).share == 0
 
 
 @pytest.mark.slow

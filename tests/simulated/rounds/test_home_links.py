@@ -164,7 +164,7 @@ def test_a_slow_member_recovers_from_one_late_portion():
 
     def delay_one_portion(name, event, fields):
         if name == "p0" and event == "seal" and 0 in swarm.seals[fields["roster"]].slow:
-            stated.append(swarm.seals[fields["roster"]].members[0].upload)
+            stated.append(swarm.seals[fields["roster"]].members[0].upload * trial.machines.scale.factor)
             if len(stated) == 2:
                 host.bandwidth(upload=upload / 4)
                 swarm.network.at(swarm.network.loop.time() + 3, lambda: host.bandwidth(upload=upload))

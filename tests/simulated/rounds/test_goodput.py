@@ -1,0 +1,112 @@
+"""Ways in which a swarm of honest peers can waste their time. The harness must find nothing wrong with any of them."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from atoll.protocol.membership import seats
+
+from ...churn import parse
+from ...churn.scenarios import MBIT, Card, Scenario, world_of
+from ...churn.trial import ScenarioTrial
+from ..ideal import Ideal
+from ..time_ledger import shares
+
+pytestmark = [pytest.mark.slow, pytest.mark.xfail(strict=True, raises=AssertionError, reason="atoll wastes this time")]
+
+USUAL = Card("rtx3060", up=100 * MBIT, down=500 * MBIT)
+PLAN = {"preset": "60m", "fragments": 1, "codec": "int8", "inner_steps": 40}
+"""A round takes about a minute, and an update has 60 MB, which a usual uplink carries in five seconds."""
+OVERLAPPED = ("round.overlap=40",)
+
+
+def trial_of(cards, *, planned=None, rounds=12, settings=(), **changes):
+    scenario = Scenario("", PLAN, (USUAL,) * (planned or len(cards)), tuple(cards))
+    world = world_of(scenario, rounds, settings)
+    server = replace(world.server, upload=1000 * MBIT, download=1000 * MBIT, relay=1000 * MBIT)
+    return ScenarioTrial(parse(["--faults="]), 1, replace(world, server=server, **changes))
+
+
+def violations(trial, *words):
+    result = trial.run()
+    print(result.progress, *result.violations, sep="\n")
+    if result.progress.whole is None:
+        pytest.fail("the run was too short to be judged")
+    return [text for text in result.violations if any(word in text for word in words)]
+
+
+def downloading_for(share):
+    """Return a card whose downlink needs this share of a round for the averages."""
+    world = world_of(Scenario("", PLAN, (USUAL,) * 6, (USUAL,) * 6), 1)
+    period = Ideal(world.manifest, world.machines.volunteers(), world.batch).period(world.machines.steps)
+    size = world.machines.scale.factor * world.manifest.state.parameters * 33 / 32
+    return replace(USUAL, down=size / (share * period))
+
+
+def test_a_roster_without_late_members_is_not_rejected():
+    late = downloading_for(0.9)
+    assert violations(trial_of([USUAL, USUAL, USUAL, late, late, late]), "aborted", "penalised") == []
+
+
+def test_a_third_of_slow_members_does_not_make_the_coordinator_unfair():
+    slow = replace(USUAL, up=4 * MBIT)
+    assert violations(trial_of([USUAL] * 4 + [slow] * 2), "penalised") == []
+
+
+@pytest.mark.parametrize("share", [0.45, 0.7])
+def test_a_peer_whose_download_takes_much_of_a_round_contributes_after_an_absence(share):
+    # The others need more than half of a round to average, so a download that starts at the commit ends too late.
+    usual = replace(USUAL, up=18 * MBIT)
+    trial = trial_of([usual] * 5 + [replace(downloading_for(share), up=usual.up)], rounds=20, settings=OVERLAPPED)
+    network, length = trial.swarm.network, trial.length
+    network.at(2.5 * length, lambda: trial.swarm.crash("p5"))
+    network.at(3.5 * length, lambda: trial.swarm.restart("p5"))
+    assert violations(trial, "p5 reaches") == []
+    assert trial.result.progress.peers["p5"] > 0.85
+
+
+def test_a_fast_card_on_a_slow_link_does_not_cut_the_budget():
+    fast = Card("rtx4090", up=2 * MBIT, down=500 * MBIT)
+    assert violations(trial_of([USUAL] * 3 + [fast]), "budget") == []
+
+
+def test_a_node_that_restarts_after_clipped_members_have_left_trains_as_much_as_the_others():
+    trial = trial_of([USUAL] * 8, rounds=26)
+    swarm = trial.swarm
+    swarm.targets = {"p0": -30.0, "p1": -30.0}
+
+    async def restart_p2():
+        for outer_step, names in ((9, ["p0", "p1"]), (11, ["p2"])):
+            while swarm.best.outer_step < outer_step:
+                await asyncio.sleep(1)
+            for name in names:
+                swarm.crash(name)
+        swarm.restart("p2")
+
+    swarm.network.host("owner").run(lambda _: restart_p2())
+    violations(trial)
+    ledger, back = trial.ledger, swarm.life("p2").headed_at + 3 * trial.length
+    later = [look for look in ledger.looks if look.name == "p2" and look.at > back]
+    assert shares(later, {"p2": 1.0})["no_samples"] < 0.02
+
+
+def test_a_round_that_waits_for_slow_links_does_not_make_fast_ones_look_slow():
+    slow = replace(USUAL, up=4 * MBIT, down=20 * MBIT)
+    assert violations(trial_of([USUAL] * 4 + [slow] * 2), "the run reaches", "does not train") == []
+
+
+def test_the_only_open_port_does_not_coordinate_if_its_uplink_is_slow():
+    trial = trial_of([USUAL] * 4 + [replace(USUAL, up=4 * MBIT, is_open=True)])
+    assert violations(trial, "p4 reaches") == []
+    assert [seal.coordinator for seal in trial.swarm.seals.values()].count("sim-p4") <= 3
+
+
+def test_a_seat_that_was_yielded_is_taken_at_once(monkeypatch):
+    monkeypatch.setattr(seats, "ROTATION", 3)
+    trial = trial_of([USUAL] * 5, planned=3, rounds=20, settings=("round.max_group=3",))
+    violations(trial)
+    assert trial.result.progress.time["behind"] < 0.2
+    assert trial.result.progress.vacant < 0.01
