@@ -18,7 +18,7 @@ from typing import Self
 
 PREFIX = "atb"
 QUEUE = 7
-BURST = "32kb"
+BURST = 32 * 1024
 
 
 class Unavailable(Exception):
@@ -94,7 +94,7 @@ class Network:
         for i, (name, address, mbit) in enumerate(zip(self.names, self.addresses, self._mbit, strict=True)):
             # A queue of 100 ms and no less than the delay: routers hold about a round trip's worth.
             latency = f"{max(100, 1000 * self._rtt):.0f}ms"
-            shape = ["tbf", "burst", BURST, "latency", latency, "rate"]
+            shape = ["tbf", "burst", str(BURST), "latency", latency, "rate"]
             _run("ip", "netns", "add", name)
             _run("ip", "-n", name, "link", "set", "lo", "up")
             if self._congestion:
@@ -114,6 +114,17 @@ class Network:
             _run("tc", "-n", switch, "qdisc", "add", "dev", port, "root", *shape, f"{mbit:g}mbit")
             if self._rtt:
                 self._delay(name)
+
+    def limit_bursts(self, size: int) -> None:
+        """Let an idle link pass only ``size`` bytes at once, and keep the length of its queue.
+
+        The usual burst is more than a second's worth of a link of 200 kbit/s, which would be faster than it says.
+        """
+        for i, (up, down) in enumerate(zip(self._up, self._mbit, strict=True)):
+            for name, device, mbit in ((f"{self._own}{i}", "eth0", up), (f"{self._own}s", f"port{i}", down)):
+                queue = round(mbit * 1e6 / 8 * max(0.1, self._rtt)) + BURST
+                shape = ["tbf", "burst", str(size), "limit", str(queue), "rate", f"{mbit:g}mbit"]
+                _run("tc", "-n", name, "qdisc", "change", "dev", device, "root", *shape)
 
     def _delay(self, name: str) -> None:
         """Packets wait half a round trip on arrival."""

@@ -59,6 +59,7 @@ TINY = {
     "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2 --congestion reno", ""),
     "homes": ("--nodes 3 --ports 0 --preset demo --rounds 1", "bench.SETTLING = bench.EARNING = 1"),
     "volunteers.crowd": ("--tokens 15000 --cases 3 attacked", ""),
+    "volunteers.goodput": ("--nodes 3 --tokens 1000000 --seconds 45", ""),
     "volunteers.speeds": ("--factor 2 --rounds 1", "bench.SETTLING = 1"),
     "volunteers.rehearsal": (
         "--preset demo --tokens 400000 --rates 1",
@@ -67,7 +68,10 @@ TINY = {
     "web": ("--peers 3 --commits 20", "bench.measure = lambda *given, measure=bench.measure: measure(*given[:4], 1)"),
 }  # fmt: skip
 """For each benchmark, the options that make it tiny, and code that shrinks what has no option."""
-SHAPED = {"homes", "volunteers.rehearsal", "link", "pace links", "plan links", "stages link", "utilisation"}
+SHAPED = {
+    "homes", "volunteers.goodput", "volunteers.rehearsal", "link", "pace links", "plan links", "stages link",
+    "utilisation",
+}  # fmt: skip
 TEMPLATE = (
     "{% for turn in messages %}{{ turn.role }}: {{ turn.content }}<|endoftext|>{% endfor %}"
     "{% if add_generation_prompt %}assistant:{% endif %}"
