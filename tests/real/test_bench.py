@@ -59,7 +59,7 @@ TINY = {
     "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2 --congestion reno", ""),
     "homes": ("--nodes 3 --ports 0 --preset demo --rounds 1", "bench.SETTLING = bench.EARNING = 1"),
     "volunteers.crowd": ("--tokens 15000 --cases 3 attacked", ""),
-    "volunteers.goodput": ("--nodes 3 --tokens 1000000 --seconds 45", ""),
+    "volunteers.goodput": ("--nodes 3 --mbit 40 --tokens 1000000 --seconds 45", ""),
     "volunteers.speeds": ("--factor 2 --rounds 1", "bench.SETTLING = 1"),
     "volunteers.rehearsal": (
         "--preset demo --tokens 400000 --rates 1",
