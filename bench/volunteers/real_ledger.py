@@ -5,7 +5,7 @@ The kinds of time and their rules are those of :mod:`tests.simulated.time_ledger
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator
 from itertools import pairwise
 from typing import NamedTuple
@@ -64,7 +64,7 @@ class NodeLedger:
         for commit in self._commits:
             if commit["is_averaged"]:
                 self._note(commit, record["nodes"])
-        self.seconds = Counter[str]()
+        self.seconds = defaultdict[str, float](float)
         self.waited = 0.0
         first, last = window(record)
         self._count(first["t"], last["t"])
@@ -123,9 +123,9 @@ class NodeLedger:
             return "aborted"
         return "behind" if is_behind else "paused"
 
-    def _fate(self, stepped: float) -> Counter[str]:
+    def _fate(self, stepped: float) -> defaultdict[str, float]:
         """Divide a step that was complete at ``stepped`` among the kinds."""
-        parts = Counter[str]()
+        parts = defaultdict[str, float](float)
         # The step ends too late for a roster that is being formed.
         in_time = stepped + self._rules.silence / 5
         for fragment, size in self._sizes.items():
@@ -145,7 +145,7 @@ class NodeLedger:
 def real_shares(record: Row) -> dict[str, Row]:
     """Return the share of each kind and of ``waited``: for each node, and weighted by speed for ``all``."""
     found: dict[str, Row] = {}
-    overall = Counter[str]()
+    overall = defaultdict[str, float](float)
     speed = sum(node["speed"] for node in record["nodes"])
     for node in record["nodes"]:
         ledger = NodeLedger(record, node)

@@ -12,6 +12,7 @@ import sys
 import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 from tests.means import read_commit
@@ -205,7 +206,7 @@ class ShapedRun:
         return [(event["outer_step"], event["val_loss"]) for event in events if event["event"] == "evaluation"]
 
 
-def _json_lines(path: Path) -> list:
+def _json_lines(path: Path) -> list[Any]:
     """Return the complete lines of a file that may not exist, or is still being written."""
     if not path.exists():
         return []

@@ -135,10 +135,13 @@ def describe_time(shares: dict[str, float]) -> str:
 def _judged(result: Result) -> str:
     progress = result.progress
     if progress.whole is None:
-        return "UNCHECKED, because no quorum was healthy for five rounds"
-    text = f"{progress.whole:.0%} of the ideal"
+        text = "UNCHECKED, because a quorum was healthy for fewer than five rounds"
+    elif progress.calm is None:
+        text = f"{progress.whole:.0%} of the ideal, but too short to be judged without faults"
+    else:
+        text = f"{progress.whole:.0%} of the ideal"
     if progress.peers:
-        text += f", each peer {min(progress.peers.values()):.0%} or more"
+        text += f", each of {len(progress.peers)} peers {min(progress.peers.values()):.0%} or more"
     text += f" ({describe_time(progress.time)})"
     return text if result.budget is None else f"{text}, {result.budget:.0%} of the budget"
 

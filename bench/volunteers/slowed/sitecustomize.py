@@ -8,6 +8,7 @@ import json
 import os
 import sys
 import time
+from typing import Any
 
 DIARY = "SLOWED_DIARY"
 UNIT_SECONDS = "SLOWED_UNIT_SECONDS"
@@ -28,7 +29,7 @@ def slow_down(path: str, unit_seconds: float) -> None:
     def note(word: str, value: object = None) -> None:
         diary.write(json.dumps([time.time(), word, value]) + "\n")
 
-    def step(learner, units, outer_step, steps, between):
+    def step(learner: Learner, units: Any, outer_step: int, steps: int, between: Any) -> float:
         note("step")
         seconds = unit_seconds * len(units)
         # Sleeping comes first, so that an order in the middle of a step finds the weights unchanged.
@@ -43,18 +44,17 @@ def slow_down(path: str, unit_seconds: float) -> None:
         note("stepped", learner.tokens_per_step)
         return loss
 
-    def rest(worker):
+    def rest(worker: Worker) -> None:
         has_samples = worker.midway or worker.leased >= worker.batch
         note("held" if has_samples else "dry")
         real_rest(worker)
 
-    def freeze(worker, message):
+    def freeze(worker: Worker, message: Any) -> None:
         note("snapshot")
         real_freeze(worker, message)
 
-    Learner.step = step
-    Worker.rest = rest
-    Worker.freeze = freeze
+    for owner, method in ((Learner, step), (Worker, rest), (Worker, freeze)):
+        setattr(owner, method.__name__, method)
     note("source", atoll.__file__)
 
 

@@ -23,7 +23,6 @@ from atoll.protocol.wire.ticket import LATEST, Invitation
 
 from ..lanes import StagedRun, staged_manifest
 from ..steered import SteeredRun, steerable
-from ..support.pausing import PausingSwarm
 from ..support.small_swarms import run
 from ..swarm import Swarm, manifest
 from ..tickets import BOOTSTRAP, OWNER, TicketSwarm
@@ -226,7 +225,7 @@ def test_a_run_with_fragments_finishes_with_a_bare_quorum(overlap):
 
 
 def test_paused_peers_stop_a_run_only_if_too_few_others_train():
-    swarm = PausingSwarm(manifest(round=GUARDED | {"quorum": 3}, budget={"rounds": 100}), log=False)
+    swarm = Swarm(manifest(round=GUARDED | {"quorum": 3}, budget={"rounds": 100}), log=False)
     for name in "abcd":
         swarm.add(name)
 
@@ -238,11 +237,11 @@ def test_paused_peers_stop_a_run_only_if_too_few_others_train():
 
     async def main():
         await asyncio.sleep(3)
-        swarm.life("a").island.is_paused = True
+        swarm.life("a").island.park()
         assert await steps_in(10) >= 3
-        swarm.life("b").island.is_paused = True
+        swarm.life("b").island.park()
         assert await steps_in(10) == 0
-        swarm.life("b").island.is_paused = False
+        swarm.life("b").island.unpark()
         assert await steps_in(10) >= 3
 
     swarm.network.run(main())

@@ -24,7 +24,6 @@ async def download(run, work=None):
 
     async def program(transport):
         signer, folder = FastSigner(transport.peer_id), run.folder.with_name(transport.peer_id)
-        transport.bytes_sent = transport.bytes_received = 0
         log, disks, began = PhaseLog(run.manifest, signer), FolderDisks(folder), transport.now()
         async with contextlib.AsyncExitStack() as stack:
             gossip = await stack.enter_async_context(PhaseGossip(transport, log, disks, bootstrap=[run.peer]))
