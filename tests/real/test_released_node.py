@@ -35,11 +35,14 @@ def sources(tmp_path_factory):
     return found
 
 
-def lost_fields(run, outputs):
-    """Return what the releases printed in a run and the current code does not."""
+def lost_fields(run, outputs, maker=None):
+    """Return what the releases printed in a run and the current code does not.
+
+    Releases after the ``maker`` of the run do not count, because their own runs have features that this one lacks.
+    """
     problems = []
     for version, folder in FIXTURES.items():
-        if version < RUNS[run]:
+        if not RUNS[run] <= version <= (maker or version):
             continue
         for label, released in json.loads((folder / f"outputs/{run}.json").read_text()).items():
             found = lost(released, outputs[label], label) if label in outputs else [f"{label} is gone"]
@@ -62,32 +65,36 @@ def test_a_node_of_each_release_and_a_current_node_reach_the_same_state(tmp_path
     assert lost_fields("plain", runs.outputs) == []
 
 
-def test_a_released_node_and_a_current_node_follow_a_change_of_a_run_that_the_release_has_planned(tmp_path, sources):
+@pytest.mark.parametrize(("version", "protocol"), [pytest.param("0.3.0", 4, marks=pytest.mark.long), ("0.4.0", 5)])
+def test_a_released_node_and_a_current_node_follow_a_change_of_a_run_that_the_release_has_planned(
+    tmp_path, sources, version, protocol
+):
     with runs_in(tmp_path, sources) as runs:
-        nodes = runs.hosted({"first": CURRENT, "0.3.0": "0.3.0"}, maker="0.3.0")
+        nodes = runs.hosted({"first": CURRENT, version: version}, maker=version)
     manifest = Manifest.load(tmp_path / "host/run.toml")
     rules = manifest.round
-    assert (manifest.protocol, rules.check, rules.allowance, rules.pace) == (4, True, 1, "majority")
+    assert (manifest.protocol, rules.check, rules.allowance, rules.pace) == (protocol, True, 1, "majority")
     for phase, last in ((None, ROUNDS), (1, 2 * ROUNDS)):
         assert len({node.all("digest", phase=phase, outer_step=last)[-1]["digest"] for node in nodes}) == 1
         assert [contributors(node, phase) for node in nodes] == [{each.peer for each in nodes}] * 2
     assert [event for node in nodes for event in node.all("lie") + node.all("refused")] == []
     assert runs.outputs["verify"][0]["ok"]
-    assert lost_fields("hosted", runs.outputs) == []
+    assert lost_fields("hosted", runs.outputs, version) == []
 
 
 @pytest.mark.long
-def test_a_released_node_follows_a_pause_a_ban_and_a_rewind(tmp_path, sources):
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
+def test_a_released_node_follows_a_pause_a_ban_and_a_rewind(tmp_path, sources, version):
     with runs_in(tmp_path, sources) as runs:
-        nodes = runs.steered({"0.3.0": "0.3.0", "first": CURRENT, "banned": CURRENT}, maker="0.3.0")
+        nodes = runs.steered({version: version, "first": CURRENT, "banned": CURRENT}, maker=version)
     assert len({node.all("digest", outer_step=ROUNDS + 2)[-1]["digest"] for node in nodes}) == 1
     assert nodes[0].last("digest")["digest"] == nodes[1].all("digest", outer_step=ROUNDS + 1)[0]["digest"]
     assert runs.outputs["verify"][0]["ok"]
-    assert lost_fields("steered", runs.outputs) == []
+    assert lost_fields("steered", runs.outputs, version) == []
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0", "0.4.0"])
 def test_a_released_stage_and_a_current_stage_form_a_lane(tmp_path, sources, version):
     with runs_in(tmp_path, sources) as runs:
         nodes = runs.stages({"first": CURRENT, version: version})
@@ -100,12 +107,38 @@ def test_a_released_stage_and_a_current_stage_form_a_lane(tmp_path, sources, ver
 
 
 @pytest.mark.long
-def test_a_released_box_and_a_current_box_hold_the_same_model(tmp_path, sources):
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
+def test_a_released_box_and_a_current_box_hold_the_same_model(tmp_path, sources, version):
     with runs_in(tmp_path, sources) as runs:
-        boxes = runs.boxes({"first": CURRENT, "0.3.0": "0.3.0"}, maker="0.3.0")
+        boxes = runs.boxes({"first": CURRENT, version: version}, maker=version)
     current, released = (read_weights(box.state).metadata for box in boxes)
     assert (current.outer_step, current.digest) == (ROUNDS, released.digest)
-    assert lost_fields("boxes", runs.outputs) == []
+    assert lost_fields("boxes", runs.outputs, version) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("helper", [CURRENT, "0.4.0"])
+def test_a_helper_averages_a_changing_mixture_for_released_and_current_nodes(tmp_path, sources, helper):
+    with runs_in(tmp_path, sources) as runs:
+        versions = {"first": CURRENT, "second": CURRENT, "0.4.0": "0.4.0"}
+        nodes, helping = runs.volunteers(versions, maker="0.4.0", helper=helper)
+    peers = [*nodes, helping]
+    for phase, last in ((None, ROUNDS), (1, 2 * ROUNDS)):
+        assert len({peer.all("digest", phase=phase, outer_step=last)[-1]["digest"] for peer in peers}) == 1
+        assert contributors(helping, phase) == {node.peer for node in nodes}
+    assert [event for peer in peers for event in peer.all("lie")] == []
+    assert runs.outputs["verify"][0]["ok"]
+    assert lost_fields("volunteers", runs.outputs, "0.4.0") == []
+
+
+@pytest.mark.long
+def test_a_released_node_and_a_current_node_train_the_same_token_rows(tmp_path, sources):
+    with runs_in(tmp_path, sources) as runs:
+        nodes = runs.tuned({"first": CURRENT, "0.4.0": "0.4.0"}, maker="0.4.0")
+    assert Manifest.load(tmp_path / "run.toml").model["lora_tokens"] == "290,291,292"
+    assert disagreements(nodes) == []
+    assert [contributors(node) for node in nodes] == [{each.peer for each in nodes}] * 2
+    assert lost_fields("tuned", runs.outputs, "0.4.0") == []
 
 
 @pytest.mark.long

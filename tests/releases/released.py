@@ -16,6 +16,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tomllib
 import urllib.error
 import urllib.request
 from collections import defaultdict
@@ -27,13 +28,23 @@ from .json_fields import fields
 
 TREE = Path(__file__).resolve().parents[2]
 CURRENT = "current"
-COMMITS = {"0.1.0": "3b4d20f", "0.2.0": "b06777a", "0.3.0": "11025c90"}
+COMMITS = {"0.1.0": "3b4d20f", "0.2.0": "b06777a", "0.3.0": "11025c90", "0.4.0": "765dc3cc"}
 FIXTURES = {
     "0.1.0": TREE / "tests/fixtures/v1",
     "0.2.0": TREE / "tests/fixtures/v3",
     "0.3.0": TREE / "tests/fixtures/v4",
+    "0.4.0": TREE / "tests/fixtures/v5",
 }
-RUNS = {"plain": "0.1.0", "tools": "0.1.0", "stages": "0.2.0", "hosted": "0.3.0", "steered": "0.3.0", "boxes": "0.3.0"}
+RUNS = {
+    "plain": "0.1.0",
+    "tools": "0.1.0",
+    "stages": "0.2.0",
+    "hosted": "0.3.0",
+    "steered": "0.3.0",
+    "boxes": "0.3.0",
+    "volunteers": "0.4.0",
+    "tuned": "0.4.0",
+}
 """The first release that can perform each run."""
 ROUNDS = 3
 DRAFT = """\
@@ -66,6 +77,11 @@ SMALL = [
     *(f"--set=model.{size}" for size in ("width=8", "heads=1", "kv_heads=1", "ffn=8", "layers=2", "context=32")),
 ]
 """The options that make a new run small. Its features are the defaults of the version that reads them."""
+TEMPLATE = (
+    "{% for m in messages %}{{ '<|user|>' if m.role == 'user' else '<|bot|>' }}{{ m.content }}<|done|>{% endfor %}"
+    "{% if add_generation_prompt %}<|bot|>{% endif %}"
+)
+"""A chat template whose markers the base model of the run ``tuned`` lacks."""
 
 
 def extract(version, folder):
@@ -81,6 +97,10 @@ def free_address():
     """Return ``IP:PORT`` for ``atoll host``, which refuses port 0."""
     with socket.create_server(("127.0.0.1", 0)) as unused:
         return f"127.0.0.1:{unused.getsockname()[1]}"
+
+
+def write_rows(file, rows):
+    Path(file).write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
 def reach(peers, outer_step, phase):
@@ -134,13 +154,13 @@ class Runs:
         self.outputs["bootstrap"].append(json.loads(peer.out.read_text().splitlines()[0]))
         return peer, self.outputs["bootstrap"][-1]["address"]
 
-    def host(self, *options, maker=None):
+    def host(self, *options, maker=None, nodes=2, plan=("--data", f"{HERE}/sums.jsonl")):
         """Let the version ``maker`` plan a run in the folder ``host``, serve it, and return the server and address."""
         rows = [{"prompt": f"{a}+{b}=", "completion": str(a + b)} for a in range(0, 120, 9) for b in range(0, 120, 11)]
-        Path("sums.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+        write_rows("sums.jsonl", rows)
         listen, folder = free_address(), ("--state", f"{HERE}/host")
-        planned = (*SMALL, "--gpu", "cpu", "--nodes", 2, "--name", "released", "--data", f"{HERE}/sums.jsonl")
-        planned += ("--tokens", ROUNDS * 2 * 5 * 2 * 32)  # A round has 2 nodes, 5 steps and 2 sequences of 32 tokens.
+        planned = (*SMALL, "--gpu", "cpu", "--nodes", nodes, "--name", "released", *plan)
+        planned += ("--tokens", ROUNDS * nodes * 5 * 2 * 32)  # A node's round has 5 steps of 2 sequences of 32 tokens.
         server = ("--public-name", listen, "--listen", listen, "--http", "127.0.0.1:0", "--anchor-every", 1)
         page = ("--install", "git+https://example.org/atoll", "--description", "Sums", "--contact", "example.org")
         self.command("host", *folder, *planned, *server, *page, "--service", "systemd", version=maker)
@@ -319,6 +339,72 @@ class Runs:
         self.json("export", "export", boxes[0].name, "-o", "model")
         return boxes
 
+    def volunteers(self, versions, maker=None, helper=None):
+        """Train a hosted mixture with tickets and a helper, change its weights, and pause the first node.
+
+        Two nodes get a third, because a round of two uses no helper. Returns the nodes and the helper.
+        """
+        versions = versions | ({"third": None} if len(versions) == 2 else {})
+        write_rows("words.jsonl", ({"text": f"{number} is {number:b} in binary."} for number in range(150)))
+        plan = ("--data", f"{HERE}/sums.jsonl:3", "--data", f"{HERE}/words.jsonl:1", "--admit", "ticket")
+        plan += (f"--set=round.quorum={len(versions)}", "--set=state.chunk=1024")
+        host, address = self.host("--no-observer", "--no-helper", maker=maker, nodes=len(versions), plan=plan)
+        owner = (address, "--key", "host/owner.key")
+        fast = self.json("ticket issue", "ticket", "issue", *owner, "--speed", 8, "--label", "fast")["invitation"]
+        usual = self.json("ticket issue", "ticket", "issue", *owner, "--uses", len(versions))["invitation"]
+        common = ("--state", "helper", "--listen", LOOPBACK, "--log", "quiet")
+        helping = self.start("helper", "helper", usual, *common, version=helper)
+        helping.wait_for("digest")
+        limits = ("--max-upload", "1Mbit", "--max-traffic", "1GB")
+        nodes = [
+            self.join("node", name, usual if number else fast, *limits, version=version, data=())
+            for number, (name, version) in enumerate(versions.items())
+        ]
+        reach([host, helping, *nodes], ROUNDS, phase=0)
+        self.steer("extend", address, "--rounds", ROUNDS, "inner.schedule_done=0.5", "data.weights=1,3")
+        reach([host, helping, *nodes], 2 * ROUNDS, phase=1)
+        helping.wait_for("helped")
+        for node in nodes[:2]:
+            self.json("pause", "pause", "--state", node.name)
+            node.wait_for("rest", step="left")
+        self.json("resume", "resume", "--state", nodes[1].name)
+        nodes[1].wait_for("resumed")
+        self.json("status --state", "status", "--state", nodes[0].name)
+        self.json("ticket list", "ticket", "list", *owner)
+        self.json("run history", "run", "history", usual)
+        self.stop("a node", *nodes)
+        self.stop("a helper", helping)
+        self.stop("a host", host)
+        self.json("verify", "verify", "host")
+        return nodes, helping
+
+    def tuned(self, versions, maker=None):
+        """Train LoRA and the rows of a template's new markers with one node of each version, and return the nodes."""
+        shutil.copytree(TREE / "tests/fixtures/v2/export/base", "base")
+        Path("template.jinja").write_text(TEMPLATE)
+        turns = ((("user", f"reef {number}"), ("assistant", "the tide")) for number in range(100))
+        write_rows("chats.jsonl", ({"messages": [{"role": role, "content": text} for role, text in t]} for t in turns))
+        model = ("--model", "base", "--lora", 2, "--context", 16, "--chat-template", "template.jinja")
+        rounds = ("--rounds", ROUNDS, "--quorum", len(versions), "--batch", 2, "--inner-steps", 5)
+        rounds += ("--nodes", len(versions), "--set=round.silence=10")
+        data = ("--data", f"{HERE}/chats.jsonl")
+        self.command("manifest", "new", *model, *rounds, *data, "--name", "released", version=maker)
+        self.command("manifest", "sign", "run.toml", "--key", "owner.key", version=maker)
+        # Signing names the folders by paths of this machine, which stored files must not have. Once their files are
+        # pinned, it keeps any name.
+        signed = Path("run.toml").read_text()
+        folders = tomllib.loads(signed)["model"]
+        Path("run.toml").write_text(signed.replace(folders["tokenizer"], "tokenizer").replace(folders["name"], "base"))
+        self.command("manifest", "sign", "run.toml", "--key", "owner.key", version=maker)
+        bootstrap, address = self.serve("bootstrap")
+        nodes = [self.join("node", name, address, version=version, data=data) for name, version in versions.items()]
+        for node in nodes:
+            node.wait_for("checkpoint", 2 * START, outer_step=ROUNDS)
+        self.stop("a node", *nodes)
+        self.stop("a bootstrap peer", bootstrap)
+        self.json("export", "export", nodes[0].name, "-o", f"{HERE}/export")
+        return nodes
+
     def tools(self, versions=None):
         """Call the commands that need no running run."""
         self.sign(protocol=1, quorum=1)
@@ -342,7 +428,9 @@ def record(version, folder, names):
     for name in names:
         with runs_in(folder / name, sources, version) as runs:
             getattr(runs, name)({"first": version, "second": version})
-        lines = [f"{json.dumps(label)}: {json.dumps(fields(found))}" for label, found in sorted(runs.outputs.items())]
+        # Whether a run has warnings depends on the machine's speed, so a later run need not have them.
+        outputs = {label: found for label, found in runs.outputs.items() if not label.startswith("event warning ")}
+        lines = [f"{json.dumps(label)}: {json.dumps(fields(found))}" for label, found in sorted(outputs.items())]
         (folder / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
