@@ -297,7 +297,9 @@ class Runs:
     def steered(self, versions, maker=None):
         """Call every ``atoll run`` command on a hosted run with an observer. The last node is banned, with a rewind."""
         scoring = ("--on-checkpoint", """/bin/sh -c "echo '{\\"score\\": 1}'" """, "--on-checkpoint-every", 1)
-        host, address = self.host("--observer", "--device", "cpu", *scoring, maker=maker)
+        # The group needs room for the quorum below, which exceeds the number of nodes.
+        plan = ("--data", f"{HERE}/sums.jsonl", f"--set=round.max_group={len(versions) + 1}")
+        host, address = self.host("--observer", "--device", "cpu", *scoring, maker=maker, plan=plan)
         nodes = [self.join("node", name, address, version=version, data=()) for name, version in versions.items()]
         reach([host, *nodes], ROUNDS, phase=0)
         # The quorum is out of reach, so that the run does not end before it is paused.

@@ -54,6 +54,7 @@ MARKERS = slice(290, 293)
 @pytest.fixture(autouse=True)
 def _work_on_a_copy(tmp_path, monkeypatch):
     monkeypatch.chdir(shutil.copytree(FIXTURES, tmp_path / "v5"))
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
 
 
 @pytest.fixture
@@ -137,9 +138,17 @@ def test_credits_keep_their_tokens_and_names(folder):
     assert found == EXPECTED["credits"][folder]
 
 
-@pytest.mark.parametrize("folder", FOLDERS)
+@pytest.mark.parametrize("folder", HOSTED)
 def test_a_folder_verifies_with_the_same_result(atoll, folder):
     assert is_part(EXPECTED["verify"][folder], atoll("verify", folder))
+
+
+@pytest.mark.slow
+def test_a_lora_run_verifies_with_the_same_result(atoll, capsys):
+    # The replay needs the pinned files in the cache, where a node has them and where this check puts them.
+    assert run(["manifest", "check", "tuned/run.toml"]) == 0
+    capsys.readouterr()
+    assert is_part(EXPECTED["verify"]["tuned/node"], atoll("verify", "tuned/node"))
 
 
 @pytest.mark.parametrize("folder", HOSTED)
@@ -213,8 +222,7 @@ def test_conversations_keep_their_added_tokens_and_masks(path):
 
 @pytest.mark.slow
 def test_a_merged_export_has_the_trained_token_rows(atoll):
-    with looking_in(Path("tuned/run.files")):
-        atoll("export", "tuned/node", "--merge", "-o", "merged")
+    atoll("export", "tuned/node", "--merge", "-o", "merged")
     rows = load_file("merged/model.safetensors")["model.embed_tokens.weight"][MARKERS]
     np.testing.assert_allclose(rows, EXPECTED["token_rows"], rtol=1e-6)
 
