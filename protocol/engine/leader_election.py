@@ -56,6 +56,8 @@ class LeaderElection:
         """The time since which this peer has reported that it is ready."""
         self.slow: set[PeerId] = set()
         """The peers that were slow members in the last round that averaged with them."""
+        self._can_spare_slow = False
+        """Whether one of the other members of that round can be called, directly or through a relay."""
         self.rosters = core.rosters
         self._unfair: dict[PeerId, int] = {}
         """Per coordinator, the outer step until which it may lead only in its turn."""
@@ -98,15 +100,19 @@ class LeaderElection:
         """
         return self._core.reachable is (self._transport.now() >= self._core.told_at)
 
-    def _place(self, peer: PeerId) -> tuple[bool, bytes]:
-        """Return a peer's sort key. Unreachable peers come last, because other unreachable peers cannot connect to
-        them."""
+    def _place(self, peer: PeerId) -> tuple[bool, bool, bytes]:
+        """Return a peer's sort key.
+
+        A slow link would need long to send the roster to everybody, so it comes last if the others can do without it.
+        Otherwise unreachable peers come last, because they need a relay to connect to each other.
+        """
+        is_demoted = self._can_spare_slow and peer in self.slow
         known = self._directory.known.get(peer)
         if known is not None and known.record is not None:
-            return not known.record.reachable, self._rank(peer)
+            return is_demoted, not known.record.reachable, self._rank(peer)
         # A peer can lack a record for minutes after its clock was wrong. We must not wait for it while it waits for us.
         stated = (one.reachable for one in self.rosters.members if one.peer == peer != self._me)
-        return not next(stated, self._reachable), self._rank(peer)
+        return is_demoted, not next(stated, self._reachable), self._rank(peer)
 
     def _rank(self, peer: PeerId) -> bytes:
         known = self._ranks.get(peer)
@@ -138,6 +144,9 @@ class LeaderElection:
         if seal.parts:
             peers = [PeerId(member.peer) for member in seal.members]
             self.slow = self.slow.difference(peers) | {peers[member] for member in seal.slow}
+            relayed = self._core.relay_of(seal.members).reserved
+            awaited = (member for member in seal.members if member.peer not in self.slow)
+            self._can_spare_slow = any(member.reachable or member.peer in relayed for member in awaited)
 
     def lags(self, peer: PeerId) -> bool:
         """Return whether a peer is probably still downloading what led to our head, and is not to be waited for."""

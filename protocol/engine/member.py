@@ -12,6 +12,8 @@ from atoll.protocol.averaging.in_flight import CALLS, Answer
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.base.errors import PeerMisbehaved, ResourceError
 from atoll.protocol.diloco.robust import counted_within
+from atoll.protocol.rules.cost import Load
+from atoll.protocol.rules.pace import wrongly_slow
 from atoll.protocol.rules.round_slots import place, reach
 from atoll.protocol.rules.shares import token_speed
 from atoll.protocol.wire.control_messages import Busy, Call, Enter, Refuse, Relayed, Sealed, Voided
@@ -294,9 +296,12 @@ class RoundMember:
         return parts * tokens * peers < schedule.tokens(seal.base.outer_step) * len(bringing)
 
     def _is_narrow(self, seal: Seal) -> bool:
-        """Return whether a roster leaves out, or lists as slow, a third or more of the peers that it had room for."""
+        """Return whether a roster leaves out, or wrongly lists as slow, a third of the peers that it had room for."""
+        if not seal.parts:
+            return False
+        load = Load.of(self._layout.wire(seal.fragment, seal.rank), self._manifest.codec.format, seal.members)
         others = self._core.directory.present(self._manifest.round.max_group - 1, self._messenger.unreachable())
-        return bool(seal.parts) and 3 * (len(seal.members) - len(seal.slow)) <= 2 * (others + 1)
+        return 3 * (len(seal.members) - wrongly_slow(seal, load)) <= 2 * (others + 1)
 
     def new_head(self) -> None:
         """Forget the invitations of the previous base."""

@@ -18,7 +18,15 @@ from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.rules.commits import averaged_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import ROUNDS
-from atoll.protocol.rules.shares import OPEN_SPEED, believed_tokens, doubted_in, share_of, suspects_of, token_speed
+from atoll.protocol.rules.shares import (
+    OPEN_SPEED,
+    believed_tokens,
+    delivered_in,
+    doubted_in,
+    share_of,
+    suspects_of,
+    token_speed,
+)
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import Body, Member, Seal
 from atoll.protocol.wire.transport import PeerId, Transport
@@ -69,6 +77,8 @@ class PastRosters:
         """This peer's expected share of a round's tokens, or 0 if it is unknown."""
         self._work: dict[str, int] = {}
         """The believed tokens of the peers that train, from the last commit that averaged."""
+        self._delivered: dict[str, float] = {}
+        """The share of its update that each slow member delivered to that commit."""
         self._doubted: deque[dict[str, float]] = deque(maxlen=ROUNDS)
         self._suspects: set[str] = set()
         """How much of each member's work the last commits have rejected, and those who have lost too much."""
@@ -98,6 +108,7 @@ class PastRosters:
         if manifest.protocol < 5 or not (manifest.batch or self._rules.by == "tokens"):
             return
         if body.chunks:
+            self._delivered = delivered_in(body, manifest)
             self._doubted.append(doubted_in(body, manifest))
             self._suspects = suspects_of(self._doubted)
             believed = believed_tokens(members, self._suspects, manifest)
@@ -116,7 +127,8 @@ class PastRosters:
                 self._warn_of_overshoot(body.tokens)
             self.schedule, stretch = replace(manifest.schedule, every=self._rules.every * stretch), 1.0
         if manifest.batch and self._core.island is not None:
-            self.share = share_of(me, {peer: tokens for peer, tokens in work.items() if peer not in self._suspects})
+            trusted = {peer: tokens for peer, tokens in work.items() if peer not in self._suspects}
+            self.share = share_of(me, trusted, self._delivered)
             self.batch = min(max(self.share * stretch * manifest.batch, 1), GROWTH * self.batch)
             self._core.island.set_batch(self.batch)
 
@@ -193,6 +205,17 @@ class PastRosters:
             report if tokens == report.tokens else msgspec.structs.replace(report, tokens=tokens, leased=0)
             for report, tokens in zip(reports.values(), counts, strict=True)
         ]
+
+    def arriving(self, peer: PeerId, report: Report) -> Report:
+        """Return a report with only the tokens that the peer's link is expected to deliver."""
+        if peer not in self._delivered or not report.tokens:
+            return report
+        return msgspec.structs.replace(report, tokens=max(round(report.tokens * self._delivered[peer]), 1))
+
+    @property
+    def can_wait(self) -> bool:
+        """Whether a round may be longer than planned, because shorter ones can still bring the run back to its budget."""
+        return self._rules.nodes > 0 and not self._is_far_ahead
 
     def forget(self, peer: PeerId) -> None:
         self._speeds.pop(peer, None)

@@ -25,6 +25,8 @@ ALONE = 3
 LOOKING = 7
 """The same wait while others claim a better head that has not been disproved. It matches the longest that a commit may
 take after a fault, and is finite so that a mere claim cannot block a peer for ever."""
+LATE_COMMITS = 2
+"""The most commits by which a peer that is waited for may seem to be behind. Its record can be a commit old."""
 MEETING = PUBLISH_EVERY + 2 * READ_EVERY[1]
 """Extra seconds that a peer without state waits before it restarts a run that others say exists. This gives peers
 behind NAT time to read its record and connect to it."""
@@ -194,7 +196,8 @@ class RoundTrigger:
         trainers = rosters.counted(working)
         wait, elapsed = 0.0, self._core.elapsed()
         if trainers:
-            wait = rosters.schedule.wait(trainers, outer_step=head.outer_step, elapsed=elapsed)
+            arriving = list(map(rosters.arriving, working, trainers))
+            wait = rosters.schedule.wait(arriving, outer_step=head.outer_step, elapsed=elapsed)
         if wait > 0:
             self.quorum_since = None
             if rules.by != "steps":  # With steps, a report announces readiness, so no timer is needed.
@@ -212,6 +215,9 @@ class RoundTrigger:
             if wait == math.inf and (isinstance(self._schedule, StageSchedule) or rules.contributors > 1):
                 self._starved_since = now if starved_since is None else starved_since
             return Due.LEASES
+        if trainers and self._awaits_late_peers(everyone):
+            self.quorum_since = None
+            return None
         if self.quorum_since is None:
             self.quorum_since = now
         if not trainers and flights:
@@ -228,6 +234,29 @@ class RoundTrigger:
             if peer in self._reports.heard:  # Our own report is not in ``heard``, and never expires.
                 self._reached(self._reports.gone_at(peer, self._reports.heard[peer][1]))
         return Due.ROUND if self._reached(over) or not late else None
+
+    def _awaits_late_peers(self, live: dict[PeerId, Report]) -> bool:
+        """Return whether a due round should wait for peers that are still downloading the last commit.
+
+        A peer that misses a round can fetch its averages only after the commit. If the next round follows at once, it
+        misses that one too, and so on for ever. The others train meanwhile. A downlink that can follow the run carries
+        a commit in the planned time between two rounds, so nobody can delay a round for longer than that.
+        """
+        core, head = self._core, self._core.head
+        if self._flights.several or not core.rosters.can_wait or len(live) >= self._rules.max_group:
+            return False
+        late = (
+            peer
+            for peer in self._directory.recent(self._messenger.unreachable())
+            if (claimed := self._heads.claimed.get(peer)) is not None
+            and peer not in live
+            and head.height - LATE_COMMITS <= claimed.height < head.height
+        )
+        if not any(late):
+            return False
+        now = self._transport.now()
+        self._reached(now + self._silence / 10)  # A late peer's arrival does not always wake the main loop.
+        return not self._reached(now - core.elapsed() + self.slack().interval)
 
     def _are_newcomers_many(self, live: dict[PeerId, Report], now: float) -> bool:
         """Return whether more peers wait for their first samples than a regular round has room for."""

@@ -22,6 +22,8 @@ FULL = "{} nodes train, and more would make the model worse or the run no faster
 YIELDED = "more nodes are present than can help, so they take turns; this one takes over again when a seat is free"
 ROTATION = 20
 """Every so many rounds, the member that helps least gives its seat to a node that stands by."""
+LAST_ROUNDS = 5
+"""Nobody gives up a seat in so many last rounds, because the newcomer would hardly train after loading the model."""
 STARTS_IN = 90.0
 """The seconds that the nodes first in line get to take the free seats, before the next ones try."""
 
@@ -38,6 +40,8 @@ def should_yield(me: str, members: Sequence[Member], outer_step: int, directory:
     rules = manifest.round
     if not manifest.has_seats or not rules.quorum < len(members) == rules.max_group:
         return False
+    if outer_step >= manifest.regular_steps - LAST_ROUNDS * rules.fragments:
+        return False
     is_due = outer_step > 0 and outer_step % (ROTATION * rules.fragments) == 0 and any(one.weight for one in members)
     return is_due and min(members, key=lambda one: one.weight).peer == me and bool(_waiting(directory))
 
@@ -51,17 +55,22 @@ async def wait_for_seat(
     """
     me, since, seats = PeerId(transport.peer_id), math.inf, manifest.round.max_group
     await asyncio.sleep(directory.spreads_in)  # The records need time to spread.
-    earliest = transport.now() + has_yielded * STARTS_IN  # Whoever has made room must not take that seat back.
+    seated_at = {me: transport.now()} if has_yielded else {}
     while manifest.has_seats:
+        # Whoever has just made room goes to the end of the line, in every view, so that nobody waits for its turn.
+        seated_at |= dict.fromkeys(directory.recent(), transport.now())
+        seated_at = {peer: at for peer, at in seated_at.items() if at > transport.now() - STARTS_IN}
         step = max((one.record.head.outer_step for one in directory.known.values() if one.record), default=0)
         free, is_over = seats - sum(1 for _ in directory.recent()), step >= manifest.outer_steps or has_ended()
         if is_over and free == seats:
             return False
-        since = min(since, max(transport.now(), earliest)) if free > 0 else math.inf
+        since = min(since, transport.now()) if free > 0 else math.inf
         if free > 0:
             # The line is shuffled in step with the rotation, so that everybody gets a turn.
             turn = (step // (ROTATION * manifest.round.fragments)).to_bytes(8, "big")
-            line = sorted([me, *_waiting(directory)], key=lambda peer: rank(manifest.run_id, turn, peer))
+            line = sorted(
+                [me, *_waiting(directory)], key=lambda peer: (peer in seated_at, rank(manifest.run_id, turn, peer))
+            )
             # Anybody can claim that the run is over, so while others train, that only delays this peer.
             if transport.now() - since >= (line.index(me) // free + is_over) * STARTS_IN:
                 break

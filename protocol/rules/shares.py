@@ -62,10 +62,26 @@ def believed_tokens(members: Sequence[Member], suspects: Container[str], manifes
     return counted_within(tokens, [max(token_speed(member, manifest), OPEN_SPEED) for member in members])
 
 
-def share_of(peer: str, work: Mapping[str, int]) -> float:
-    """Return a peer's share of the batch. ``work`` has the last round's tokens, and 0 for those who start now."""
+def delivered_in(body: Body, manifest: Manifest) -> dict[str, float]:
+    """Return the share of its update that each slow member has delivered to a commit, by peer id."""
+    arrived = contributed(body.seal, body.chunks, manifest.layout)
+    members = body.seal.members
+    return {members[number].peer: arrived[number] for number in body.seal.slow if members[number].weight}
+
+
+def share_of(peer: str, work: Mapping[str, int], delivered: Mapping[str, float] | None = None) -> float:
+    """Return a peer's share of the batch, at most 1.
+
+    Args:
+        peer: The peer.
+        work: The last round's tokens of each peer, and 0 for those who start now.
+        delivered: The share that arrives of a slow member's work. Only what arrives adds up to the batch, so with
+            four equal peers of which one delivers nothing, each takes a third.
+    """
     usual = median_high([tokens for tokens in work.values() if tokens] or [1])
-    return (work.get(peer) or usual) / sum(tokens or usual for tokens in {peer: 0, **work}.values())
+    trained = {name: tokens or usual for name, tokens in {peer: 0, **work}.items()}
+    arriving = sum(tokens * (delivered or {}).get(name, 1.0) for name, tokens in trained.items())
+    return trained[peer] / max(arriving, trained[peer])
 
 
 def counted_of(body: Body, manifest: Manifest) -> dict[str, Counted]:
