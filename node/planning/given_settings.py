@@ -82,7 +82,8 @@ def with_data(given: RunSettings, model: ModelShape) -> tuple[ModelShape, int | 
 def guards(given: RunSettings) -> dict[str, Any]:
     """Return the fields of :class:`Job` that follow from the features of new runs."""
     values = given.with_new_features().values
-    found = {"is_divided": bool(values.get("round.nodes"))}
+    counts = (values.get("round.by", "tokens"), values.get("budget.by", "tokens")) == ("tokens", "tokens")
+    found = {"is_divided": bool(values.get("round.nodes")), "counts_tokens": counts and given.allows("budget.by")}
     if not values.get("round.robust"):
         return found
     allowance, quorum = values.get("round.allowance", 0), values.get("round.quorum", 1)
@@ -115,6 +116,8 @@ def planned(given: RunSettings, found: Prediction, *, is_counted: bool = True) -
     """
     plan = found.settings
     values = {FLAGS[name]: getattr(plan, name) for name in _SEARCHED if name != "stages" or plan.stages > 1}
+    if found.trains_through and plan.fragments == 1:
+        del values["round.overlap"]  # It is the default, and the other defaults assume that rounds use little of it.
     if plan.codec == "sparse":
         values[_DENSITY] = plan.density
     values["inner.optimizer"] = found.job.optimizer

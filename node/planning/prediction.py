@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
+from atoll.node.organiser.drafts.manifest_defaults import CAP_ROUNDS
 from atoll.node.organiser.drafts.stage_drafts import IN_FLIGHT_PER_STAGE
 from atoll.node.sizing import host
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
@@ -19,7 +20,7 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT, with_density
 from atoll.protocol.rules.manifest import rounds_in_flight
 from atoll.protocol.rules.pace import Slack
-from atoll.protocol.rules.shares import OPEN_SPEED
+from atoll.protocol.rules.work import OPEN_SPEED
 
 from .lanes import Pipeline, as_nodes, cuts_on_link, stage_of, stages_of, working_shares
 from .machines import Machine
@@ -79,6 +80,8 @@ class Job:
     """The bytes per second of a helper on the relay's server, or 0 if there is none."""
     is_divided: bool = False
     """Whether the nodes divide one batch by speed, if they fit into one group."""
+    counts_tokens: bool = False
+    """Whether a run with a divided batch gets ``budget.by = "tokens"``, so that its rounds may grow longer."""
 
     @property
     def nodes(self) -> int:
@@ -181,6 +184,8 @@ class Prediction:
     """The download rate in bytes per second with which a slow member has each round's averages before the next."""
     compute_share: float = 0.0
     """The share of all the nodes' compute that reaches the model. Unlike in ``goodput``, fast cards weigh more."""
+    stretch: float = 1.0
+    """How many times its planned tokens a round holds, because the nodes train on while the links are busy."""
 
     def is_behind(self, kind: int) -> bool:
         """Return whether the machines with this index download the averages more slowly than they are made."""
@@ -189,6 +194,11 @@ class Prediction:
     def share(self, kind: int) -> float:
         """Return the share of the work of the machines with this index that arrives."""
         return 0.0 if self.is_behind(kind) else self.round.portions.get(kind, 1.0)
+
+    @property
+    def trains_through(self) -> bool:
+        """Whether the nodes train through rounds of any length."""
+        return _trains_through(self.job, self.settings)
 
     @property
     def pacer(self) -> int:
@@ -325,6 +335,15 @@ def _forward_operations(whole: ModelShape, stage: ModelShape) -> float:
     return (2 * weights + 2 * stage.layers * stage.width * stage.context) * stage.context
 
 
+def may_train_through(job: Job, settings: Settings) -> bool:
+    """Return whether the largest overlap would let the nodes train through rounds of any length."""
+    return job.counts_tokens and settings.nodes > 0 and settings.stages == 1
+
+
+def _trains_through(job: Job, settings: Settings) -> bool:
+    return may_train_through(job, settings) and settings.overlap == settings.inner_steps // settings.fragments
+
+
 def _hidden_seconds(settings: Settings, one: Round, step: float) -> float:
     """Return the seconds of a round in which training goes on and counts."""
     # Each stage's commit makes its lane repeat the step in progress, of which half is done on average.
@@ -392,17 +411,20 @@ def predict(job: Job, settings: Settings) -> Prediction:
     copying = 8 * parameters / fragments / COPY_RATE
     # A round is due when all nodes together have trained its tokens, so a faster node takes more of the steps.
     rates = [count * kind.counted * kind.size / kind.step_seconds for count, kind in zip(working, needs, strict=True)]
+    is_through = _trains_through(job, settings)
+    hidden = [one.seconds if is_through else _hidden_seconds(settings, one, kind.step_seconds) for kind in needs]
     pauses = [
-        fragments * (one.seconds - _hidden_seconds(settings, one, kind.step_seconds) + copying / machine.gpus)
-        for kind, machine in zip(needs, machines, strict=True)
+        fragments * (one.seconds - seconds + copying / machine.gpus)
+        for seconds, machine in zip(hidden, machines, strict=True)
     ]
     work = (settings.nodes * stages or math.fsum(working)) * settings.inner_steps
     unpaused = (work + sum(map(math.prod, zip(rates, pauses, strict=True)))) / sum(rates)
     # However much is overlapped, the links and the host must keep up, and the groups commit one after another.
     activations = settings.inner_steps / fragments * max(kind.link_seconds for kind in needs)
     shortest = fragments * max(one.busy + activations, groups * one.host, groups * one.own_seconds * (groups > 1))
-    cycle = max(unpaused, shortest)
-    steps = [max(unpaused - pause, 0) / cycle * rate for pause, rate in zip(pauses, rates, strict=True)]
+    cycle = max(unpaused, shortest, is_through * fragments * one.seconds)
+    stretch = min(cycle / unpaused, CAP_ROUNDS) if is_through else 1.0
+    steps = [max(stretch * unpaused - pause, 0) / cycle * rate for pause, rate in zip(pauses, rates, strict=True)]
     busy = [
         rate / kind.counted / kind.size * kind.compute_seconds / nodes for rate, kind in zip(steps, needs, strict=True)
     ]
@@ -431,6 +453,7 @@ def predict(job: Job, settings: Settings) -> Prediction:
         compute_share=sum(share * power[kind] / usual for kind, share in good.items()),
         tokens_per_second=sum(steps[kind] for kind in present) / stages * settings.batch * job.shape.context * kept,
         join=join(present),
+        stretch=stretch,
     )
 
 

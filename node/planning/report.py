@@ -12,7 +12,7 @@ from atoll.node.monitor.console import several
 from atoll.protocol.archive.quota import checkpoints_within, kept_steps, wanted_budget
 from atoll.protocol.base.units import format_rate, human_bytes
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.shares import OPEN_SPEED
+from atoll.protocol.rules.work import OPEN_SPEED
 from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
 
 from .prediction import Needs, Prediction
@@ -165,9 +165,13 @@ def to_text(found: Prediction) -> list[str]:
     }  # fmt: skip
     lines += ["", *(f"{name:<16}{text}" for name, text in rows.items()), ""]
     rate = "the slowest upload rate" + " that rounds wait for" * bool(one.portions)
-    lines += [f"Utilisation of these settings against {rate}:", *_bars(curve(found)[2:-2:2]), ""]
+    length = ", if rounds kept their planned length," * found.trains_through
+    lines += [f"Utilisation of these settings{length} against {rate}:", *_bars(curve(found)[2:-2:2]), ""]
     if limit is not None:
-        lines.append(f"The run stays below {TARGET:.0%} utilisation. The bottleneck is {limit[0]}: {limit[1]}.")
+        effect = f"The run stays below {TARGET:.0%} utilisation"
+        if found.stretch > 1:
+            effect = f"Rounds hold {found.stretch:.1f} times their planned tokens, so the model learns less from each"
+        lines.append(f"{effect}. The bottleneck is {limit[0]}: {limit[1]}.")
     lines += [f"Warning: {note}." for note in warnings(found)]
     speed = "your --step-time" if job.step_time else f"{job.mfu:.0%} of the peak speed (see --mfu and --step-time)"
     return [*lines, f"These figures are calculated, and assume {speed}."]

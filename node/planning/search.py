@@ -17,7 +17,7 @@ from atoll.protocol.rules.stages import MAX_STAGES
 from atoll.protocol.wire.messages import MAX_MEMBERS
 
 from .lanes import as_nodes
-from .prediction import Job, Prediction, Settings, needs_of, predict
+from .prediction import Job, Needs, Prediction, Settings, may_train_through, needs_of, predict
 from .units import duration
 
 TARGET = 0.95
@@ -56,6 +56,26 @@ def choose(job: Job, fixed: Mapping[str, Any], *, may_cut: bool = True) -> Predi
         UsageError: The fixed settings contradict each other or the job.
     """
     _check(job, fixed)
+    # Longer rounds are a cost in learning, so the search asks what the links allow at the planned length.
+    best = _search(_at_planned_length(job), fixed, may_cut)
+    settings = best.settings
+    if "overlap" not in fixed and may_train_through(job, settings):
+        through = predict(job, replace(settings, overlap=settings.inner_steps // settings.fragments))
+        if through.fits and not any(map(_is_harder, through.needs, best.needs)):
+            return through
+    return predict(job, settings)
+
+
+def _at_planned_length(job: Job) -> Job:
+    return replace(job, counts_tokens=False)
+
+
+def _is_harder(needs: Needs, before: Needs) -> bool:
+    """Return whether the snapshot for the overlap takes so much memory that a step becomes slower."""
+    return needs.compute_seconds / needs.size > before.compute_seconds / before.size / TARGET
+
+
+def _search(job: Job, fixed: Mapping[str, Any], may_cut: bool) -> Prediction:
     stages = fixed.get("stages") or (_best_stages(job, fixed) if may_cut else 1)
     best: Prediction | None = None
     for settings in _candidates(job, fixed, stages):
@@ -164,9 +184,9 @@ def _overlapped(job: Job, plain: Settings, fixed: Mapping[str, Any]) -> Iterator
 
 
 def curve(found: Prediction) -> list[tuple[float, float]]:
-    """Return the utilisation of the chosen settings against the slowest awaited upload rate in bytes per second."""
-    slowest = found.slowest_up
-    return [(slowest * factor, predict(found.job.with_links(factor), found.settings).utilisation) for factor in CURVE]
+    """Return the utilisation with rounds of the planned length against the slowest awaited upload in B/s."""
+    slowest, job = found.slowest_up, _at_planned_length(found.job)
+    return [(slowest * factor, predict(job.with_links(factor), found.settings).utilisation) for factor in CURVE]
 
 
 def bottleneck(found: Prediction) -> tuple[str, str] | None:
@@ -182,8 +202,9 @@ def bottleneck(found: Prediction) -> tuple[str, str] | None:
         return "device memory", f"{what} needs {short.device}; use {fix}, a shorter context or LoRA"
     if short := next((kind for kind in found.needs if not kind.fits), None):
         return "host memory", f"a node needs {short.ram / 1e9:,.1f} GB of RAM even with --offload disk"
-    if found.utilisation >= TARGET:
+    if found.utilisation / found.stretch >= TARGET:
         return None
+    found = predict(_at_planned_length(found.job), found.settings)
     job, one, stages = found.job, found.round, found.settings.stages
     factors = (2 ** (exponent / 4) for exponent in range(1, 57))
     enough = next((f for f in factors if predict(job.with_links(f), found.settings).utilisation >= TARGET), None)

@@ -23,6 +23,7 @@ from atoll.protocol.pipeline.whole import WholeModel
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress
 
+from .cadence import Cadence
 from .checkpoint_command import CheckpointCommand, CommandOptions
 from .checks.preflight import prepare
 from .checks.resources import check_resources
@@ -206,9 +207,10 @@ async def _observe(
     rounds, every = session.manifest.outer_steps, options.every * session.manifest.round.fragments
     due: asyncio.Queue[WholeModel | None] = asyncio.Queue()
     divergence = await divergence_detector(session)
+    cadence = Cadence()
 
     def is_scored(step: int) -> bool:
-        return every > 0 and (step % every == 0 or step >= rounds)
+        return every > 0 and (cadence.is_due(step, every, may_skip=session.manifest.is_elastic) or step >= rounds)
 
     def is_wanted(step: int) -> bool:
         return is_scored(step) or (command is not None and command.is_due(step))

@@ -16,6 +16,7 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.vectors import SMALL, Floats
 from atoll.protocol.rules.commits import Position
 
+from .cadence import Cadence
 from .contributors import credited, credits_at
 from .session import Session
 
@@ -44,6 +45,7 @@ class Exporter:
         """The last commit whose digest is known, and the digest."""
         most = EXPORTS if session.manifest.state.parameters <= SMALL else 1
         self._due: deque[tuple[Position, Floats, str]] = deque(maxlen=most)
+        self._cadence = Cadence()
         self._writing: asyncio.Task[None] | None = None
         self._contributors = checkpoint.newest_provenance(folder).contributors
 
@@ -56,7 +58,8 @@ class Exporter:
     async def head(self, position: Position, params: Floats) -> None:
         """Copy ``params`` if this commit is due for export, because the next commit changes them in place."""
         manifest, step = self._session.manifest, position.head.outer_step
-        if step and (step % manifest.state.checkpoint_every == 0 or step >= manifest.outer_steps):
+        is_due = self._cadence.is_due(step, manifest.state.checkpoint_every, may_skip=manifest.is_elastic)
+        if step and (is_due or step >= manifest.outer_steps):
             try:
                 # Copying a large model takes seconds, and must not block the event loop.
                 copy = await asyncio.to_thread(self._session.store.vectors.copy, params)

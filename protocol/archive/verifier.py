@@ -16,8 +16,9 @@ from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.base.errors import NonFinite, PeerMisbehaved, StateError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
-from atoll.protocol.rules.commits import averaged_of, check_body, check_child, position_of, verify_commit
+from atoll.protocol.rules.commits import check_body, check_child, position_of, verify_commit
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.work import credited
 from atoll.protocol.sync.messages import PAGE_COMMITS
 from atoll.protocol.sync.planner import position_before
 from atoll.protocol.wire.anchor import Anchor
@@ -308,7 +309,7 @@ class Verifier:
             return None  # Nothing vouches for this body.
         if report.head is None:
             report.head, report.tokens = head_of(body, commit_id), body.tokens
-        for member, tokens in zip(body.seal.members, averaged_of(body.seal, body.chunks, layout), strict=True):
+        for member, tokens in zip(body.seal.members, credited(body, manifest), strict=True):
             box = report.boxes[member.peer] = box_of_member(member)
             report.contributors[box] += tokens
             if body.chunks:

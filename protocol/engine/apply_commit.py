@@ -16,6 +16,7 @@ from atoll.protocol.base.errors import Fault, PeerMisbehaved, TransportError, fa
 from atoll.protocol.diloco.radial import TIMES
 from atoll.protocol.rules.allotments import cursor_after
 from atoll.protocol.rules.averaged_chunk import Averaged, check_all, outsized_in
+from atoll.protocol.rules.budget import has_passed
 from atoll.protocol.rules.commits import averaged_of, check_child, contributed, number_of
 from atoll.protocol.rules.cost import shares_of
 from atoll.protocol.rules.deadline import ASSUMED, encoded_size, transfer_seconds
@@ -124,7 +125,7 @@ class CommitApplier:
         self._ends.add(commit)
         self._flights.pass_head(self._core.head)
         await self._arrived()
-        if chunks and (self._core.head.outer_step % self._manifest.state.checkpoint_every == 0 or self._core.finished):
+        if has_passed(body, self._manifest.state.checkpoint_every, self._manifest) or (chunks and self._core.finished):
             self._saving.begin()
 
     async def _check(self, commit_id: bytes, commit: Commit, chunks: list[bytes]) -> list[Averaged] | None:

@@ -21,7 +21,7 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.membership.bandwidth import Rates
 from atoll.protocol.membership.directory import Directory
 from atoll.protocol.membership.messenger import Messenger
-from atoll.protocol.membership.seats import FULL, SEAT, YIELDED, is_unseated, should_yield
+from atoll.protocol.membership.seats import FULL, SEAT, YIELDED, is_unseated, may_yield
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.deadline import encoded_size, slowest_link, transfer_seconds
 from atoll.protocol.rules.manifest import Manifest
@@ -149,7 +149,7 @@ class Context:
         members, seats = self.rosters.members, self.manifest.round.max_group
         if self.finished or self.state == "joining":
             return ""
-        if should_yield(self.me, members, self.head.outer_step, self.directory, self.manifest):
+        if self.rosters.yielding == self.me and may_yield(members, self.head.outer_step, self.directory, self.manifest):
             return YIELDED
         return FULL.format(seats) if self.lacks == SEAT else ""
 

@@ -23,6 +23,11 @@ from atoll.protocol.wire.messages import GENESIS, Body, Member
 from .context import Context
 
 Floats = NDArray[np.float32]
+LEASED_AHEAD = 4
+"""The intervals between rounds that a lease should last. It arrives with the commit, which may take one of them, and
+must last until the next commit, even if this peer misses a round or the rounds grow longer."""
+ENDLESS = 10**6
+"""A number of inner steps that no round lasts."""
 
 
 class IslandControl:
@@ -114,7 +119,7 @@ class IslandControl:
             ResourceError: The island is dead or hung.
         """
         assert self._island is not None
-        rules, weight = self._manifest.round, 0
+        weight = 0
         self.encoded = None
         if call.leases:
             snapshot = self.counted()
@@ -136,12 +141,7 @@ class IslandControl:
         if not call.leases and self.frozen and self._overlaps(call):
             await self._depart(call.fragment)
         brought = self.accounts.snapshot(snapshot, call.fragment)
-        target = rules.first_lease if not brought.units and not brought.leased else 2 * brought.units
-        target = min(max(target, rules.first_lease // 2), rules.max_lease)
-        if rules.nodes:  # Samples beyond those that count would be trained in vain.
-            rosters = self._core.rosters
-            most = rosters.most_units(brought.tokens / max(brought.units, 1))
-            target = min(math.ceil(max(min(target, most), 2 * rosters.batch)), rules.max_lease)
+        target = self._lease_for(brought)
         if call.leases and brought.leased:
             target = 0  # A peer that still has samples asks for more in the next regular round.
         want = max(target - brought.leased - self._flights.wanted(), 0)
@@ -153,6 +153,31 @@ class IslandControl:
             download=self._core.rates.download, reachable=self._core.reachable,
         )  # fmt: skip
         return member, snapshot
+
+    def _lease_for(self, brought: Snapshot) -> int:
+        """Return how many sample units this peer wants to hold, given its work since the fragment's last round."""
+        rules, rosters = self._manifest.round, self._core.rosters
+        rounds = 2.0
+        if self._manifest.trains_through:
+            rounds = max(rounds, LEASED_AHEAD / rules.fragments)
+        usual = brought.units if brought.units or brought.leased else rules.first_lease / 2
+        target = max(rounds * usual, rules.first_lease // 2)
+        if brought.tokens:  # Samples that are still leased at the end are missing from their epoch.
+            target = min(target, 2 * rosters.tokens_left() * brought.units / brought.tokens)
+        return min(math.ceil(max(target, 2 * rosters.batch)), rules.max_lease)
+
+    def _steps_ahead(self) -> int:
+        """Return how many inner steps the island may take while the round that it is entering is in flight."""
+        assert self._island is not None
+        if not self._manifest.trains_through:
+            return self._manifest.round.overlap
+        now = self._island.progress()
+        done = self.accounts.progress(now, self._core.fragment)
+        if not done.tokens:
+            return ENDLESS
+        # Only the end of the run stops it, because steps beyond the budget would be wasted.
+        tokens = self._core.rosters.tokens_left() - self.accounts.unmerged(now)
+        return math.ceil(min(max(tokens * done.steps / done.tokens, 1), ENDLESS))
 
     def counted(self) -> Snapshot:
         """Return the island's current counters."""
@@ -237,7 +262,7 @@ class IslandControl:
             return await self.freeze()
         self.frozen, began = True, self._transport.now()
         snapshot = await island.snapshot(
-            self._manifest.round.overlap, self._layout.fragment(fragment).stretches(), self._flights.until()
+            self._steps_ahead(), self._layout.fragment(fragment).stretches(), self._flights.until()
         )  # fmt: skip
         self.took = self._transport.now() - began
         self.frozen, self.ahead = False, True
@@ -266,7 +291,7 @@ class IslandControl:
                 await self._transport.offload(start, self.rule, island.frozen, island.local, fragment)
         reload = self.take_rewritten() or self.rule.departs
         await island.resume(
-            reload=reload, spent=0.0, outer_step=self._core.head.outer_step, ahead=self._manifest.round.overlap,
+            reload=reload, spent=0.0, outer_step=self._core.head.outer_step, ahead=self._steps_ahead(),
             until=self._flights.until(),
         )  # fmt: skip
         self.frozen, self.ahead = False, True

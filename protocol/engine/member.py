@@ -15,7 +15,7 @@ from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.rules.cost import Load
 from atoll.protocol.rules.pace import wrongly_slow
 from atoll.protocol.rules.round_slots import place, reach
-from atoll.protocol.rules.shares import token_speed
+from atoll.protocol.rules.work import token_speed
 from atoll.protocol.wire.control_messages import Busy, Call, Enter, Refuse, Relayed, Sealed, Voided
 from atoll.protocol.wire.messages import MAX_ROUND_GAP, Member, Seal, hash_of
 from atoll.protocol.wire.transport import PeerId

@@ -13,30 +13,23 @@ from typing import Protocol
 import msgspec
 
 from atoll.protocol.averaging.island import Island
+from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.base.refusal_log import Refusals
 from atoll.protocol.diloco.robust import counted_within
-from atoll.protocol.rules.commits import averaged_of
+from atoll.protocol.diloco.round_schedule import Schedule
+from atoll.protocol.membership.seats import ROTATION
+from atoll.protocol.rules.budget import STRETCH, has_passed, stretch_of, tokens_left
+from atoll.protocol.rules.contributions import averaged_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import ROUNDS
-from atoll.protocol.rules.shares import (
-    OPEN_SPEED,
-    believed_tokens,
-    delivered_in,
-    doubted_in,
-    share_of,
-    suspects_of,
-    token_speed,
-)
+from atoll.protocol.rules.shares import doubted_in, share_of, suspects_of
+from atoll.protocol.rules.work import OPEN_SPEED, Work, token_speed, work_of
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import Body, Member, Seal
 from atoll.protocol.wire.transport import PeerId, Transport
 
 SURPLUS, SURPLUS_ROUNDS = 1.5, 3
 """A node tells its user once it has trained this multiple of its allowance in so many rounds in a row."""
-STRETCH = 0.6, 1.25
-"""The least and the most of its usual tokens that a round has in order to bring the run back to its budget."""
-RATION = 0.75
-"""The share of its usual samples that a peer asks for while the shortest rounds do not bring the run back."""
 OVERSHOOT = 0.03
 """The share of the budget by which a run may exceed it without a warning."""
 RECENT = 4
@@ -52,6 +45,7 @@ class _Core(Protocol):
     me: PeerId
     island: Island | None
     events: Refusals
+    replica: Replica
 
 
 class PastRosters:
@@ -65,8 +59,6 @@ class PastRosters:
         self._turns: dict[PeerId, dict[int, float]] = {}
         """Per peer and fragment, when it last contributed or was invited by us."""
         self._surplus_rounds = 0
-        self.schedule = core.manifest.schedule
-        """The run's schedule, with the tokens that the next round needs."""
         self.members: list[Member] = []
         """The last committed roster."""
         self.contributors: deque[set[str]] = deque(maxlen=RECENT)
@@ -75,16 +67,29 @@ class PastRosters:
         """This peer's sample units in a step, or 0 if the run does not divide its batch."""
         self.share = 0.0
         """This peer's expected share of a round's tokens, or 0 if it is unknown."""
-        self._work: dict[str, int] = {}
-        """The believed tokens of the peers that train, from the last commit that averaged."""
-        self._delivered: dict[str, float] = {}
-        """The share of its update that each slow member delivered to that commit."""
+        self._work: dict[str, Work] = {}
+        """Each member's work in the last commit that averaged."""
+        self._slow: list[str] = []
+        """The slow members of that commit."""
+        self.yielding = ""
+        """The member that should give its seat to a node that stands by, if the last commit has ended a rotation."""
         self._doubted: deque[dict[str, float]] = deque(maxlen=ROUNDS)
         self._suspects: set[str] = set()
         """How much of each member's work the last commits have rejected, and those who have lost too much."""
         self._disbelieved = 0.0
-        """The chain's tokens that do not count towards the budget, as far as this process has seen them."""
-        self._is_far_ahead = False
+        """In a run whose chain counts all tokens, those of suspects that this process has seen."""
+
+    @property
+    def schedule(self) -> Schedule:
+        """The run's schedule, with the tokens that the next round needs."""
+        schedule = self._manifest.schedule
+        return replace(schedule, every=schedule.every * self._stretch()) if self._rules.by == "tokens" else schedule
+
+    def _stretch(self) -> float:
+        if self._manifest.protocol < 5 or self._core.replica is None:
+            return 1.0  # Older runs keep the size of their rounds.
+        position = self._core.replica.position
+        return stretch_of(position.head.outer_step, position.tokens - self._disbelieved, self._manifest)
 
     def note(self, seal: Seal) -> None:
         """Take note of a committed roster."""
@@ -103,34 +108,45 @@ class PastRosters:
                     self._warn_of_surplus(size(member) / max(usual, 1), speed_of(member))
 
     def divide(self, body: Body) -> None:
-        """Size the next round, and this peer's part of it, by a commit. Older runs keep their sizes."""
-        manifest, members, me = self._manifest, body.seal.members, self._core.me
+        """Size this peer's part of the next round by the commit that it has just applied."""
+        manifest, members = self._manifest, body.seal.members
         if manifest.protocol < 5 or not (manifest.batch or self._rules.by == "tokens"):
             return
+        # A peer that has only just started has trained for a part of the round, which says little of its speed.
+        known = {peer for peer, work in self._work.items() if work.allowed} or {one.peer for one in members}
+        self.yielding = ""
         if body.chunks:
-            self._delivered = delivered_in(body, manifest)
-            self._doubted.append(doubted_in(body, manifest))
-            self._suspects = suspects_of(self._doubted)
-            believed = believed_tokens(members, self._suspects, manifest)
-            counts = list(zip(members, believed, averaged_of(body.seal, body.chunks, manifest.layout), strict=True))
-            self._disbelieve(sum(done * (1 - count / one.weight) for one, count, done in counts if one.weight))
-            # A peer that has only just started has trained for a part of the round, which says little of its speed.
-            is_known = {peer for peer, tokens in self._work.items() if tokens} or {one.peer for one in members}
-            work = {one.peer: count * (one.peer in is_known) for one, count, _ in counts if one.weight or one.want}
-            self._work = {one.peer: count for one, count, _ in counts}
-        else:
-            work = {one.peer: self._work.get(one.peer, 0) for one in members}
-        stretch = self._stretch(body)
-        self._is_far_ahead = stretch == STRETCH[0]
-        if self._rules.by == "tokens":
-            if body.outer_step == manifest.outer_steps:
-                self._warn_of_overshoot(body.tokens)
-            self.schedule, stretch = replace(manifest.schedule, every=self._rules.every * stretch), 1.0
-        if manifest.batch and self._core.island is not None:
-            trusted = {peer: tokens for peer, tokens in work.items() if peer not in self._suspects}
-            self.share = share_of(me, trusted, self._delivered)
-            self.batch = min(max(self.share * stretch * manifest.batch, 1), GROWTH * self.batch)
-            self._core.island.set_batch(self.batch)
+            self._note_work(body)
+        if self._rules.by == "tokens" and body.outer_step == manifest.outer_steps:
+            self._warn_of_overshoot(body.tokens)
+        if not manifest.batch or self._core.island is None:
+            return
+        trainers = [one.peer for one in members if one.weight or one.want or not body.chunks]
+        tokens = {
+            peer: self._work[peer].allowed if peer in known and peer in self._work else 0
+            for peer in trainers
+            if peer not in self._suspects
+        }
+        self.share = share_of(self._core.me, tokens, {peer: self._work[peer].arrived for peer in self._slow})
+        stretch = self._stretch() if self._rules.by == "steps" else 1.0  # Such rounds can change only by their batch.
+        self.batch = min(max(self.share * stretch * manifest.batch, 1), GROWTH * self.batch)
+        self._core.island.set_batch(self.batch)
+
+    def _note_work(self, body: Body) -> None:
+        manifest, members = self._manifest, body.seal.members
+        self._work = {member.peer: work for member, work in zip(members, work_of(body, manifest), strict=True)}
+        self._slow = [members[number].peer for number in body.seal.slow if members[number].weight]
+        self._doubted.append(doubted_in(body, manifest))
+        self._suspects = suspects_of(self._doubted)
+        if has_passed(body, ROTATION * self._rules.fragments, manifest):
+            self.yielding = min(self._work, key=lambda peer: self._work[peer].counted)
+        if manifest.budget.by == "steps":
+            averaged = zip(members, averaged_of(body.seal, body.chunks, manifest.layout), strict=True)
+            self._disbelieve(sum(tokens * (1 - self._believed(one)) for one, tokens in averaged if one.weight))
+
+    def _believed(self, member: Member) -> float:
+        """Return the share of a member's stated tokens that is believed."""
+        return 0.0 if member.peer in self._suspects else self._work[member.peer].allowed / member.weight
 
     def _disbelieve(self, tokens: float) -> None:
         """Take tokens out of the budget's count, and say so once when they can make the run overshoot it."""
@@ -156,26 +172,11 @@ class PastRosters:
                 "nodes keep training while a round forms. Raise round.inner_steps to make rounds longer",
             )
 
-    def _stretch(self, body: Body) -> float:
-        """Return the factor on the next round's tokens that makes up for those that earlier rounds lacked or added."""
-        start, fragments = self._manifest.start, self._rules.fragments
-        steps = body.outer_step - start.head.outer_step
-        if steps < fragments or self._rules.by == "time":
-            return 1.0
-        rounds = (steps - (fragments - 1) / 2) / fragments  # The first round of all fragments but one is shorter.
-        done = (body.tokens - start.tokens - self._disbelieved) / self._manifest.round_tokens
-        return min(max(1 + rounds - done, STRETCH[0]), STRETCH[1])
-
-    def most_units(self, tokens_per_unit: float) -> float:
-        """Return the sample units that can count for this peer until the next commit, or infinity."""
-        rules, tokens = self._rules, [count for count in self._work.values() if count]
-        if not (rules.nodes and tokens and tokens_per_unit):
+    def tokens_left(self) -> float:
+        """Return this peer's share of the tokens that the chain has yet to count, or infinity if that is unknown."""
+        if not (self._manifest.is_elastic and self.share):
             return math.inf
-        rounds = 1 / rules.fragments + rules.overlap / rules.inner_steps
-        most = self._speeds.get(self._core.me, math.inf) * median_high(tokens) * rounds
-        if self._is_far_ahead:  # Nodes train on until the call arrives, which can take longer than a very short round.
-            most = min(most, RATION * self.share * self._manifest.round_tokens / rules.fragments)
-        return most / tokens_per_unit
+        return self.share * tokens_left(self._core.replica.position.tokens, self._manifest)
 
     def had_turn(self, peer: PeerId, fragment: int) -> None:
         self._turns.setdefault(peer, {})[fragment] = self._core.transport.now()
@@ -208,14 +209,16 @@ class PastRosters:
 
     def arriving(self, peer: PeerId, report: Report) -> Report:
         """Return a report with only the tokens that the peer's link is expected to deliver."""
-        if peer not in self._delivered or not report.tokens:
+        if peer not in self._slow or not report.tokens:
             return report
-        return msgspec.structs.replace(report, tokens=max(round(report.tokens * self._delivered[peer]), 1))
+        return msgspec.structs.replace(report, tokens=max(round(report.tokens * self._work[peer].arrived), 1))
 
     @property
     def can_wait(self) -> bool:
-        """Whether a round may be longer than planned, because shorter ones can still bring the run back to its budget."""
-        return self._rules.nodes > 0 and not self._is_far_ahead
+        """Whether a round may be longer than planned, because the run can still come back to its budget."""
+        if self._manifest.is_elastic:
+            return self._core.replica.position.head.outer_step + self._rules.fragments < self._manifest.regular_steps
+        return self._rules.nodes > 0 and self._stretch() > STRETCH[0]
 
     def forget(self, peer: PeerId) -> None:
         self._speeds.pop(peer, None)

@@ -35,15 +35,14 @@ def is_unseated(me: str, members: Sequence[Member], directory: Directory, manife
     return {one.peer for one in members}.issubset(directory.recent())
 
 
-def should_yield(me: str, members: Sequence[Member], outer_step: int, directory: Directory, manifest: Manifest) -> bool:
-    """Return whether it is this peer's turn to make room. The run then keeps its quorum meanwhile."""
+def may_yield(members: Sequence[Member], outer_step: int, directory: Directory, manifest: Manifest) -> bool:
+    """Return whether a member of the last roster can give its seat to a node that stands by."""
     rules = manifest.round
     if not manifest.has_seats or not rules.quorum < len(members) == rules.max_group:
         return False
     if outer_step >= manifest.regular_steps - LAST_ROUNDS * rules.fragments:
         return False
-    is_due = outer_step > 0 and outer_step % (ROTATION * rules.fragments) == 0 and any(one.weight for one in members)
-    return is_due and min(members, key=lambda one: one.weight).peer == me and bool(_waiting(directory))
+    return bool(_waiting(directory))
 
 
 async def wait_for_seat(

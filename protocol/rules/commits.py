@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Container, Sequence
 
+from msgspec.structs import replace
+
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.wire.box import box_of_member
@@ -31,6 +33,12 @@ from atoll.protocol.wire.messages import (
 from atoll.protocol.wire.transport import PeerId
 
 from .allotments import allot, cursor_after, epoch_units
+from .budget import outer_step_after
+from .contributions import averaged_of as averaged_of
+from .contributions import averaged_tokens as averaged_tokens
+from .contributions import bitmap as bitmap
+from .contributions import contributed as contributed
+from .contributions import members_in as members_in
 from .deadline import deadline_seconds
 from .group_share import groups_after, groups_before, groups_of
 from .manifest import Manifest
@@ -38,6 +46,7 @@ from .pace import check_pace
 from .position import START as START
 from .position import Position as Position
 from .round_slots import place_of, reach
+from .work import credited
 
 
 def position_of(body: Body, commit_id: bytes) -> Position:
@@ -86,26 +95,6 @@ def within_allowances(members: Sequence[Member], manifest: Manifest) -> list[Mem
     return kept
 
 
-def bitmap(indices: Sequence[int], members: int) -> bytes:
-    """Encode roster indices as a bitmap, least significant bit first."""
-    bits = bytearray((members + 7) // 8)
-    for index in indices:
-        bits[index >> 3] |= 1 << (index & 7)
-    return bytes(bits)
-
-
-def members_in(contributors: bytes, members: int) -> list[int]:
-    """Decode a :func:`bitmap` into roster indices.
-
-    Raises:
-        PeerMisbehaved: The bitmap has the wrong length, or a bit beyond the roster is set.
-    """
-    value = int.from_bytes(contributors, "little")
-    if len(contributors) != (members + 7) // 8 or value >> members:
-        raise PeerMisbehaved(f"a bitmap of {len(contributors)} bytes does not fit {members} members")
-    return [i for i in range(members) if value >> i & 1]
-
-
 def number_of(peer: str, seal: Seal) -> int | None:
     """Return a peer's index in a roster, or None if it is not a member. Any incarnation of the peer matches."""
     return next((number for number, member in enumerate(seal.members) if member.peer == peer), None)
@@ -129,37 +118,6 @@ def _leases_after(seal: Seal, parent: Position, manifest: Manifest) -> tuple[lis
     return grant_leases(seal, parent.cursor, manifest.round.max_lease)
 
 
-def contributed(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[float]:
-    """Return, for each member, the fraction (0 to 1) of the fragment's elements that include its contribution."""
-    whole = layout.fragment(seal.fragment).parameters
-    return [count / whole for count in _elements(seal, chunks, layout)]
-
-
-def averaged_of(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[int]:
-    """Return the number of tokens that a commit averages for each member.
-
-    This is the member's weight times the fraction of the whole model that includes its contribution. A token that takes
-    part in the rounds of all fragments therefore counts once.
-    """
-    shares = [count / layout.parameters for count in _elements(seal, chunks, layout)]
-    return [int(member.weight * share) for member, share in zip(seal.members, shares, strict=True)]
-
-
-def averaged_tokens(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> int:
-    """Return the number of tokens that a commit averages, summed over all members."""
-    return sum(averaged_of(seal, chunks, layout))
-
-
-def _elements(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[int]:
-    part = layout.fragment(seal.fragment)
-    elements = [0] * len(seal.members)
-    for index, entry in enumerate(chunks):
-        size = part.size(index)
-        for member in members_in(entry.contributors, len(seal.members)):
-            elements[member] += size
-    return elements
-
-
 def make_body(
     seal: Seal, roster_id: bytes, parent: Position, state: bytes, chunks: list[ChunkEntry], manifest: Manifest,
     layout: ChunkLayout, clipped: bytes = b"",
@@ -176,18 +134,21 @@ def make_body(
         round=seal.round if manifest.round.in_flight == 1 else height,
         fragment=seal.fragment,
         height=height,
-        outer_step=parent.head.outer_step + (1 if chunks else 0),
+        outer_step=parent.head.outer_step,
         parent=parent.head.id,
         state=state,
         seal=seal,
         chunks=chunks,
         leases=leases,
         cursor=cursor,
-        tokens=parent.tokens + tokens,
+        tokens=parent.tokens,
         # Single-peer commits add no chain weight, so that one peer can never outweigh a swarm.
         weight=parent.head.weight + (tokens if len(seal.members) > 1 else 0),
     )
-    return extended(body, clipped, groups_of(seal, parent.groups, manifest))
+    body = extended(body, clipped, groups_of(seal, parent.groups, manifest))
+    # What counts depends on the merge record, and the outer step depends on what counts.
+    body = replace(body, tokens=parent.tokens + sum(credited(body, manifest)))
+    return replace(body, outer_step=outer_step_after(parent.head.outer_step, body, manifest))
 
 
 def check_seal(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
@@ -277,7 +238,8 @@ def check_body(body: Body, manifest: Manifest, layout: ChunkLayout) -> None:
     _check_merge_record(body, manifest)
     tokens = averaged_tokens(seal, body.chunks, layout)
     parent = parent_of(body, manifest, layout)
-    expected = (parent.height + 1, parent.outer_step + bool(body.chunks), parent.weight + tokens * (len(weights) > 1))
+    outer_step = outer_step_after(parent.outer_step, body, manifest)
+    expected = (parent.height + 1, outer_step, parent.weight + tokens * (len(weights) > 1))
     if (body.height, body.outer_step, body.weight) != expected or not (single or _descends(parent, seal, layout)):
         raise PeerMisbehaved(
             "a body whose height, outer step or weight does not follow from its base", seal.coordinator
@@ -340,7 +302,7 @@ def check_child(body: Body, parent: Position, manifest: Manifest, layout: ChunkL
     if groups_before(body) != parent.groups:
         raise PeerMisbehaved("a body that lists other recent groups than its parent", body.seal.coordinator)
     leases, cursor = _leases_after(body.seal, parent, manifest)
-    tokens = parent.tokens + averaged_tokens(body.seal, body.chunks, layout)
+    tokens = parent.tokens + sum(credited(body, manifest))
     if (body.leases, body.cursor, body.tokens) != (leases, cursor, tokens):
         raise PeerMisbehaved(
             "a body whose leases, cursor or tokens do not follow from its parent", body.seal.coordinator

@@ -244,6 +244,8 @@ class Manifest(Section):
             raise ValueError(f"round.allowance = {self.round.allowance} needs protocol 5; the maximum is {MAX_SPEED}")
         if self.round.nodes and not (type(batch := self.inner.get("batch")) is int and batch > 0):
             raise ValueError("round.nodes needs inner.batch, a whole number above 0")
+        if self.budget.by == "tokens" and not (self.round.by == "tokens" and self.round.nodes):
+            raise ValueError('budget.by = "tokens" needs round.by = "tokens" and round.nodes; set budget.by = "steps"')
         check_version(self.model_dump(), self.protocol)
         check_rank(self)
         check_fragments(self)
@@ -371,6 +373,20 @@ class Manifest(Section):
     def has_seats(self) -> bool:
         """Whether the nodes that do not fit into a round stand by. Otherwise groups take turns."""
         return self.round.nodes > 0 and self.whole.stages.count == 1
+
+    @property
+    def is_elastic(self) -> bool:
+        """Whether a commit may skip outer steps (:mod:`.budget`).
+
+        Stages must meet at the same outer steps, and delayed momentum and estimates of the rank count each of them.
+        """
+        counts_steps = self.whole.stages.count > 1 or self.outer.period > 1 or self.codec.window > 0
+        return self.budget.by == "tokens" and not counts_steps
+
+    @property
+    def trains_through(self) -> bool:
+        """Whether nodes train through a round however long it takes, because the overlap is the largest possible."""
+        return self.is_elastic and self.round.overlap == self.round.inner_steps // self.round.fragments
 
     @property
     def round_tokens(self) -> float:

@@ -608,6 +608,19 @@ class BudgetSection(Section):
     rounds: int = Field(
         ge=1, le=10**7, description="outer steps per fragment in the whole run; schedules are scaled to this"
     )
+    by: Annotated[Literal["steps", "tokens"], Since(6, "tokens"), BelongsTo("round.by")] = Field(
+        default="steps",
+        description='what the run counts: outer "steps", or the "tokens" of so many planned rounds, of which longer '
+        "rounds use up more",
+    )
+
+    @model_serializer(mode="wrap")
+    def _without_unused_count(self, handler: SerializerFunctionWrapHandler) -> Any:
+        """Leave the newer field out of every dump of a run that does not use it, so that its hashes stay."""
+        values = handler(self)
+        if self.by == "steps":
+            values.pop("by", None)
+        return values
 
 
 class AccessSection(Section):

@@ -5,22 +5,16 @@ The functions read only commits. Each node applies them for itself, and nothing 
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection, Container, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from statistics import median_high
 from typing import NamedTuple
 
-from atoll.protocol.diloco.robust import counted_within
-from atoll.protocol.wire.messages import Body, Member
+from atoll.protocol.wire.messages import Body
 
-from .commits import contributed
 from .manifest import Manifest
 from .offenders import ROUNDS, clipped_of, idle_of, judged_of
+from .work import DOUBT, work_of
 
-OPEN_SPEED = 8
-"""With a divided batch, the multiple of the median member's tokens that counts without any grant."""
-DOUBT = 0.3
-"""The mean share of its work that a suspect has lost. An honest fast member loses about a tenth."""
 LIMITS = {
     "link": "its link is too slow",
     "speed": "it is faster than the run allows",
@@ -38,12 +32,6 @@ class Counted(NamedTuple):
     limit: str
 
 
-def token_speed(member: Member, manifest: Manifest) -> int:
-    """Return the multiple of the median member's tokens that counts for a member, in a run with allowances."""
-    assert manifest.merging.speed_of is not None
-    return max(manifest.merging.speed_of(member), OPEN_SPEED if manifest.batch else 1)
-
-
 def doubted_in(body: Body, manifest: Manifest) -> dict[str, float]:
     """Return the share of each contribution to a commit that was clipped away, which is 1 for a free rider."""
     return judged_of(body, manifest.round.inner_steps) | dict.fromkeys(idle_of(body), 1.0)
@@ -52,21 +40,6 @@ def doubted_in(body: Body, manifest: Manifest) -> dict[str, float]:
 def suspects_of(doubted: Collection[Mapping[str, float]]) -> set[str]:
     """Return the members whose tokens are not believed, given :func:`doubted_in` for the last commits."""
     return {peer for peer in set().union(*doubted) if sum(one.get(peer, 0) for one in doubted) >= DOUBT * ROUNDS}
-
-
-def believed_tokens(members: Sequence[Member], suspects: Container[str], manifest: Manifest) -> list[int]:
-    """Return each member's tokens within its limit. A suspect has none, so that it cannot use up the budget."""
-    tokens = [0 if member.peer in suspects else member.weight for member in members]
-    if not manifest.round.is_guarded:
-        return tokens
-    return counted_within(tokens, [max(token_speed(member, manifest), OPEN_SPEED) for member in members])
-
-
-def delivered_in(body: Body, manifest: Manifest) -> dict[str, float]:
-    """Return the share of its update that each slow member has delivered to a commit, by peer id."""
-    arrived = contributed(body.seal, body.chunks, manifest.layout)
-    members = body.seal.members
-    return {members[number].peer: arrived[number] for number in body.seal.slow if members[number].weight}
 
 
 def share_of(peer: str, work: Mapping[str, int], delivered: Mapping[str, float] | None = None) -> float:
@@ -89,17 +62,14 @@ def counted_of(body: Body, manifest: Manifest) -> dict[str, Counted]:
     bringing = [member for member in body.seal.members if member.weight]
     if not body.chunks:
         return {}
-    arrived = dict(zip(body.seal.peers, contributed(body.seal, body.chunks, manifest.layout), strict=False))
-    tokens, steps = median_high(one.weight for one in bringing), max(median_high(one.steps for one in bringing), 1)
+    work = dict(zip(body.seal.peers, work_of(body, manifest), strict=False))
+    steps = max(median_high(one.steps for one in bringing), 1)
     clipped, found = clipped_of(body), {}
     for member in bringing:
-        shares = {"link": arrived[member.peer], "speed": 1.0, "clipping": 1 - clipped.get(member.peer, 0.0)}
-        allowed = math.inf
+        shares = {"link": work[member.peer].arrived, "speed": 1.0, "clipping": 1 - clipped.get(member.peer, 0.0)}
         if (speed_of := manifest.merging.speed_of) is not None:
-            allowed = token_speed(member, manifest) * tokens / member.weight
+            allowed = work[member.peer].allowed / member.weight
             shares["speed"] = min(allowed, speed_of(member) * steps / max(member.steps, 1), 1.0)
         share, limit = shares["link"] * shares["speed"] * shares["clipping"], min(shares, key=shares.__getitem__)
-        if share >= NEARLY_ALL:  # A node at its limit of a divided batch idles instead of training in vain.
-            limit = "speed" if manifest.batch and NEARLY_ALL * allowed < 1 else ""
-        found[member.peer] = Counted(round(share, 3), limit)
+        found[member.peer] = Counted(round(share, 3), limit if share < NEARLY_ALL else "")
     return found

@@ -26,7 +26,6 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.allotments import cursor_before
 from atoll.protocol.rules.commits import (
     Position,
-    averaged_tokens,
     check_body,
     check_child,
     parent_of,
@@ -36,6 +35,7 @@ from atoll.protocol.rules.commits import (
 )
 from atoll.protocol.rules.group_share import groups_before
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.work import credited
 from atoll.protocol.storage.anchor_proofs import MAX_LINEAGE, MAX_LINEAGE_BYTES
 from atoll.protocol.storage.checkpoints import digest_of
 from atoll.protocol.wire.anchor import Anchor, could_hold
@@ -603,7 +603,7 @@ def position_before(body: Body, manifest: Manifest, layout: ChunkLayout) -> Posi
             raise PeerMisbehaved("a first commit whose initial state differs from the manifest's")
         return manifest.start
     cursor = cursor_before(body)
-    tokens = body.tokens - averaged_tokens(body.seal, body.chunks, layout)
+    tokens = body.tokens - sum(credited(body, manifest))
     if tokens < 0:
         raise PeerMisbehaved("a body whose tokens are less than its own share")
     rank = rank_before(body.seal, manifest)

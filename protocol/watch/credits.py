@@ -21,7 +21,7 @@ from atoll.protocol.archive.history import HISTORY_FOLDER, STORE_FOLDER
 from atoll.protocol.archive.reader import SHORT, Key, Reader, ReadOnlyDisk, read_commit
 from atoll.protocol.base.errors import CheckpointError, PeerMisbehaved
 from atoll.protocol.membership.names import read_names
-from atoll.protocol.rules.commits import averaged_of
+from atoll.protocol.rules import work
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.storage.store import read_head
@@ -203,7 +203,7 @@ class Ledger:
         if (body := self._body(place)) is None:
             return None, None
         credited: Counter[str] = Counter()
-        for member, tokens in zip(body.seal.members, averaged_of(body.seal, body.chunks, chain.layout), strict=True):
+        for member, tokens in zip(body.seal.members, work.credited(body, chain), strict=True):
             credited[box_of_member(member)] += tokens
         return dict(+credited), Place(place.chain, *Key.before(body))
 

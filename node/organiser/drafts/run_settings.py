@@ -160,13 +160,23 @@ class RunSettings:
             raw["codec"].setdefault("density", NEW_DENSITY)
         if limit < LAYERS_PROTOCOL and raw["stages"].get("count", 1) != 1:
             check_cuttable(model, is_protocol_3=True)
-        manifest = build_manifest(raw, **options)
+        manifest = self.counting_tokens(build_manifest(raw, **options))
         if manifest.protocol > limit:
             tables = manifest.model_dump()
             newer = (f"{f.section}.{f.key}" for f in FEATURES if f.version > limit and f.is_used(tables))
             cause = next(map(self._spelled, newer), "anything but a built-in byte-level model on a small text folder")
             raise UsageError(f"{cause} needs protocol {manifest.protocol}; leave out that or --protocol {limit}")
         return manifest.replace(protocol=limit) if "protocol" in self.assigned else manifest
+
+    def counting_tokens(self, manifest: Manifest) -> Manifest:
+        """Return ``manifest`` with a budget of counted tokens and training through rounds, unless that is ruled out."""
+        rules = manifest.round
+        if not (rules.by == "tokens" and rules.nodes and self.allows("budget.by")):
+            return manifest
+        manifest = manifest.replace(budget={"by": self.values.get("budget.by", "tokens")})
+        if not manifest.is_elastic or "round.overlap" in self.values:
+            return manifest
+        return manifest.replace(round={"overlap": rules.inner_steps // rules.fragments})
 
     def check(self, manifest: Manifest, *, trial: bool = False) -> None:
         """Refuse a ``--set`` that ``manifest`` has not kept or that signing would refuse, and warn about such a flag.

@@ -156,7 +156,8 @@ def _round_sizes(current: Manifest, values: Mapping[str, Any]) -> dict[str, int]
         if nodes and "round.inner_steps" not in values and (every := values.get("round.every", 0)) > 0:
             steps = found["round.inner_steps"] = max(round(steps * every / found["round.every"]), rules.fragments)
     if rules.in_flight == 1:
-        found["round.overlap"] = min(rules.overlap, steps // rules.fragments)
+        most = steps // rules.fragments
+        found["round.overlap"] = most if current.trains_through else min(rules.overlap, most)
     group = rules.max_group
     if nodes and (nodes != rules.nodes or group == seats(nodes, cast(int, old["inner.batch"]))):
         group = found["round.max_group"] = seats(nodes, batch)
