@@ -146,6 +146,7 @@ def to_text(found: Prediction) -> list[str]:
     join = duration(found.join) if math.isfinite(found.join) else "never"
     if behind := _behind(found):
         join += f" (without the {several(behind, 'node')} that cannot keep up)"
+    rounds = math.ceil(found.rounds / found.stretch)
     rows = {
         "settings": f"batch {settings.batch}, {settings.inner_steps} inner steps, "
         f"{several(settings.fragments, 'fragment')}, overlap {settings.overlap}, {settings.codec}{density}{layout}",
@@ -161,7 +162,7 @@ def to_text(found: Prediction) -> list[str]:
         **({"rewind": _rewind(found)} if math.isfinite(found.finish) else {}),
         "time to join": join,
         "time to finish": "never" if math.isinf(found.finish) else
-        f"{duration(found.finish)} ({several(found.rounds, 'round')}, {found.tokens_per_second:,.0f} tokens/s)",
+        f"{duration(found.finish)} ({several(rounds, 'round')}, {found.tokens_per_second:,.0f} tokens/s)",
     }  # fmt: skip
     lines += ["", *(f"{name:<16}{text}" for name, text in rows.items()), ""]
     rate = "the slowest upload rate" + " that rounds wait for" * bool(one.portions)

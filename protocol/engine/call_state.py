@@ -14,6 +14,7 @@ from atoll.protocol.wire.transport import PeerId
 
 from .context import Context
 from .leader_election import LeaderElection
+from .penalties import Role
 
 
 @dataclass
@@ -113,7 +114,7 @@ class CallState:
                 raise PeerMisbehaved(f"a seal with rank {seal.rank}, expected {self._core.replica.rank}")
         except PeerMisbehaved as error:
             self._refuse(coordinator, str(error))
-            self._succession.sealless.add(coordinator)
+            self._core.penalties.impose(coordinator, Role.COORDINATOR, "it has sealed an invalid roster")
             self._succession.void(coordinator)
             self._fail()
             return

@@ -36,6 +36,7 @@ from atoll.protocol.wire.transport import PeerId, Transport
 
 from .link_report import LinkReport
 from .past_rosters import PastRosters
+from .penalties import Penalties
 
 CROWD = 16
 """If a peer knows more others than this, and than fit in a group, it no longer sends anything to all of them."""
@@ -91,6 +92,7 @@ class Context:
         self.silence = self.manifest.round.silence
         self.link = LinkReport(self.me, self.manifest, self.rates, self.events, self.transport.now, self.relay_of)
         self.rosters = PastRosters(self)
+        self.penalties = Penalties(self.transport.now, lambda: max(self.period(), 2 * self.silence))
         self._outer_steps = self.manifest.outer_steps
         self._reasoned = False, False
         """Whether the last ``state`` event had a reason, and whether that reason was a missing quorum."""
@@ -190,6 +192,7 @@ class Context:
     def new_head(self) -> None:
         """Reset the per-head state after the head has changed."""
         self.base_since = self.transport.now()
+        self.penalties.new_head()
         if self.head.outer_step != self._stepped[0]:
             if self._stepped[0] >= 0:
                 self._periods.append(self.elapsed())

@@ -25,8 +25,13 @@ from .head_tracker import HeadTracker
 from .island_control import IslandControl
 from .leader_election import LeaderElection
 from .peer_progress import PeerProgress
+from .penalties import Role
+from .roster_review import EARLY, is_early, is_narrow
 from .round_runner import RoundRunner
 from .round_trigger import Due, RoundTrigger
+
+CAUTION = 1.1
+"""A coordinator wants this many times the work without which members would object."""
 
 
 class Coordinator:
@@ -61,6 +66,7 @@ class Coordinator:
         self._manifest = core.manifest
         self._layout = core.layout
         self._messenger = core.messenger
+        self._penalties = core.penalties
         self._silence = core.silence
         self._refuse = core.refuse
         self._waited_for: asyncio.Task[None] | None = None
@@ -71,9 +77,8 @@ class Coordinator:
     def answered(self, peer: PeerId, message: Enter | Busy | Refuse) -> None:
         """Handle a peer's answer to our current invitation or to an earlier one."""
         calling = self._engagement.calling
-        self._timing.deaf.discard(peer)
-        if isinstance(message, Enter):
-            self._succession.misleading.lift(peer)
+        if not isinstance(message, Busy):
+            self._penalties.excuse(peer, Role.MEMBER)
         if calling is None or calling.nonce != message.call:
             if isinstance(message, Enter):
                 if message.call == self._taken_back:
@@ -112,7 +117,7 @@ class Coordinator:
     async def call(self, due: Due) -> None:
         """Invite peers, collect their answers, seal the roster and take part in the round."""
         now = self._transport.now()
-        idle = self._succession.idle_before(self._me)
+        idle = self._timing.idle_before(self._me)
         live = self._reports.live()
         live.pop(self._me, None)
         chosen = self._choose(due, live, now)
@@ -165,11 +170,10 @@ class Coordinator:
     def _invite(self, chosen: list[PeerId], live: dict[PeerId, Report], *, leases: bool) -> tuple[Calling, Call]:
         """Invite the chosen peers, and offer the remaining seats to peers that have not reported."""
         spare = [p for p in self._core.directory.candidates() if p not in live and not self._messenger.failing(p)]
-        awaited = {peer for peer in chosen if peer not in self._timing.deaf}
         fragment = self._layout.due(self._core.head.outer_step) if leases else self._core.fragment
         nonce, head = self._transport.nonce(), self._core.head
         seen = Shown(self._manifest, self._layout, self._signer)
-        calling = Calling(nonce, self._core.next_round, head, awaited, leases, fragment=fragment, seen=seen)
+        calling = Calling(nonce, self._core.next_round, head, set(chosen), leases, fragment=fragment, seen=seen)
         self._engagement.begin_call(calling)
         call = Call(nonce, calling.round, fragment, head, leases)
         self._messenger.post_all([*chosen, *spare][: self._manifest.round.max_group - 1], call)
@@ -204,17 +208,17 @@ class Coordinator:
             if self._incoming.overtakes(call.base, call.fragment) or self._gives_way(calling):
                 return
             for peer in calling.expected - calling.answered:
-                if peer in calling.busy and calling.busy[peer] in self._succession.sealless:
+                if peer in calling.busy and self._penalties.has(calling.busy[peer], Role.COORDINATOR):
                     calling.answer(peer)  # The peer joined a coordinator that we expect never to seal.
                 # Silence counts from the peer's last message, which may predate the invitation.
                 dead = self._messenger.silent_for(peer, float("-inf")) > self._silence
-                # Wait briefly even for peers that misled us, so that we learn whether they are in another round.
-                heard = self._transport.now() - began > self._silence / 5
-                if dead or self._messenger.failing(peer) or (heard and peer in self._succession.misleading):
+                if dead or self._messenger.failing(peer):
                     calling.answer(peer)
-                # A slow peer's answer may be stuck behind the traffic of the last round.
+                # A slow peer's answer may be stuck behind the traffic of the last round, and that of a penalised one
+                # may never come. The round needs neither once it has a quorum.
                 is_late = self._transport.now() - frozen > self._silence / 5 + live[peer].step_time
-                if is_late and peer in self._succession.slow and self._is_quorum(calling, own):
+                is_doubtful = peer in self._succession.slow or self._penalties.has(peer, Role.MEMBER)
+                if is_late and is_doubtful and self._is_quorum(calling, own):
                     calling.answer(peer)
             try:
                 async with asyncio.timeout(self._silence / 10):
@@ -223,9 +227,9 @@ class Coordinator:
                 self._messenger.post_all(list(calling.busy), call)
         for peer in calling.expected - calling.answered - calling.busy.keys():
             # A peer that is heard but does not answer is still invited, but is not awaited for a while. One that fell
-            # silent may be suspended or cut off, which is no reason to back off from it.
-            if self._messenger.heard(peer) > (began + window) / 2:
-                self._timing.deaf.add(peer)
+            # silent may be suspended or cut off, which is no fault.
+            if self._messenger.heard(peer) > (began + window) / 2 and peer not in self._succession.slow:
+                self._penalties.miss(peer, Role.MEMBER, "it has ignored an invitation")
 
     async def _may_seal(self, calling: Calling, call: Call, own: Member, chosen: list[PeerId]) -> bool:
         """Act on what the answers have shown, and return whether the peers that joined should have their round."""
@@ -233,9 +237,7 @@ class Coordinator:
         def is_outdated() -> bool:
             return self._incoming.overtakes(call.base, call.fragment) or self._core.stopping
 
-        for peer in calling.busy:
-            if peer in calling.expected and peer not in calling.answered:
-                self._succession.misleading.add(peer)  # This lasts until the peer accepts an invitation.
+        self._succession.note_busy(calling)
         calling.seen.add(self._core.flights.seen())
         if any(self._incoming.merge(ballot) for ballot in calling.seen.ballots()):
             return False
@@ -245,6 +247,8 @@ class Coordinator:
                 if peer not in calling.entered or not (call.leases or calling.entered[peer].weight):
                     self._succession.rosters.had_turn(peer, call.fragment)
             self._succession.void(self._me)
+            return False
+        if self._would_be_rejected(calling.members(own, self._manifest)):
             return False
         return not (await self._left_behind(len(calling.entered) + 1) or is_outdated())
 
@@ -265,6 +269,12 @@ class Coordinator:
                 self._messenger.post(peer, Release(calling.nonce))
         calling.entered.clear()
         return sealed
+
+    def _would_be_rejected(self, members: list[Member]) -> bool:
+        """Return whether members would object to a roster. They see it a little differently, so this is stricter."""
+        if is_early(self._core, members, CAUTION * EARLY):
+            return True
+        return is_narrow(self._core, members) and not self._timing.is_overdue()
 
     def _is_quorum(self, calling: Calling, own: Member) -> bool:
         """Return whether the peers that have joined make a valid roster with us."""

@@ -6,22 +6,22 @@ from collections.abc import Collection
 from itertools import takewhile
 
 from atoll.protocol.averaging.roster_builder import Calling
-from atoll.protocol.membership.backoff import PutOff
 from atoll.protocol.rules.leader_order import put_back, rank
 from atoll.protocol.wire.messages import Seal
 from atoll.protocol.wire.transport import PeerId
 
 from .context import Context
 from .head_tracker import HeadTracker
+from .penalties import Role
 
-UNFAIR_FOR = 64
-"""The outer steps for which a coordinator that sealed an early or narrow roster may lead only in its turn."""
-MAX_SHUNS = 5
-"""A coordinator that has wasted a round is passed over for 4 outer steps, and twice as long on this many occasions."""
+BUSY = "it has claimed to be busy with a round that never came"
+LED_RECENTLY = 64
+"""The commits after one of its own during which a peer may coordinate only in its turn. Otherwise a peer that always
+calls first could choose the members of every round."""
 
 
 class LeaderElection:
-    """Orders the candidates for coordinator, and backs off from those that failed in that role."""
+    """Orders the candidates for coordinator, and notes who has failed in that role."""
 
     def __init__(self, core: Context, heads: HeadTracker) -> None:
         self._core = core
@@ -32,21 +32,11 @@ class LeaderElection:
         self._directory = core.directory
         self._flights = core.flights
         self._silence = core.silence
+        self._penalties = core.penalties
         self.voids: dict[PeerId, int] = {}
         """Per peer, the rounds that it coordinated on this base and that were aborted."""
-        self.reluctant = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
-        """Backoff for peers that were first in order and alive but sent no invitation. Others go first meanwhile."""
-        self.sealless = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
-        """Backoff for live coordinators that never sealed a roster that we joined, or neglected their round. We refuse
-        their invitations meanwhile, unless nobody else invites us."""
         self._held: dict[PeerId, float] = {}
         """Per coordinator, the seconds that we waited for seals that never came, since its last commit."""
-        self.hasty = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
-        """Backoff for coordinators that sealed a round before it was due. We join them meanwhile only when we are
-        ready."""
-        self.misleading = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
-        """Backoff for peers that claimed to be busy with another round that never happened, until our matchmaking ended
-        or for too long. We neither yield to their claims nor wait for them meanwhile."""
         self._busy: dict[PeerId, tuple[float, PeerId]] = {}
         """The peers that claim to be busy on this base, each with the time of its first claim and the coordinator
         named."""
@@ -59,10 +49,8 @@ class LeaderElection:
         self._can_spare_slow = False
         """Whether one of the other members of that round can be called, directly or through a relay."""
         self.rosters = core.rosters
-        self._unfair: dict[PeerId, int] = {}
-        """Per coordinator, the outer step until which it may lead only in its turn."""
-        self._shunned: dict[PeerId, tuple[int, int]] = {}
-        """Per coordinator, how many rounds it has wasted, and the outer step until which it is passed over."""
+        self._led: dict[PeerId, int] = {}
+        """Per coordinator, the height of its last commit."""
         self.liars: Collection[PeerId] = ()
         """The peers that are passed over for good."""
         self._ranks: dict[PeerId, bytes] = {}
@@ -74,8 +62,7 @@ class LeaderElection:
         candidates, reachable = self._directory.candidates(), self._reachable
         if candidates is not self._ranked[0] or reachable is not self._ranked[1]:
             self._ranked = (candidates, reachable, sorted([*candidates, self._me], key=self._place))
-        away = self._messenger.unreachable() + self.reluctant.members() + self.sealless.members()
-        away += filter(self._is_shunned, [*self._shunned, *self.liars])
+        away = [*self._messenger.unreachable(), *self._penalties.of(Role.COORDINATOR), *self.liars]
         return put_back(self._ranked[2], self.voids, away)
 
     def contacts(self, count: int) -> list[PeerId]:
@@ -83,14 +70,6 @@ class LeaderElection:
         ordered = self.ordered()
         peers = [*ordered[:count], *self._ranked[2][:count]] if self._core.is_crowded else ordered
         return [peer for peer in dict.fromkeys(peers) if peer != self._me]
-
-    def shun(self, coordinator: PeerId) -> None:
-        """Pass over a coordinator that has wasted a round. Rounds can be hours apart, so this counts outer steps."""
-        count = min(self._shunned.get(coordinator, (0, 0))[0] + 1, MAX_SHUNS)
-        self._shunned[coordinator] = count, self._core.head.outer_step + 2 ** (count + 1)
-
-    def _is_shunned(self, peer: PeerId) -> bool:
-        return peer in self.liars or self._shunned.get(peer, (0, 0))[1] > self._core.head.outer_step
 
     @property
     def _reachable(self) -> bool:
@@ -130,13 +109,12 @@ class LeaderElection:
         self.voids[coordinator] = self.voids.get(coordinator, 0) + 1
 
     def committed(self, coordinator: PeerId) -> None:
-        """Clear a coordinator's backoffs after its round was committed."""
-        self.reluctant.discard(coordinator)
-        self.sealless.discard(coordinator)
+        """Record that a coordinator's round was committed. Those who said that they were busy with it were right."""
+        self._led[coordinator] = self._core.head.height
         self._held.pop(coordinator, None)
         for peer, (_, named) in self._busy.items():
             if named == coordinator:
-                self.misleading.discard(peer)
+                self._penalties.excuse(peer, Role.MEMBER)
 
     def note_slow(self, seal: Seal) -> None:
         """Remember which members of a committed roster were slow, and pass it on to :attr:`rosters`."""
@@ -171,43 +149,32 @@ class LeaderElection:
         self._ranks.pop(peer, None)
         self.slow.discard(peer)
         self.rosters.forget(peer)
-        self._unfair.pop(peer, None)
-        self._shunned.pop(peer, None)
-        self.reluctant.discard(peer)
-        self.sealless.discard(peer)
-        self.misleading.discard(peer)
-        self.hasty.discard(peer)
+        self._led.pop(peer, None)
+        self._penalties.forget(peer)
         self._held.pop(peer, None)
 
     def held(self, coordinator: PeerId, seconds: float) -> None:
         """Record time spent waiting for a live coordinator that did not seal.
 
         An honest coordinator gives up occasionally, within two failure timeouts. One that does so repeatedly would keep
-        this peer out of all rounds, so it is backed off.
+        this peer out of all rounds, so it is penalised.
         """
         self.callers.pop(coordinator, None)
         spent = self._held[coordinator] = self._held.get(coordinator, 0.0) + seconds
         if spent > 4 * self._silence:
             del self._held[coordinator]
-            self.sealless.add(coordinator)
+            self._penalties.impose(coordinator, Role.COORDINATOR, "it has kept members waiting for a seal")
 
     def sealed(self, coordinator: PeerId, *, due: bool) -> None:
         """Record that a coordinator sealed a roster with this peer, and whether the round was due."""
-        if due:
-            self.hasty.discard(coordinator)
-        else:
-            self.hasty.add(coordinator)
-
-    def unfair(self, coordinator: PeerId) -> None:
-        """Record that a coordinator sealed a round early, or without a third of the peers that could have taken part.
-
-        This also happens to honest ones after a fault, so it only keeps the coordinator from leading out of turn.
-        """
-        self._unfair[coordinator] = self._core.head.outer_step + UNFAIR_FOR
+        if not due:
+            self._penalties.impose(coordinator, Role.COORDINATOR, "it has sealed a round before it was due")
 
     def _jumps_queue(self, caller: PeerId) -> bool:
-        """Return whether an unfair coordinator invites us although a candidate ahead of it is alive and at our head."""
-        if self._unfair.get(caller, 0) <= self._core.head.outer_step:
+        """Return whether a recent coordinator invites us although a candidate ahead of it is alive and at our head."""
+        if self._core.manifest.round.contributors == 1:
+            return False  # The members of such a run cannot outvote anybody, so it matters little who is left out.
+        if self._led.get(caller, -LED_RECENTLY) + LED_RECENTLY <= self._core.head.height:
             return False
         ahead = takewhile(lambda peer: peer != caller, self.ordered())
         return any(peer == self._me or self._is_present(peer) for peer in ahead if peer not in self.slow)
@@ -216,31 +183,30 @@ class LeaderElection:
         return self._heads.is_here(peer) and self._messenger.silent_for(peer, 0.0) <= self._silence
 
     def neglected(self, coordinator: PeerId, seconds: float) -> None:
-        """Back off from a coordinator that did nothing for its round for ``seconds``.
-
-        The backoff is proportional, because a coordinator that declares a slow link can make a round last much longer
-        than the failure timeout.
-        """
-        self.sealless.add(coordinator, least=8 * seconds)
+        """Penalise a coordinator that did nothing for its round for ``seconds``, which a slow link can make many."""
+        self._penalties.impose(coordinator, Role.COORDINATOR, "it has neglected its round", wasted=seconds)
 
     def may_call(self, peer: PeerId, *, training: bool) -> bool:
         """Return whether we accept an invitation from ``peer`` now. ``training`` says whether we still have samples.
 
         Nobody is excluded for good: a peer that has waited long accepts any invitation.
         """
-        if peer in self.hasty and training and self.ready_since is None:
-            return False
-        return not (peer in self.sealless or self._is_shunned(peer) or self._jumps_queue(peer)) or self.waited_long()
+        is_passed_over = peer in self.liars or self._penalties.has(peer, Role.COORDINATOR)
+        # Whoever gets samples from a round has nothing to lose by joining it out of turn.
+        return not (is_passed_over or (training and self._jumps_queue(peer))) or self.waited_long()
 
     def waited_long(self) -> bool:
         """Return whether this peer has been ready for so long that the expected coordinator must have failed.
 
         Time during which a round may be running without room for this peer does not count.
         """
+        return self.ready_for() > 2 * self._silence
+
+    def ready_for(self) -> float:
+        """Return the seconds for which this peer has been ready for a round on this base."""
         if self.ready_since is None:
-            return False
-        since = max(self.ready_since, self._core.base_since, self._core.elsewhere_until)
-        return self._transport.now() - since > 2 * self._silence
+            return 0.0
+        return self._transport.now() - max(self.ready_since, self._core.base_since, self._core.elsewhere_until)
 
     def idle_before(self, coordinator: PeerId) -> list[PeerId]:
         """Return the live candidates ahead of ``coordinator`` that sent no invitation on this base despite a long
@@ -251,22 +217,26 @@ class LeaderElection:
         for peer in self.ordered():
             if peer in (coordinator, self._me):
                 break
-            if self._is_present(peer) and peer not in self.callers:
+            if self._is_present(peer) and peer not in self.callers and peer not in self.slow:
                 found.append(peer)
         return found
 
     def pass_over(self, idle: list[PeerId]) -> None:
-        """Move idle candidates to the end of the order for an exponentially growing time.
-
-        This changes only our own view of the order and excludes nobody.
-        """
+        """Penalise the candidates that let a due round wait, unless they invite us before the next commit."""
         for peer in idle:
             if peer not in self.callers:
-                self.reluctant.add(peer)
+                self._penalties.miss(peer, Role.COORDINATOR, "it has not called a round in its turn")
 
     def earlier(self, a: PeerId, b: PeerId) -> bool:
         """Return whether candidate ``a`` comes before ``b`` on this base."""
         return (self.voids.get(a, 0), *self._place(a)) < (self.voids.get(b, 0), *self._place(b))
+
+    def note_busy(self, calling: Calling) -> None:
+        """Stop waiting for the peers that were busy with another round until our matchmaking ended."""
+        for peer, named in calling.busy.items():
+            if peer in calling.expected and peer not in calling.answered:
+                self._busy.setdefault(peer, (self._transport.now(), named))
+                self._penalties.miss(peer, Role.MEMBER, BUSY)
 
     def gives_way(self, calling: Calling, *, over: bool = False) -> bool:
         """Return whether we should yield, because invited peers report having joined a coordinator earlier in order.
@@ -290,10 +260,10 @@ class LeaderElection:
                 continue
             since = max(self._busy.get(peer, (now, other))[0], self._messenger.epoch)
             self._busy[peer] = since, other
-            if peer in self.misleading:
+            if self._penalties.has(peer, Role.MEMBER):
                 continue
             if now - since > self._silence:
-                self.misleading.add(peer)
+                self._penalties.miss(peer, Role.MEMBER, BUSY)
             else:
                 believed = True
         return believed

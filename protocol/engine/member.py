@@ -6,16 +6,11 @@ See docs/spec/protocol.md, Call and seal.
 from __future__ import annotations
 
 import asyncio
-import math
 
 from atoll.protocol.averaging.in_flight import CALLS, Answer
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.base.errors import PeerMisbehaved, ResourceError
-from atoll.protocol.diloco.robust import counted_within
-from atoll.protocol.rules.cost import Load
-from atoll.protocol.rules.pace import wrongly_slow
 from atoll.protocol.rules.round_slots import place, reach
-from atoll.protocol.rules.work import token_speed
 from atoll.protocol.wire.control_messages import Busy, Call, Enter, Refuse, Relayed, Sealed, Voided
 from atoll.protocol.wire.messages import MAX_ROUND_GAP, Member, Seal, hash_of
 from atoll.protocol.wire.transport import PeerId
@@ -25,6 +20,8 @@ from .context import Context
 from .head_tracker import HeadTracker
 from .island_control import IslandControl
 from .leader_election import LeaderElection
+from .penalties import Role
+from .roster_review import EARLY, OBJECTS, WASTEFUL, is_early, is_narrow
 from .round_runner import RoundRunner
 from .round_trigger import RoundTrigger
 
@@ -33,10 +30,6 @@ GIVEN_UP = 2
 GIVES_UP = 2.5
 """Failure timeouts after which an abandoned invitation counts against its coordinator. An honest one needs at most two
 for the answers, unless its inner steps take longer, and half of one to check better heads."""
-OBJECTS = 4
-"""The failure timeouts for which a member leaves narrow rosters on a base. Another coordinator takes over in three."""
-WASTEFUL = 4
-"""A member leaves a roster that has less than the inverse of this share of a round's work."""
 
 
 class RoundMember:
@@ -75,7 +68,6 @@ class RoundMember:
         self._entered: dict[tuple[PeerId, bytes], bytes] = {}
         """Maps the coordinator and nonce of recently accepted invitations to their bases. None is accepted twice, or we
         could sign one roster twice. The key includes the coordinator because any invited peer can reuse the nonce."""
-        self._objects_until = math.inf
 
     def called(self, peer: PeerId, call: Call) -> None:
         """Handle an invitation: decline it, defer it, or queue it for the main loop to accept."""
@@ -102,6 +94,7 @@ class RoundMember:
         invitation = Invitation(peer, call)
         if (peer, call.call) in self._entered:
             return
+        self._core.penalties.settle(peer, Role.COORDINATOR)
         training = not call.leases and self._island.progress().leased > 0
         if self._timing.looks_for_the_run() or not self._succession.may_call(peer, training=training):
             self._messenger.post(peer, Refuse(call.call, self._core.head))
@@ -159,7 +152,7 @@ class RoundMember:
         coordinator, call = invitation.coordinator, invitation.call
         if self._answer_to(coordinator, call) is not Answer.ENTER:
             return  # The invitation is out of date.
-        self._succession.pass_over(self._succession.idle_before(coordinator))
+        self._succession.pass_over(self._timing.idle_before(coordinator))
         self._engagement.enter(coordinator, call)
         self._entered[(coordinator, call.call)] = call.base.id
         if len(self._entered) > CALLS and self._flights.several:
@@ -175,18 +168,10 @@ class RoundMember:
                 mine = next((m for m in sealed.seal.members if m.peer == self._me), None)
                 if mine != entered[0] or sealed.seal.base != call.base:
                     self._refuse(coordinator, "it sealed a roster that misstates this peer's entry")
-                elif self._is_wasteful(sealed.seal):
-                    self._leave(sealed.seal, "it was called far too early")
-                elif self._omits_most(sealed.seal):
-                    self._succession.void(coordinator)
-                    self._leave(sealed.seal, "it leaves out most of the nodes that train")
+                elif reason := self._objection(sealed.seal):
+                    self._leave(sealed.seal, reason)
                 else:
-                    is_early = self._too_early(sealed.seal)
-                    self._succession.sealed(coordinator, due=not is_early)
-                    if self._manifest.round.contributors > 1 and (is_early or self._is_narrow(sealed.seal)):
-                        self._succession.unfair(coordinator)
-                    if self._manifest.round.contributors > 1 and is_early:
-                        self._succession.shun(coordinator)
+                    self._succession.sealed(coordinator, due=not is_early(self._core, sealed.seal.members, EARLY))
                     snapshot, entered = entered[1], None
                     await self._rounds.run(sealed, snapshot)
         except ResourceError as error:
@@ -241,71 +226,27 @@ class RoundMember:
         """Return the seconds since ``began``, or since this process last stalled if that is later."""
         return self._transport.now() - max(began, self._messenger.epoch)
 
-    def _is_wasteful(self, seal: Seal) -> bool:
-        """Return whether a roster would use up an outer step for a small part of a round's work."""
+    def _objection(self, seal: Seal) -> str:
+        """Return why this peer leaves a valid roster, or an empty string."""
         is_patient = self._manifest.round.contributors > 1 and self._succession.ready_since is None
-        return is_patient and self._too_early(seal, WASTEFUL)
-
-    def _omits_most(self, seal: Seal) -> bool:
-        """Return whether a roster lacks half of the recent contributors, not counting those known to be gone.
-
-        Such a roster could have a dishonest majority. Departures are noticed late, so the objection ends after a while.
-        """
-        rules = self._manifest.round
-        if not (rules.nodes and rules.contributors > 1 and seal.parts and len(seal.members) < rules.max_group):
-            return False
-        present = {self._me, *self._core.directory.recent(self._messenger.unreachable())}
-        # Peers that have restarted bring nothing until a commit leases them samples. Their own records prove it.
-        fresh = {peer for peer, one in self._core.directory.known.items() if one.record and not one.record.tokens}
-        excused = {one.peer for one in seal.members if not one.weight} & {self._me, *fresh}
-        last = set[str]().union(*self._core.rosters.contributors) & present - excused
-        if 2 * len(last & {one.peer for one in seal.members if one.weight}) > len(last) or not last:
-            return False
-        self._objects_until = min(self._objects_until, self._transport.now() + OBJECTS * self._silence)
-        return self._transport.now() < self._objects_until
+        if is_patient and is_early(self._core, seal.members, WASTEFUL):
+            return "it was called far too early"
+        # Departures are noticed late, so this objection ends after a while.
+        has_work = any(member.weight for member in seal.members if member.peer == self._me)
+        is_recent = self._succession.ready_for() < OBJECTS * self._silence
+        if has_work and is_recent and is_narrow(self._core, seal.members):
+            return "it leaves out most of the nodes that train"
+        return ""
 
     def _leave(self, seal: Seal, reason: str) -> None:
         coordinator, roster_id = PeerId(seal.coordinator), hash_of(seal)
         self._messenger.post_all(map(PeerId, seal.peers), Voided(roster_id, reason))
-        self._succession.shun(coordinator)
+        self._succession.void(coordinator)
+        self._core.penalties.impose(coordinator, Role.COORDINATOR, reason)
         self._events("void", round=seal.round, roster=roster_id.hex(), reason=reason)
-
-    def _too_early(self, seal: Seal, parts: int = 2) -> bool:
-        """Return whether a roster was sealed before its round was due, judging by what its members declare.
-
-        A round is early if fewer contributors than it waits for have done one of ``parts`` of their work or run out
-        of samples. If rounds are triggered by time, or by tokens without allowances, only the coordinator can tell.
-        """
-        rules = self._manifest.round
-        bringing = [member for member in seal.members if member.weight]
-        if rules.quorum == 1 or not bringing or self._core.winding_up:
-            return False  # With a quorum of one, the coordinator could commit alone anyway.
-        # A new peer's first contribution may hold only ``inner_steps / fragments`` steps. A member that asks for half a
-        # first lease or more has almost no samples left.
-        steps, want = self._training.accounts.inner_steps // self._layout.fragments, max(rules.first_lease // 2, 1)
-        schedule = self._manifest.schedule
-        if rules.by == "steps":
-            done = sum(parts * member.steps >= steps or member.want >= want for member in bringing)
-            return done < schedule.needed(len(bringing))
-        done = sum(member.want >= want or member.weight >= rules.weight_cap for member in bringing)
-        if rules.by == "time" or not rules.is_guarded or 2 * done > len(bringing):
-            return False
-        speeds = [token_speed(member, self._manifest) for member in bringing]
-        tokens = sum(counted_within([member.weight for member in bringing], speeds))
-        peers = max(len(self._core.directory.candidates()) + 1, len(bringing))
-        return parts * tokens * peers < schedule.tokens(seal.base.outer_step) * len(bringing)
-
-    def _is_narrow(self, seal: Seal) -> bool:
-        """Return whether a roster leaves out, or wrongly lists as slow, a third of the peers that it had room for."""
-        if not seal.parts:
-            return False
-        load = Load.of(self._layout.wire(seal.fragment, seal.rank), self._manifest.codec.format, seal.members)
-        others = self._core.directory.present(self._manifest.round.max_group - 1, self._messenger.unreachable())
-        return 3 * (len(seal.members) - wrongly_slow(seal, load)) <= 2 * (others + 1)
 
     def new_head(self) -> None:
         """Forget the invitations of the previous base."""
-        self._objects_until = math.inf
         if not self._flights.several:
             self._entered.clear()
             invitation = self._engagement.take_invitation()

@@ -41,6 +41,7 @@ from .island_control import IslandControl
 from .island_update import Stake
 from .leader_election import LeaderElection
 from .peer_progress import PeerProgress
+from .penalties import Role
 from .progress_reporter import ProgressReporter
 from .recent_commits import RecentCommits
 from .round_trigger import RoundTrigger
@@ -48,8 +49,6 @@ from .round_trigger import RoundTrigger
 Floats = NDArray[np.float32]
 RoundMessage = Ping | Receipt | Reassign | Doubt | Ballot | Voided
 
-MAX_BAN = 6
-"""A reducer that fails repeatedly gets no partition for at most ``2 ** MAX_BAN`` commits."""
 RECENT = 4
 """The commits, for each fragment, among which its last one is looked for. Some only grant leases."""
 EARLY_LIMIT = 256
@@ -125,9 +124,6 @@ class RoundRunner:
         """Buffered messages for unknown rosters, each with its arrival time and sender."""
         self._unfit: dict[PeerId, None] = {}
         """The peers that failed as reducers in a round on this base."""
-        self._strikes: dict[PeerId, tuple[int, int]] = {}
-        """Per reducer that we saw fail ourselves, the number of failures and the height until which it gets no
-        partition."""
         self.checks = Checks(core.transport, core.events, core.store.vectors.folder, core.manifest.layout.parameters)
         self.checks.on_fault = self._strike
         succession.liars = self.checks.liars
@@ -136,8 +132,7 @@ class RoundRunner:
         self._attempts = _Attempts(-1, 0.0)
 
     def _strike(self, peer: PeerId) -> None:
-        count = self._strikes.get(peer, (0, 0))[0] + 1
-        self._strikes[peer] = (count, self._core.head.height + 2 ** min(count + 1, MAX_BAN))
+        self._core.penalties.impose(peer, Role.REDUCER, "it has failed to average its partition")
 
     def _next_place(self) -> None:
         """Move on to the next outer-step slot after a round has started or been aborted."""
@@ -409,7 +404,8 @@ class RoundRunner:
             for peer in dict.fromkeys([*current.faulty, *current.spoilers]):
                 self._strike(peer)
             if is_hindered:
-                self._succession.shun(PeerId(current.seal.coordinator))
+                reason = "its own link has held up its round"
+                self._core.penalties.impose(PeerId(current.seal.coordinator), Role.COORDINATOR, reason)
             if current.neglected():
                 waited = self._transport.now() - current.started
                 self._succession.neglected(PeerId(current.seal.coordinator), waited)
@@ -492,9 +488,7 @@ class RoundRunner:
 
     def unfit(self) -> list[PeerId]:
         """Return the peers that get no partition to reduce in the next roster."""
-        height = self._core.head.height
-        struck = (peer for peer, (_, until) in self._strikes.items() if height < until)
-        return [*self._unfit, *struck, *self.checks.liars]
+        return [*self._unfit, *self._core.penalties.of(Role.REDUCER), *self.checks.liars]
 
     def new_head(self) -> None:
         """Forget the reducer failures of the previous base."""
@@ -502,7 +496,6 @@ class RoundRunner:
         self.helping.new_head()
 
     def forget(self, peer: PeerId) -> None:
-        self._strikes.pop(peer, None)
         self.ratings.forget(peer)
         self.helping.forget(peer)
 

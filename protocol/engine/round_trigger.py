@@ -6,12 +6,11 @@ import math
 from enum import Enum
 
 from atoll.protocol.base.errors import ResourceError
-from atoll.protocol.membership.backoff import PutOff
 from atoll.protocol.membership.directory import PUBLISH_EVERY, READ_EVERY
 from atoll.protocol.rules.pace import Slack
 from atoll.protocol.rules.stages import StageSchedule
 from atoll.protocol.wire.control_messages import Report
-from atoll.protocol.wire.messages import MAX_ROUND_GAP
+from atoll.protocol.wire.messages import MAX_ROUND_GAP, Head
 from atoll.protocol.wire.transport import PeerId
 
 from .context import Context
@@ -19,6 +18,8 @@ from .head_tracker import HeadTracker
 from .island_control import IslandControl
 from .leader_election import LeaderElection
 from .peer_progress import PeerProgress
+from .penalties import Role
+from .roster_review import OBJECTS, omits_most
 
 ALONE = 3
 """Failure timeouts that a peer waits, hearing nobody, before it makes a single-peer commit."""
@@ -77,8 +78,8 @@ class RoundTrigger:
         self.rests_until = float("-inf")
         """The earliest time of our next invitation. The pause after a failed one protects the other peers and the
         log."""
-        self.deaf = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
-        """Backoff for peers that did not answer our invitation. They are not awaited meanwhile."""
+        self._narrow: tuple[Head, set[PeerId], float] | None = None
+        """While a due round would omit most peers: its base, the peers seen on it, and when the last became ready."""
         self._fruitless = 0
         """The number of our invitations on this base that led to no commit."""
         self._patience: dict[PeerId, tuple[int, float]] = {}
@@ -169,10 +170,11 @@ class RoundTrigger:
         starved_since, self._starved_since = self._starved_since, None
         if self.looks_for_the_run():
             return None
-        # A peer that ignores invitations does not count towards the quorum, whatever it reports.
-        live = everyone
-        if deaf := self.deaf.members():
-            live = {peer: report for peer, report in everyone.items() if peer not in deaf}
+        # A peer that ignores invitations makes no round due, whatever it reports, unless there is no quorum without it.
+        failed = self._core.penalties.of(Role.MEMBER)
+        live = {peer: report for peer, report in everyone.items() if peer not in failed}
+        if len(live) < rules.quorum:
+            live = everyone
         if len(live) > 1:
             self.in_company()
         else:
@@ -215,7 +217,7 @@ class RoundTrigger:
             if wait == math.inf and (isinstance(self._schedule, StageSchedule) or rules.contributors > 1):
                 self._starved_since = now if starved_since is None else starved_since
             return Due.LEASES
-        if trainers and self._awaits_late_peers(everyone):
+        if trainers and (self._awaits_majority(everyone) or self._awaits_late_peers(everyone)):
             self.quorum_since = None
             return None
         if self.quorum_since is None:
@@ -235,6 +237,37 @@ class RoundTrigger:
                 self._reached(self._reports.gone_at(peer, self._reports.heard[peer][1]))
         return Due.ROUND if self._reached(over) or not late else None
 
+    def _awaits_majority(self, live: dict[PeerId, Report]) -> bool:
+        """Return whether a due round would omit so many peers that its members would still object to it."""
+        bringing = {peer for peer, report in live.items() if report.tokens}
+        if not omits_most(self._core, bringing, live.keys() - bringing):
+            return False
+        self._reached(self._transport.now() + self._silence / 10)
+        return not self.is_overdue()
+
+    def is_overdue(self) -> bool:
+        """Return whether every ready peer has waited so long on this base that it accepts any roster.
+
+        The wait starts with the first call of this method on a base, and again when a further peer has become ready.
+        """
+        ready = {peer for peer, report in self._reports.live().items() if report.ready}
+        head, now = self._core.head, self._transport.now()
+        base, seen, since = self._narrow or (None, set(), now)
+        if base != head:
+            seen, since = ready, now
+        elif not ready <= seen:
+            seen, since = seen | ready, now
+        self._narrow = head, seen, since
+        return self._reached(since + (OBJECTS + 1) * self._silence)
+
+    def idle_before(self, coordinator: PeerId) -> list[PeerId]:
+        """Return the candidates ahead of ``coordinator`` that have let a due round wait.
+
+        A ready peer knows that a round is due only if steps or time decide. By tokens, it needs the others' reports.
+        """
+        is_due = self.quorum_since is not None and self._transport.now() > self.quorum_since + 2 * self._silence
+        return self._succession.idle_before(coordinator) if is_due or not self._by_tokens else []
+
     def _awaits_late_peers(self, live: dict[PeerId, Report]) -> bool:
         """Return whether a due round should wait for peers that are still downloading the last commit.
 
@@ -243,7 +276,7 @@ class RoundTrigger:
         a commit in the planned time between two rounds, so nobody can delay a round for longer than that.
         """
         core, head = self._core, self._core.head
-        if self._flights.several or not core.rosters.can_wait or len(live) >= self._rules.max_group:
+        if self._flights.several or not self._rules.nodes or len(live) >= self._rules.max_group:
             return False
         late = (
             peer
@@ -256,7 +289,8 @@ class RoundTrigger:
             return False
         now = self._transport.now()
         self._reached(now + self._silence / 10)  # A late peer's arrival does not always wake the main loop.
-        return not self._reached(now - core.elapsed() + self.slack().interval)
+        longest = self.slack().interval if core.rosters.can_wait else min(self.slack().interval, self._silence)
+        return not self._reached(now - core.elapsed() + longest)
 
     def _are_newcomers_many(self, live: dict[PeerId, Report], now: float) -> bool:
         """Return whether more peers wait for their first samples than a regular round has room for."""
@@ -288,7 +322,7 @@ class RoundTrigger:
 
     def held_up(self) -> None:
         """Restart all timers after a process stall, because this peer observed nothing during it."""
-        self.quorum_since = None
+        self.quorum_since = self._narrow = None
         self.in_company()
         if self._elsewhere_since is not None:
             self._elsewhere_since = self._transport.now()
@@ -313,7 +347,6 @@ class RoundTrigger:
 
     def forget(self, peer: PeerId) -> None:
         self._patience.pop(peer, None)
-        self.deaf.discard(peer)
 
 
 Timing = RoundTrigger  # The released name.

@@ -10,7 +10,6 @@ Rates are in bytes per second. Apart from :func:`check_pace` and :func:`course_o
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -18,7 +17,7 @@ from typing import NamedTuple
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import Part, Seal
 
-from .cost import DIRECT, Routes, link_seconds, links_of
+from .cost import DIRECT, Routes, link_seconds
 from .cost import Link as Link
 from .cost import Load as Load
 from .cost import completed as completed
@@ -117,13 +116,6 @@ def choose_pace(
         fit = max((carried - streams * roster) / chunk, min(carried / (chunk + roster), streams))
         slow[member] = max(int(min(fit, load.chunks)), 1)
     return Pacing(seconds, spare, slow)
-
-
-def wrongly_slow(seal: Seal, load: Load) -> int:
-    """Return how many slow members of a roster state links that :func:`choose_pace` would have waited for."""
-    seconds = [link_seconds(link, load) for link in links_of(seal.members)]
-    tolerated = (1 + TOLERATED[0]) * statistics.median_high(seconds)
-    return sum(seconds[member] <= tolerated for member in seal.slow)
 
 
 def check_pace(seal: Seal, longest: float) -> None:

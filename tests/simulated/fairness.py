@@ -11,11 +11,8 @@ BUDGET = 0.03
 
 def penalties_of(peer):
     """Return every penalty that a peer has imposed, as the penalised peer, its kind and a value that tells it apart."""
-    election = peer._succession
-    backoffs = {name: getattr(election, name)._until for name in ("reluctant", "sealless", "hasty", "misleading")}
-    tables = backoffs | {"deaf": peer._timing.deaf._until, "unfair": election._unfair, "shunned": election._shunned}
-    tables["unfit to reduce"] = peer._rounds._strikes
-    return {(other, kind, value) for kind, table in tables.items() for other, value in table.items()}
+    imposed = peer._core.penalties.imposed
+    return {(other, penalty.reason, penalty.count) for (other, _), penalty in imposed.items()}
 
 
 class Blame:

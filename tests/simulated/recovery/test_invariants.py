@@ -16,11 +16,13 @@ from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.event_log import missing
 from atoll.protocol.engine.call_state import Invitation
+from atoll.protocol.engine.penalties import Role
 from atoll.protocol.wire.control_messages import Ballot, Call, Committed, Control, Ping
 from atoll.protocol.wire.messages import GENESIS, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 from ..accounts import Accounts, inner_seconds
+from ..fairness import penalties_of
 from ..faults import Chaos
 from ..island import noise
 from ..sizes import scaled
@@ -538,11 +540,7 @@ def test_no_honest_peer_is_backed_off_when_two_coordinators_compete() -> None:
     wrongly: list[tuple[str, str, str]] = []
 
     def look(name: str, event: str, fields: dict[str, Any]) -> None:
-        peer = swarm.life(name).peer
-        away = {
-            "reluctant": peer._succession.reluctant, "sealless": peer._succession.sealless, "deaf": peer._timing.deaf,
-        }  # fmt: skip
-        wrongly.extend((name, event, why) for why, who in away.items() if who.members())
+        wrongly.extend((name, event, why) for _, why, _ in penalties_of(swarm.life(name).peer))
 
     swarm.hooks.append(look)
     run(swarm)
@@ -616,7 +614,7 @@ def test_peers_without_a_place_in_a_long_round_wait_for_its_end() -> None:
 
         def look(name: str, event: str, fields: dict[str, Any]) -> None:
             if event == "seal":
-                wrongly.extend((name, peer) for peer in swarm.life(name).peer._succession.reluctant.members())
+                wrongly.extend((name, peer) for peer in swarm.life(name).peer._core.penalties.of(Role.COORDINATOR))
 
         async def main() -> None:
             while sum(bool(commit.body.chunks) for commit in swarm.commits.values()) < 5:
@@ -694,7 +692,7 @@ def test_peers_that_all_act_as_coordinator_still_commit() -> None:
         if event == "digest" and fields["outer_step"] > 1:
             peer = swarm.life(name).peer
             for other in peer.directory.known:
-                peer._succession.reluctant.add(other)
+                peer._core.penalties.impose(other, Role.COORDINATOR, "views differ")
             peer._succession.voids = {
                 other: rng.randint(0, 2) for other in [*peer.directory.known, peer.transport.peer_id]
             }

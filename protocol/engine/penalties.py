@@ -1,0 +1,93 @@
+"""The one penalty of a round: a peer that has failed in a role is not relied on in that role for a while.
+
+A penalty needs evidence of a fault, and being late is none. It changes only this peer's own choices and excludes
+nobody: a penalised peer still trains, is invited and votes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum
+from typing import NamedTuple
+
+from atoll.protocol.wire.transport import PeerId
+
+ROUNDS = 4
+"""The rounds for which a first penalty lasts. Each further one lasts twice as long."""
+DOUBLINGS = 4
+
+
+class Role(Enum):
+    """What a peer can fail at."""
+
+    COORDINATOR = "coordinator"
+    """It goes last in the leader order, and its invitations are refused while another peer may still invite."""
+    MEMBER = "member"
+    """Its reports make no round due, its claims to be busy are ignored, and its answer is hardly waited for."""
+    REDUCER = "reducer"
+    """It gets no partition."""
+
+
+class Penalty(NamedTuple):
+    """A peer's latest penalty in one role."""
+
+    count: int
+    until: float
+    reason: str
+
+
+class Penalties:
+    """The penalties that one peer has imposed.
+
+    Args:
+        now: The clock.
+        round_seconds: Returns how long a round is. Rounds can be seconds or hours apart.
+    """
+
+    def __init__(self, now: Callable[[], float], round_seconds: Callable[[], float]) -> None:
+        self._now = now
+        self._round_seconds = round_seconds
+        self.imposed: dict[tuple[PeerId, Role], Penalty] = {}
+        self._owed: dict[tuple[PeerId, Role], str] = {}
+        """What peers have not done on this base, and may still do."""
+
+    def impose(self, peer: PeerId, role: Role, reason: str, *, wasted: float = 0.0) -> None:
+        """Penalise a peer for a fault. One that has ``wasted`` more than a round is penalised for longer."""
+        last = self.imposed.get((peer, role))
+        count = 0 if last is None else last.count + 1
+        seconds = ROUNDS * 2 ** min(count, DOUBLINGS) * max(self._round_seconds(), 2 * wasted)
+        self.imposed[peer, role] = Penalty(count, self._now() + seconds, reason)
+
+    def miss(self, peer: PeerId, role: Role, reason: str) -> None:
+        """Stop relying on a peer that may only be late. It is penalised unless it settles before the next commit."""
+        self._owed[peer, role] = reason
+
+    def settle(self, peer: PeerId, role: Role) -> None:
+        """Note that a peer was only late. A penalty for an earlier fault goes on."""
+        self._owed.pop((peer, role), None)
+
+    def excuse(self, peer: PeerId, role: Role) -> None:
+        """Rely on a peer again, because it has done its part. A later penalty is still twice as long as its last."""
+        self.settle(peer, role)
+        if (last := self.imposed.get((peer, role))) is not None:
+            self.imposed[peer, role] = last._replace(until=min(last.until, self._now()))
+
+    def new_head(self) -> None:
+        """Penalise the peers that still owe their part on the previous base."""
+        owed, self._owed = self._owed, {}
+        for (peer, role), reason in owed.items():
+            self.impose(peer, role, reason)
+
+    def has(self, peer: PeerId, role: Role) -> bool:
+        """Return whether a peer is not relied on in a role."""
+        last = self.imposed.get((peer, role))
+        return (peer, role) in self._owed or (last is not None and last.until > self._now())
+
+    def of(self, role: Role) -> list[PeerId]:
+        """Return the peers that are not relied on in a role."""
+        return [peer for peer, its in {**self.imposed, **self._owed} if its is role and self.has(peer, role)]
+
+    def forget(self, peer: PeerId) -> None:
+        for role in Role:
+            self.imposed.pop((peer, role), None)
+            self._owed.pop((peer, role), None)
