@@ -19,7 +19,7 @@ from atoll.node.sizing.device import DEVICE_CODECS, Fit
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT, with_density
 from atoll.protocol.rules.manifest import rounds_in_flight
-from atoll.protocol.rules.pace import Slack
+from atoll.protocol.rules.pace import Slack, window_of
 from atoll.protocol.rules.work import OPEN_SPEED
 
 from .lanes import Pipeline, as_nodes, cuts_on_link, stage_of, stages_of, working_shares
@@ -400,9 +400,8 @@ def predict(job: Job, settings: Settings) -> Prediction:
     largest = stage_of(job.shape, stages)
     parameters = largest.trained
     step = statistics.median_low(kind.step_seconds for kind in needs)
-    slack = Slack(
-        settings.inner_steps / fragments * step, min(settings.overlap, settings.inner_steps / fragments) * step
-    )
+    interval, is_through = settings.inner_steps / fragments * step, _trains_through(job, settings)
+    slack = Slack(interval, min(settings.overlap * step, interval), is_through * window_of(interval, fragments))
     one = predict_round(
         machines, parameters / fragments, settings.format, math.ceil(replicas / groups), groups, job.rtt,
         slack=slack if job.pace == "majority" else None, silence=job.silence, relay=job.relay / stages,
@@ -411,7 +410,6 @@ def predict(job: Job, settings: Settings) -> Prediction:
     copying = 8 * parameters / fragments / COPY_RATE
     # A round is due when all nodes together have trained its tokens, so a faster node takes more of the steps.
     rates = [count * kind.counted * kind.size / kind.step_seconds for count, kind in zip(working, needs, strict=True)]
-    is_through = _trains_through(job, settings)
     hidden = [one.seconds if is_through else _hidden_seconds(settings, one, kind.step_seconds) for kind in needs]
     pauses = [
         fragments * (one.seconds - seconds + copying / machine.gpus)

@@ -123,6 +123,8 @@ class Reducer:
         together get half the spare time before the cut-off, which is twice the partition's ideal transfer time."""
         self._low = part.first
         self._end = part.first + part.count
+        self._before_portions = min(self._course.starts.values(), default=self._end) - 1
+        """The last chunk that no slow member's portion includes."""
         self._encoded = bytearray()
         """The buffer into which each average is encoded."""
         self._payload_size = 0
@@ -306,7 +308,7 @@ class Reducer:
         """Wait for the slow members' contributions to a chunk while spare time is left. Being late is not a fault."""
         while missing := self._missing(index):
             now = self._transport.now()
-            left = min(self._spare, self._cutoff - now)
+            left = min(max(self._spare, self._began + self._course.window - now), self._cutoff - now)
             if hopeless := [member for member in missing if left <= 0 or self._silent(member) > self._silence]:
                 for member in hopeless:
                     self._drop(member)
@@ -493,8 +495,9 @@ class Reducer:
     async def _write(self, member: int, stream: Stream, have: int, written: asyncio.Event) -> None:
         sent = Sent()
         for index in range(have, self._end):
-            # A slow member gets its averages last, so that they do not compete with those that the vote waits for.
-            awaited = self._end - 1 if member in self._course.slow else index
+            # A slow member's averages must not compete with those of the others. They start when the reducer is
+            # idle, because only the portions of slow members are missing.
+            awaited = max(index, self._before_portions) if member in self._course.slow else index
             while awaited not in self._averages:
                 self._check_open()
                 await self._averaged.wait(self._silence / 3)

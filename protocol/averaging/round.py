@@ -211,7 +211,9 @@ class Round(Reassignment, Voting):
         self._changed.pulse()
 
     def _course(self, part: Part) -> Course:
-        return replace(course_of(self.seal, part, self.place // self.around.layout.fragments), spare=self.times.spare)
+        course = course_of(self.seal, part, self.place // self.around.layout.fragments)
+        window = self.times.ideal + self.times.spare if part in self.seal.parts else 0.0
+        return replace(course, spare=self.times.spare, window=window)
 
     def _gate(self, part: Part) -> Callable[[int], Awaitable[None]] | None:
         """Return what holds a small partition back, so that it ends together with the largest.

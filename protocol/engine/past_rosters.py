@@ -125,7 +125,7 @@ class PastRosters:
         tokens = {
             peer: self._work[peer].allowed if peer in known and peer in self._work else 0
             for peer in trainers
-            if peer not in self._suspects
+            if peer not in self._suspects or peer == self._core.me
         }
         self.share = share_of(self._core.me, tokens, {peer: self._work[peer].arrived for peer in self._slow})
         stretch = self._stretch() if self._rules.by == "steps" else 1.0  # Such rounds can change only by their batch.

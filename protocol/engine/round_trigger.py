@@ -7,7 +7,7 @@ from enum import Enum
 
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.membership.directory import PUBLISH_EVERY, READ_EVERY
-from atoll.protocol.rules.pace import Slack
+from atoll.protocol.rules.pace import Slack, window_of
 from atoll.protocol.rules.stages import StageSchedule
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import MAX_ROUND_GAP, Head
@@ -125,7 +125,9 @@ class RoundTrigger:
         """Return the seconds of training between two rounds and during one, at the usual speed of the live peers."""
         rules, step = self._rules, self._step(self._reports.live())
         steps = self._training.accounts.inner_steps / rules.fragments
-        return Slack(self._schedule.seconds if rules.by == "time" else steps * step, min(rules.overlap, steps) * step)
+        interval = self._schedule.seconds if rules.by == "time" else steps * step
+        window = window_of(interval, rules.fragments) if self._core.manifest.trains_through else 0.0
+        return Slack(interval, min(rules.overlap, steps) * step, window)
 
     def _step(self, live: dict[PeerId, Report]) -> float:
         """Return the usual seconds of an inner step, or 0 if nobody has reported one."""
@@ -289,7 +291,9 @@ class RoundTrigger:
             return False
         now = self._transport.now()
         self._reached(now + self._silence / 10)  # A late peer's arrival does not always wake the main loop.
-        longest = self.slack().interval if core.rosters.can_wait else min(self.slack().interval, self._silence)
+        longest = self.slack().interval
+        if not (core.rosters.can_wait or core.winding_up):  # What the others train meanwhile would exceed the budget.
+            longest = min(longest, self._silence / 5)
         return not self._reached(now - core.elapsed() + longest)
 
     def _are_newcomers_many(self, live: dict[PeerId, Report], now: float) -> bool:

@@ -25,6 +25,8 @@ from .cost import ideal_time as ideal_time
 
 SPARE = 0.03
 """The share of the training time between two rounds that a round may spend waiting for slow members."""
+DELAY = 0.7
+"""The most of a fragment's inner steps by which slow members may delay its average. Late averages teach less."""
 TOLERATED = 0.25, 0.1
 """A member is not slow if it delays the round by at most this share of the transfer time, or of the failure timeout."""
 MARGIN = 0.9
@@ -39,6 +41,13 @@ class Slack(NamedTuple):
 
     interval: float = 0.0
     overlap: float = 0.0
+    window: float = 0.0
+    """The seconds for which a round may stay open for slow members, if nobody stops training for it."""
+
+
+def window_of(interval: float, fragments: int) -> float:
+    """Return :attr:`Slack.window` in a run whose nodes train through rounds that are ``interval`` seconds apart."""
+    return interval * min(DELAY * fragments, 1.0)
 
 
 class Pacing(NamedTuple):
@@ -95,7 +104,7 @@ def choose_pace(
     )
 
     def spare_after(seconds: float) -> float:
-        return max(SPARE * slack.interval, (slack.overlap - seconds) / 2)
+        return max(SPARE * slack.interval, (slack.overlap - seconds) / 2, slack.window - seconds)
 
     limit = seconds + max(spare_after(seconds), TOLERATED[0] * seconds, TOLERATED[1] * silence)
     fast = majority + [member for member in everyone[len(majority) :] if link_seconds(links[member], load) <= limit]
@@ -147,6 +156,8 @@ class Course:
     starts: Mapping[int, int] = field(default_factory=dict)
     """The first position to which a slow member contributes, for those that do not contribute everything."""
     spare: float = 0.0
+    window: float = 0.0
+    """The seconds in which the slow members' portions were planned to arrive. The others may need less than planned."""
 
     def chunk(self, position: int) -> int:
         """Return the index of the chunk at a position."""

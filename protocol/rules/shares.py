@@ -13,8 +13,10 @@ from atoll.protocol.wire.messages import Body
 
 from .manifest import Manifest
 from .offenders import ROUNDS, clipped_of, idle_of, judged_of
-from .work import DOUBT, work_of
+from .work import work_of
 
+DOUBT = 0.3
+"""The mean share of its work that a suspect has lost. An honest fast member loses about a tenth."""
 LIMITS = {
     "link": "its link is too slow",
     "speed": "it is faster than the run allows",

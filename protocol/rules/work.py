@@ -12,13 +12,12 @@ from atoll.protocol.wire.messages import Body, Member
 
 from .contributions import averaged_of, elements_of
 from .manifest import Manifest
-from .offenders import idle_of
+from .offenders import HEAVY, idle_of
 
 OPEN_SPEED = 8
 """With a divided batch, the multiple of the median member's tokens that counts without any grant."""
-DOUBT = 0.3
-"""Work counts for nothing if this share of it is clipped away. An honest fast member loses about a tenth."""
-_DOUBTED = round(DOUBT * FULL)
+REJECTED = 0.9
+"""Work counts for nothing if this share of it is clipped away."""
 
 
 class Work(NamedTuple):
@@ -44,17 +43,28 @@ def work_of(body: Body, manifest: Manifest) -> list[Work]:
     allowed = [member.weight for member in members]
     if manifest.round.is_guarded:
         allowed = counted_within(allowed, [token_speed(member, manifest) for member in members])
-    # Nobody can check a claim of tokens, so a member that sends noise or nothing must not use up the budget.
-    doubted = {number for number, share in enumerate(body.clipped) if share >= _DOUBTED}
-    idle = idle_of(body)
-    doubted |= {number for number, member in enumerate(members) if member.peer in idle}
+    believed = _believed(body, allowed)
     fragment = layout.fragment(body.fragment).parameters
     return [
-        Work(tokens, elements / fragment, 0 if number in doubted else tokens * elements // layout.parameters)
-        for number, (tokens, elements) in enumerate(
-            zip(allowed, elements_of(body.seal, body.chunks, layout), strict=True)
-        )
+        Work(allowed[number], elements / fragment, believed[number] * elements // layout.parameters)
+        for number, elements in enumerate(elements_of(body.seal, body.chunks, layout))
     ]
+
+
+def _believed(body: Body, allowed: list[int]) -> list[int]:
+    """Return the tokens that each member is believed to have trained.
+
+    Nobody can check a claim, so a member that sends noise or nothing must not use up the budget. Heavy clipping also
+    strikes honest members after an uneven round, so it only limits a member to the usual tokens.
+    """
+    usual, idle = counted_within(allowed, [1] * len(allowed)), idle_of(body)
+    believed = list(allowed)
+    for number, clipped in enumerate(body.clipped):
+        if clipped >= REJECTED * FULL or body.seal.members[number].peer in idle:
+            believed[number] = 0
+        elif clipped >= HEAVY * FULL:
+            believed[number] = usual[number]
+    return believed
 
 
 def credited(body: Body, manifest: Manifest) -> list[int]:
