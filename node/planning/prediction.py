@@ -18,9 +18,9 @@ from atoll.node.sizing.choice import Hardware, Workload, choose_fit
 from atoll.node.sizing.device import DEVICE_CODECS, Fit
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT, with_density
+from atoll.protocol.rules.counting.work import OPEN_SPEED
 from atoll.protocol.rules.manifest import rounds_in_flight
 from atoll.protocol.rules.pace import Slack, window_of
-from atoll.protocol.rules.work import OPEN_SPEED
 
 from .lanes import Pipeline, as_nodes, cuts_on_link, stage_of, stages_of, working_shares
 from .machines import Machine

@@ -11,8 +11,8 @@ from typing import Any
 from atoll.node.monitor.console import several
 from atoll.protocol.archive.quota import checkpoints_within, kept_steps, wanted_budget
 from atoll.protocol.base.units import format_rate, human_bytes
+from atoll.protocol.rules.counting.work import OPEN_SPEED
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.work import OPEN_SPEED
 from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
 
 from .prediction import Needs, Prediction

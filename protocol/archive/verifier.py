@@ -17,8 +17,8 @@ from atoll.protocol.base.errors import NonFinite, PeerMisbehaved, StateError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.commits import check_body, check_child, position_of, verify_commit
+from atoll.protocol.rules.counting.work import credited
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.work import credited
 from atoll.protocol.sync.messages import PAGE_COMMITS
 from atoll.protocol.sync.planner import position_before
 from atoll.protocol.wire.anchor import Anchor

@@ -16,9 +16,9 @@ from atoll.protocol.base.errors import Fault, PeerMisbehaved, TransportError, fa
 from atoll.protocol.diloco.radial import TIMES
 from atoll.protocol.rules.allotments import cursor_after
 from atoll.protocol.rules.averaged_chunk import Averaged, check_all, outsized_in
-from atoll.protocol.rules.budget import has_passed
 from atoll.protocol.rules.commits import averaged_of, check_child, contributed, number_of
 from atoll.protocol.rules.cost import shares_of
+from atoll.protocol.rules.counting.budget import has_passed
 from atoll.protocol.rules.deadline import ASSUMED, encoded_size, transfer_seconds
 from atoll.protocol.rules.group_share import group_share
 from atoll.protocol.rules.leader_order import rank

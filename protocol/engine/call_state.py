@@ -12,9 +12,9 @@ from atoll.protocol.wire.control_messages import Call, Sealed
 from atoll.protocol.wire.messages import hash_of, seal_bytes
 from atoll.protocol.wire.transport import PeerId
 
+from .conduct.penalties import Role
 from .context import Context
 from .leader_election import LeaderElection
-from .penalties import Role
 
 
 @dataclass

@@ -34,9 +34,9 @@ from atoll.protocol.wire.messages import MAX_ROUND_GAP, Head, Member
 from atoll.protocol.wire.peer_records import State
 from atoll.protocol.wire.transport import PeerId, Transport
 
+from .conduct.penalties import Penalties
 from .link_report import LinkReport
 from .past_rosters import PastRosters
-from .penalties import Penalties
 
 CROWD = 16
 """If a peer knows more others than this, and than fit in a group, it no longer sends anything to all of them."""

@@ -11,6 +11,7 @@ import contextlib
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.diloco.round_schedule import PAUSED
 from atoll.protocol.rules.commits import lacks_contributors
 from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.control_messages import Assist, Busy, Call, Enter, Heard, Refuse, Release, Report, Sealed
@@ -20,13 +21,13 @@ from atoll.protocol.wire.transport import PeerId
 from .call_state import CallState
 from .catch_up import CatchUp
 from .commit_inbox import CommitInbox
+from .conduct.penalties import Role
+from .conduct.roster_review import EARLY, is_early, is_narrow
 from .context import Context
 from .head_tracker import HeadTracker
 from .island_control import IslandControl
 from .leader_election import LeaderElection
 from .peer_progress import PeerProgress
-from .penalties import Role
-from .roster_review import EARLY, is_early, is_narrow
 from .round_runner import RoundRunner
 from .round_trigger import Due, RoundTrigger
 
@@ -272,9 +273,10 @@ class Coordinator:
 
     def _would_be_rejected(self, members: list[Member]) -> bool:
         """Return whether members would object to a roster. They see it a little differently, so this is stricter."""
-        if is_early(self._core, members, CAUTION * EARLY):
-            return True
-        return is_narrow(self._core, members) and not self._timing.is_overdue()
+        live, peers = self._reports.live(), (PeerId(member.peer) for member in members)
+        is_anyone_busy = any(peer in live and not live[peer].ready and live[peer].eta < PAUSED for peer in peers)
+        is_too_soon = is_anyone_busy and is_early(self._core, members, CAUTION * EARLY)
+        return (is_too_soon or is_narrow(self._core, members)) and not self._timing.is_overdue()
 
     def _is_quorum(self, calling: Calling, own: Member) -> bool:
         """Return whether the peers that have joined make a valid roster with us."""

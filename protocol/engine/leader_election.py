@@ -10,9 +10,9 @@ from atoll.protocol.rules.leader_order import put_back, rank
 from atoll.protocol.wire.messages import Seal
 from atoll.protocol.wire.transport import PeerId
 
+from .conduct.penalties import Role
 from .context import Context
 from .head_tracker import HeadTracker
-from .penalties import Role
 
 BUSY = "it has claimed to be busy with a round that never came"
 LED_RECENTLY = 64

@@ -16,12 +16,12 @@ from atoll.protocol.wire.messages import MAX_ROUND_GAP, Member, Seal, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 from .call_state import CallState, Invitation
+from .conduct.penalties import Role
+from .conduct.roster_review import EARLY, OBJECTS, WASTEFUL, is_early, is_narrow
 from .context import Context
 from .head_tracker import HeadTracker
 from .island_control import IslandControl
 from .leader_election import LeaderElection
-from .penalties import Role
-from .roster_review import EARLY, OBJECTS, WASTEFUL, is_early, is_narrow
 from .round_runner import RoundRunner
 from .round_trigger import RoundTrigger
 
@@ -171,7 +171,7 @@ class RoundMember:
                 elif reason := self._objection(sealed.seal):
                     self._leave(sealed.seal, reason)
                 else:
-                    self._succession.sealed(coordinator, due=not is_early(self._core, sealed.seal.members, EARLY))
+                    self._succession.sealed(coordinator, due=not self._is_premature(sealed.seal, EARLY))
                     snapshot, entered = entered[1], None
                     await self._rounds.run(sealed, snapshot)
         except ResourceError as error:
@@ -228,8 +228,7 @@ class RoundMember:
 
     def _objection(self, seal: Seal) -> str:
         """Return why this peer leaves a valid roster, or an empty string."""
-        is_patient = self._manifest.round.contributors > 1 and self._succession.ready_since is None
-        if is_patient and is_early(self._core, seal.members, WASTEFUL):
+        if self._manifest.round.contributors > 1 and self._is_premature(seal, WASTEFUL):
             return "it was called far too early"
         # Departures are noticed late, so this objection ends after a while.
         has_work = any(member.weight for member in seal.members if member.peer == self._me)
@@ -237,6 +236,15 @@ class RoundMember:
         if has_work and is_recent and is_narrow(self._core, seal.members):
             return "it leaves out most of the nodes that train"
         return ""
+
+    def _is_premature(self, seal: Seal, share: float) -> bool:
+        """Return whether a roster is early although this peer is still working on its part.
+
+        Paused members bring little too, so a roster that waits for nobody else is no evidence of a fault.
+        """
+        assert self._island is not None
+        is_busy = self._succession.ready_since is None and not self._island.is_paused
+        return is_busy and is_early(self._core, seal.members, share)
 
     def _leave(self, seal: Seal, reason: str) -> None:
         coordinator, roster_id = PeerId(seal.coordinator), hash_of(seal)

@@ -18,12 +18,12 @@ from atoll.protocol.base.refusal_log import Refusals
 from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.diloco.round_schedule import Schedule
 from atoll.protocol.membership.seats import ROTATION
-from atoll.protocol.rules.budget import STRETCH, has_passed, stretch_of, tokens_left
-from atoll.protocol.rules.contributions import averaged_of
+from atoll.protocol.rules.counting.budget import STRETCH, has_passed, stretch_of, tokens_left
+from atoll.protocol.rules.counting.contributions import averaged_of
+from atoll.protocol.rules.counting.work import OPEN_SPEED, Work, token_speed, work_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import ROUNDS
 from atoll.protocol.rules.shares import doubted_in, share_of, suspects_of
-from atoll.protocol.rules.work import OPEN_SPEED, Work, token_speed, work_of
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import Body, Member, Seal
 from atoll.protocol.wire.transport import PeerId, Transport

@@ -34,6 +34,8 @@ from atoll.protocol.wire.transport import PeerId, Stream
 from .apply_commit import CommitApplier
 from .call_state import CallState
 from .commit_inbox import CommitInbox
+from .conduct.penalties import MAX_BAN as MAX_BAN
+from .conduct.penalties import Role
 from .context import Context
 from .head_tracker import HeadTracker
 from .helping import Helping
@@ -41,7 +43,6 @@ from .island_control import IslandControl
 from .island_update import Stake
 from .leader_election import LeaderElection
 from .peer_progress import PeerProgress
-from .penalties import Role
 from .progress_reporter import ProgressReporter
 from .recent_commits import RecentCommits
 from .round_trigger import RoundTrigger

@@ -13,13 +13,13 @@ from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import MAX_ROUND_GAP, Head
 from atoll.protocol.wire.transport import PeerId
 
+from .conduct.penalties import Role
+from .conduct.roster_review import OBJECTS, omits_most
 from .context import Context
 from .head_tracker import HeadTracker
 from .island_control import IslandControl
 from .leader_election import LeaderElection
 from .peer_progress import PeerProgress
-from .penalties import Role
-from .roster_review import OBJECTS, omits_most
 
 ALONE = 3
 """Failure timeouts that a peer waits, hearing nobody, before it makes a single-peer commit."""

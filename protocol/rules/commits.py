@@ -33,12 +33,13 @@ from atoll.protocol.wire.messages import (
 from atoll.protocol.wire.transport import PeerId
 
 from .allotments import allot, cursor_after, epoch_units
-from .budget import outer_step_after
-from .contributions import averaged_of as averaged_of
-from .contributions import averaged_tokens as averaged_tokens
-from .contributions import bitmap as bitmap
-from .contributions import contributed as contributed
-from .contributions import members_in as members_in
+from .counting.budget import outer_step_after
+from .counting.contributions import averaged_of as averaged_of
+from .counting.contributions import averaged_tokens as averaged_tokens
+from .counting.contributions import bitmap as bitmap
+from .counting.contributions import contributed as contributed
+from .counting.contributions import members_in as members_in
+from .counting.work import credited
 from .deadline import deadline_seconds
 from .group_share import groups_after, groups_before, groups_of
 from .manifest import Manifest
@@ -46,7 +47,6 @@ from .pace import check_pace
 from .position import START as START
 from .position import Position as Position
 from .round_slots import place_of, reach
-from .work import credited
 
 
 def position_of(body: Body, commit_id: bytes) -> Position:

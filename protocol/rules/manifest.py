@@ -376,7 +376,7 @@ class Manifest(Section):
 
     @property
     def is_elastic(self) -> bool:
-        """Whether a commit may skip outer steps (:mod:`.budget`).
+        """Whether a commit may skip outer steps (:mod:`.counting.budget`).
 
         Stages must meet at the same outer steps, and delayed momentum and estimates of the rank count each of them.
         """

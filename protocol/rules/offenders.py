@@ -11,7 +11,7 @@ from atoll.protocol.diloco.robust import FEWEST, FULL, LENGTH_LIMIT
 from atoll.protocol.wire.messages import Body
 
 from .attestation import Mark
-from .contributions import members_in
+from .counting.contributions import members_in
 
 COMMITS = 64
 """The number of recent commits that are examined."""

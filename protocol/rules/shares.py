@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from atoll.protocol.wire.messages import Body
 
+from .counting.work import work_of
 from .manifest import Manifest
 from .offenders import ROUNDS, clipped_of, idle_of, judged_of
-from .work import work_of
 
 DOUBT = 0.3
 """The mean share of its work that a suspect has lost. An honest fast member loses about a tenth."""

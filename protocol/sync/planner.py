@@ -33,9 +33,9 @@ from atoll.protocol.rules.commits import (
     rank_before,
     verify_commit,
 )
+from atoll.protocol.rules.counting.work import credited
 from atoll.protocol.rules.group_share import groups_before
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.work import credited
 from atoll.protocol.storage.anchor_proofs import MAX_LINEAGE, MAX_LINEAGE_BYTES
 from atoll.protocol.storage.checkpoints import digest_of
 from atoll.protocol.wire.anchor import Anchor, could_hold

@@ -21,7 +21,7 @@ from atoll.protocol.archive.history import HISTORY_FOLDER, STORE_FOLDER
 from atoll.protocol.archive.reader import SHORT, Key, Reader, ReadOnlyDisk, read_commit
 from atoll.protocol.base.errors import CheckpointError, PeerMisbehaved
 from atoll.protocol.membership.names import read_names
-from atoll.protocol.rules import work
+from atoll.protocol.rules.counting import work
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.storage.store import read_head

@@ -53,3 +53,12 @@ def lost(released, values, path=""):
                 yield from lost(inner, found[key], f"{path}.{key}")
             elif key != "*" or found:
                 yield f"{path}.{key} is gone"
+
+
+def is_part(released, now):
+    """Return whether ``now`` has every value of ``released``. It may have further fields, and reword a finding."""
+    if isinstance(released, dict):
+        return all(key in now and (key == "finding" or is_part(released[key], now[key])) for key in released)
+    if isinstance(released, list):
+        return len(released) == len(now) and all(map(is_part, released, now))
+    return released == now

@@ -443,7 +443,8 @@ class Swarm:
                 used = (island.count if call.leases else island.brought_count) - life.handed[call.fragment]
                 rounded = life.partial.get(call.fragment, 0)  # each may have been rounded up
                 used += rounded
-            target = 2 * used if used > rounded or snapshot.leased else rules.first_lease
+            rounds = 4 if self.manifest.trains_through and self.layout.fragments == 1 else 2
+            target = rounds * used if used > rounded or snapshot.leased else rounds * rules.first_lease // 2
             two_steps = math.ceil(2 * life.peer._core.rosters.batch)
             target = min(max(target, rules.first_lease // 2, two_steps), rules.max_lease)
             life.due[call.call] = max(target, snapshot.leased)

@@ -138,9 +138,9 @@ def with_same_budget(current: Manifest, revised: Manifest, outer_step: int) -> M
     return revised.replace(budget={"rounds": revised.budget.rounds - left + max(round(left * before / after), 1)})
 
 
-def _round_sizes(current: Manifest, values: Mapping[str, Any]) -> dict[str, int]:
+def _round_sizes(current: Manifest, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that must follow a new length of the round, batch or number of nodes, by key."""
-    rules, found = current.round, {}
+    rules, found = current.round, dict[str, Any]()
     old = {
         "round.inner_steps": rules.inner_steps,
         "inner.batch": current.inner.get("batch"),
@@ -158,6 +158,8 @@ def _round_sizes(current: Manifest, values: Mapping[str, Any]) -> dict[str, int]
     if rules.in_flight == 1:
         most = steps // rules.fragments
         found["round.overlap"] = most if current.trains_through else min(rules.overlap, most)
+    if not nodes and current.budget.by == "tokens":
+        found["budget.by"] = "steps"
     group = rules.max_group
     if nodes and (nodes != rules.nodes or group == seats(nodes, cast(int, old["inner.batch"]))):
         group = found["round.max_group"] = seats(nodes, batch)

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from atoll.protocol.membership import seats
+from atoll.protocol.rules.counting.work import OPEN_SPEED
 from atoll.protocol.rules.shares import counted_of
-from atoll.protocol.rules.work import OPEN_SPEED
 
 from ..lanes import SHAPE, FakeStage, StagedRun, staged_manifest
 from ..swarm import Swarm, manifest

@@ -36,6 +36,7 @@ from atoll.protocol.watch.history import History
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from ...real.harness import START
+from ...releases.json_fields import is_part
 from ...releases.released import free_address, runs_in
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v4"
@@ -66,15 +67,6 @@ def atoll(capsys):
         return json.loads(capsys.readouterr().out)
 
     return call
-
-
-def is_part(released, now):
-    """Return whether ``now`` has every value of ``released``. It may have further fields, and reword a finding."""
-    if isinstance(released, dict):
-        return all(key in now and (key == "finding" or is_part(released[key], now[key])) for key in released)
-    if isinstance(released, list):
-        return len(released) == len(now) and all(map(is_part, released, now))
-    return released == now
 
 
 @pytest.mark.parametrize("file", ["host/run.toml", *(f"{folder}/manifest.toml" for folder in FOLDERS)])

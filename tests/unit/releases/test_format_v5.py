@@ -39,8 +39,8 @@ from atoll.protocol.watch.history import History
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from ...real.harness import START
+from ...releases.json_fields import is_part
 from ...releases.released import free_address, runs_in
-from .test_format_v4 import is_part
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v5"
 EXPECTED = json.loads((FIXTURES / "expected.json").read_text())

@@ -86,7 +86,7 @@ def test_the_parts_that_are_prepared_are_those_that_are_read():
 
 def test_text_and_examples_are_mixed_by_their_weights(capsys):
     manifest = signed(*mixed("x:0.5", "y:0.3", "chats.jsonl:0.2"), "--epochs", "1")
-    assert (manifest.protocol, manifest.data["weights"]) == (5, "0.5,0.3,0.2")
+    assert (manifest.protocol, manifest.data["weights"]) == (6, "0.5,0.3,0.2")
     assert "chats.jsonl: 20.0%, 1" in capsys.readouterr().out
     samples = samples_of(manifest)
     batch = samples.batch(np.arange(100))

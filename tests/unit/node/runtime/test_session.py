@@ -75,6 +75,7 @@ class Exports:
         model = SimpleNamespace(to_table=dict)
         state = SimpleNamespace(checkpoint_every=1, parameters=1)
         manifest = SimpleNamespace(name="x", outer_steps=99, state=state, run_id=bytes(32), model={}, data={})
+        manifest.is_elastic = False
         session = SimpleNamespace(
             run_id=bytes(32), model=model, manifest=manifest, event=lambda name, **_: self.events.append(name)
         )

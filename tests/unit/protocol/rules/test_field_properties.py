@@ -40,6 +40,7 @@ def test_the_omitted_values():
         ("state", "embeddings"): (),
         ("state", "columns"): (),
         ("state", "buffers"): 0,
+        ("budget", "by"): "steps",
         ("access", "steerable"): False,
         ("access", "banned"): (),
     }
@@ -75,6 +76,7 @@ def test_the_first_versions():
         Feature(5, "model", "added_rows", is_any_value=True),
         Feature(5, "model", "dequantize", is_any_value=True),
         Feature(5, "data", "reader", is_any_value=True),
+        Feature(6, "budget", "by", "tokens"),
     ]
     assert sorted(FEATURES, key=str) == sorted(expected, key=str)
 
@@ -94,7 +96,7 @@ def test_the_values_of_new_runs():
 def test_the_fields_that_belong_to_a_choice():
     assert {choice: " ".join(sorted(keys)) for choice, keys in BELONGING.items()} == {
         "codec.name": "codec.density codec.kept codec.rank codec.version codec.window round.least_steps",
-        "round.by": "round.every round.grace round.least_steps",
+        "round.by": "budget.by round.every round.grace round.least_steps",
         "round.merge": "round.eager round.mix",
         "round.stale": "round.max_age",
         "round.average": "state.embeddings",
@@ -129,6 +131,9 @@ def tables_using(feature):
         "density": {"name": "sparse", "density": 256},
         "banned": {"banned": [Ed25519Signer.from_seed(bytes(32)).peer_id]},
     }
+    if feature.section == "budget":
+        rules = {"nodes": 2, "by": "tokens", "every": 6400, "grace": 0.0}
+        return {"round": rules, "inner": {"batch": 1}, "budget": {"by": "tokens"}}
     if feature.key == "nodes":
         return {"round": {"nodes": 2}, "inner": {"batch": 1}}
     is_boolean = OPTIONAL.get((feature.section, feature.key)) is False

@@ -8,11 +8,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from atoll.protocol.diloco.robust import FULL, counted_within
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.offenders import HEAVY, idle_of
 from atoll.protocol.wire.messages import Body, Member
 
 from .contributions import averaged_of, elements_of
-from .manifest import Manifest
-from .offenders import HEAVY, idle_of
 
 OPEN_SPEED = 8
 """With a divided batch, the multiple of the median member's tokens that counts without any grant."""

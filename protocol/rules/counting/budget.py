@@ -10,9 +10,9 @@ from __future__ import annotations
 import math
 from fractions import Fraction
 
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Body
 
-from .manifest import Manifest
 from .work import credited
 
 STRETCH = 0.6, 1.5

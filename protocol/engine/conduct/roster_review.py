@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from atoll.protocol.diloco.robust import counted_within
-from atoll.protocol.rules.work import token_speed
+from atoll.protocol.engine.context import Context
+from atoll.protocol.rules.counting.work import token_speed
 from atoll.protocol.wire.messages import Member
-
-from .context import Context
 
 EARLY, WASTEFUL = 1 / 2, 1 / 4
 """A roster with less than the first share of a round's work is held against its coordinator. Members leave one that has

@@ -12,9 +12,8 @@ from typing import NamedTuple
 
 from atoll.protocol.wire.transport import PeerId
 
-ROUNDS = 4
-"""The rounds for which a first penalty lasts. Each further one lasts twice as long."""
-DOUBLINGS = 4
+MIN_BAN, MAX_BAN = 2, 6
+"""A first penalty lasts ``2 ** MIN_BAN`` rounds. Each further one lasts twice as long, up to ``2 ** MAX_BAN``."""
 
 
 class Role(Enum):
@@ -55,7 +54,7 @@ class Penalties:
         """Penalise a peer for a fault. One that has ``wasted`` more than a round is penalised for longer."""
         last = self.imposed.get((peer, role))
         count = 0 if last is None else last.count + 1
-        seconds = ROUNDS * 2 ** min(count, DOUBLINGS) * max(self._round_seconds(), 2 * wasted)
+        seconds = 2 ** min(MIN_BAN + count, MAX_BAN) * max(self._round_seconds(), 2 * wasted)
         self.imposed[peer, role] = Penalty(count, self._now() + seconds, reason)
 
     def miss(self, peer: PeerId, role: Role, reason: str) -> None:
