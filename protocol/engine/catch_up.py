@@ -163,8 +163,12 @@ class CatchUp:
 
     async def catch_up(self, plan: Plan) -> None:
         """Fetch what lies between our head and the plan's verified better head, and switch to it."""
-        before = self._core.state
         self._heads.set_out()
+        await self._follow(plan)
+        self._heads.attempted()
+
+    async def _follow(self, plan: Plan) -> None:
+        before = self._core.state
         if not self._guide.surpasses(plan.head, plan.anchored, self._core.head):
             self._heads.look_again()  # The plan may have proved that our own head descends from the anchor.
             return
@@ -260,8 +264,8 @@ class CatchUp:
         """Run one download of a sync plan, unless this peer is leaving.
 
         If it fails, back off from ``donors``, the peers that claimed to have the data. The backoff grows each time,
-        unless more of a checkpoint arrived, since a bad link delivers it piece by piece. A peer with no state and no
-        other source does not back off from busy peers, because its only alternative is to restart the run.
+        unless more of a checkpoint arrived, since a bad link delivers it piece by piece. A peer that waits for its
+        first state does not back off from busy peers if it has no other source, because it has nothing else to do.
         """
         blobs = self._fetcher.blobs
         try:
@@ -273,7 +277,8 @@ class CatchUp:
             raise TransportError("this peer is leaving") from None
         except TransportError as error:
             busy = isinstance(error, Declined) and error.retry
-            waits = busy and self._core.head == self._core.genesis and not self._heads.ahead.keys() - set(donors)
+            is_idle = self._core.head == self._core.genesis and self._heads.owes()
+            waits = busy and is_idle and not self._heads.ahead.keys() - set(donors)
             if error.fault is not Fault.LOCAL and not waits:
                 self._disbelieve(donors, longer=self._fetcher.blobs == blobs)
             raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 
 from atoll.protocol.membership.backoff import PutOff
 from atoll.protocol.sync.fetcher import Plan
@@ -12,6 +13,10 @@ from atoll.protocol.wire.transport import PeerId
 
 from .context import Context
 from .split_watch import SplitWatch
+
+UNPROVEN_WAIT = 120
+"""Failure timeouts for which a peer without a head waits for the state of a log that a stranger may have fabricated.
+If the log is true, that is time for its donor to restart, or for the server's next anchor to prove it."""
 
 
 class HeadTracker:
@@ -35,6 +40,9 @@ class HeadTracker:
         the peer has had its early retry since it last answered."""
         self.owed = GENESIS
         """The best head that this peer has ever had. It joins no round while its head is worse."""
+        self._gives_up_at = math.inf
+        """The time at which this peer stops waiting for the state of a log that may be fabricated."""
+        self._has_given_up = False
         self.better_since: float | None = None
         """The time at which a better head than ours first became known."""
         self.looking: asyncio.Task[None] | None = None
@@ -135,11 +143,34 @@ class HeadTracker:
         """Return whether this peer must regain a lost state before it joins a round.
 
         That is so if it once had a better head, or if it was shown an outer step while it had no head. In the second
-        case any outer step will do and a restart clears the condition, because what it was shown may be fabricated.
+        case any outer step will do, and the wait is bounded unless that step is proven to be no stranger's invention.
         """
-        if self._core.fetcher.shown and self._core.head.outer_step == self._core.genesis.outer_step:
+        if self.owed != GENESIS and self._core.store.prefers(self.owed, self._core.head):
             return True
-        return self.owed != GENESIS and self._core.store.prefers(self.owed, self._core.head)
+        return self._lacks_shown_state() and (self._core.fetcher.is_progress_proven or not self._gives_up())
+
+    def _lacks_shown_state(self) -> bool:
+        return bool(self._core.fetcher.shown) and self._core.head.outer_step == self._core.genesis.outer_step
+
+    def _gives_up(self) -> bool:
+        """Return whether the wait for an unproven state is over, and warn once when it is."""
+        if not self._has_given_up and self._reached(self._gives_up_at):
+            self._has_given_up = True
+            self._core.events(
+                "warning",
+                message=f"nobody has delivered the state of the rounds that this peer was shown within "
+                f"{UNPROVEN_WAIT * self._silence:.0f} s, and in an open run without an anchor they may be fabricated. "
+                "It now joins rounds without that state, and still switches to a heavier chain if it can fetch one",
+            )
+        return self._has_given_up
+
+    def attempted(self) -> None:
+        """Record that an attempt to catch up has ended. The first that leaves a shown state lacking starts the wait.
+
+        A long download thus does not use up the wait, and further logs, from whichever identity, do not extend it.
+        """
+        if self._lacks_shown_state():
+            self._gives_up_at = min(self._gives_up_at, self._core.transport.now() + UNPROVEN_WAIT * self._silence)
 
     def owe(self, head: Head) -> None:
         """Record that this peer once had ``head`` and has lost its state."""
@@ -152,6 +183,8 @@ class HeadTracker:
     def looked(self) -> None:
         """Record that the verification has finished."""
         self.looking = None
+        if self.plan is None:
+            self.attempted()
 
     def show(self, plan: Plan | None) -> None:
         """Store the sync plan that was found, or None."""

@@ -165,6 +165,7 @@ class Planner:
         """Peers that, during the last plan, did not answer the request for their head."""
         self.shown: dict[PeerId, Head] = {}
         """Each peer's head, if it has an outer step and its commits were verified while the caller had no state."""
+        self._has_genuine_log = False
         self._commit_limit = commit_limit(layout)
 
     async def plan(
@@ -284,6 +285,26 @@ class Planner:
             peer for peer, offer in offers.items() if self._guide.claims(peer) and could_hold(anchor, offer.best)
         }
 
+    @property
+    def is_progress_proven(self) -> bool:
+        """Whether something that no stranger can forge shows that the run has taken an outer step."""
+        anchor = self._guide.newest if self._guide is not None else None
+        is_anchored = anchor is not None and anchor.head.outer_step > self._manifest.start.head.outer_step
+        return is_anchored or self._has_genuine_log
+
+    def _is_genuine(self, peer: PeerId, steps: Sequence[Step]) -> bool:
+        """Return whether a verified log from ``peer`` has an outer step that a stranger cannot have made up."""
+        # With tickets or an access list, only the commits of admitted members pass verification.
+        if self._manifest.access.admit != "open" or self._transport.admission.is_bootstrap(peer):
+            return True
+        # A peer that has lost its disk but not its key recognises its own signature.
+        return any(
+            step.commit.body.seal.members[vote.member].peer == self._transport.peer_id
+            for step in steps
+            if step.position.head.outer_step > self._manifest.start.head.outer_step
+            for vote in step.commit.votes
+        )
+
     def refuted(self, head: Head) -> None:
         """Remove a head from :attr:`shown`, because its chain has a false commit and no peer can have its state."""
         self.shown = {peer: other for peer, other in self.shown.items() if other != head}
@@ -351,6 +372,7 @@ class Planner:
             raise PeerMisbehaved("a log whose first parent does not match our copy of that commit", peer)
         if self._joins() and head.outer_step > self._manifest.start.head.outer_step:
             self.shown[peer] = head
+            self._has_genuine_log |= self._is_genuine(peer, steps)
         path = [*(step.position.head for step in reversed(steps)), lowest]
         below = await self._lineage(peer, path, starts, anchor, ask, patience)
         mine = next((at for at in reversed(range(len(ids))) if ids[at] in starts), None)
