@@ -201,7 +201,8 @@ class ClippedRadial(ClippedNorms):
             self._codec.decode(payload, size, values)
             measured[number] = robust.norm_of(values[is_plain])
         trim = sizes.trim(measured)
-        factors, total = robust.norm_factors(trim * measured, sizes.lengths), np.zeros(size, np.float32)
+        factors = robust.norm_factors(trim * measured, sizes.lengths, sizes.leeway)
+        total = np.zeros(size, np.float32)
         for payload, own, factor, share in zip(encoded, stated, trim * factors, sizes.shares, strict=True):
             self._codec.decode(payload, size, values)
             normalise(values, pieces, own)
@@ -210,7 +211,7 @@ class ClippedRadial(ClippedNorms):
         norms, kept = np.stack(stated, axis=1).astype(np.float64), factors * is_plain.mean()
         for piece, row in zip(pieces, norms, strict=True):
             row *= sizes.trim(row)
-            factors = robust.norm_factors(row, sizes.lengths)
+            factors = robust.norm_factors(row, sizes.lengths, sizes.leeway)
             row *= factors
             kept += factors * (piece.place.stop - piece.place.start) / size
         norms[norms < LEAST] = 0

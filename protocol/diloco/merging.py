@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal, Protocol
 
 from .radial import Part, Radial
-from .robust import WEIGHT_LIMIT, Sizes, cap_weights, counted_within
+from .robust import WEIGHT_LIMIT, Sizes, cap_weights, counted_within, leeway_of
 
 Weights = Literal["tokens", "tokens2/steps", "equal"]
 
@@ -43,6 +43,7 @@ class Merging:
             allowances.
         checked: Whether reducers attest their averages (:mod:`atoll.protocol.rules.attestation`).
         is_divided: Whether the nodes divide one batch. An allowance then raises a weight beyond twice the median.
+        has_leeway: Whether clipping allows for the noise of a contribution that weighs less than the median one.
     """
 
     weights: Weights
@@ -54,6 +55,7 @@ class Merging:
     speed_of: Callable[[Any], int] | None = None
     checked: bool = False
     is_divided: bool = False
+    has_leeway: bool = False
 
     def of(self, fragment: int) -> Merging:
         """Return the same rules for the chunks of ``fragment``."""
@@ -121,6 +123,10 @@ class Merging:
         stated, weights = [members[i] for i in inside], self.chunk_weights(members, inside)
         uncapped, steps = list(map(self.weight, stated)), [member.steps for member in stated]
         if self.speed_of is None:
-            return Sizes.of(weights, uncapped, steps, self.inner_steps)
-        sizes = Sizes.allowed(weights, uncapped, steps, list(map(self.speed_of, stated)))
-        return replace(sizes, is_divided=self.is_divided)
+            sizes = Sizes.of(weights, uncapped, steps, self.inner_steps)
+        else:
+            sizes = Sizes.allowed(weights, uncapped, steps, list(map(self.speed_of, stated)))
+            sizes = replace(sizes, is_divided=self.is_divided)
+        if self.has_leeway:
+            return replace(sizes, leeway=leeway_of(weights))
+        return sizes

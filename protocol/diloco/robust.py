@@ -34,6 +34,8 @@ TAPER = 2.0
 """Beyond this multiple of the limit, what clipping leaves of a vector falls with the square of its length."""
 LEAST_RADIUS = 0.01
 """The smallest τ, as a multiple of the median norm. Distances below it drown in the Gram matrix's rounding errors."""
+MAX_LEEWAY = 4.0
+"""The largest factor by which a small weight widens a contribution's limit. A sixteenth of the median reaches it."""
 SPREAD = 4.0
 """The median deviations by which a product with the centre must be below the median one to count as opposing."""
 DELICATE_RADIUS, DELICATE_PRODUCT = 0.2, 0.002
@@ -83,6 +85,8 @@ class Sizes:
     """Whether the run has allowances, in which case contributions that oppose the centre are removed."""
     is_divided: bool = False
     """Whether the run divides a batch. A contribution's own part of the centre then hardly hides that it opposes."""
+    leeway: Doubles | float = 1.0
+    """The factor, at least 1, by which each contribution may exceed the common limit (:func:`leeway_of`)."""
 
     @classmethod
     def of(cls, weights: Sequence[int], uncapped: Sequence[int], steps: Sequence[int], inner_steps: int) -> Sizes:
@@ -131,17 +135,36 @@ def counted_within(values: Sequence[int], speeds: Sequence[int]) -> list[int]:
     return [min(value, speed * usual) for value, speed in zip(values, speeds, strict=True)]
 
 
-def norm_factors(norms: Doubles, lengths: Doubles) -> Doubles:
-    """Return factors that shorten each norm, per unit of length, to at most :data:`NORM_LIMIT` times the median."""
+def leeway_of(weights: Sequence[int]) -> Doubles:
+    """Return the factor by which each contribution, given its positive weight, may be noisier than the median one.
+
+    The noise of a mean falls with the square root of its samples, so a ninth of the tokens gives three times the noise.
+    A liar's pull is its weight times its limit. It gets a third of the usual pull by claiming that ninth.
+    """
+    ratios = median_high(weights) / np.array(weights, np.float64)
+    return np.clip(np.sqrt(ratios), 1, MAX_LEEWAY)
+
+
+def kept_with(kept: float, leeway: float) -> float:
+    """Return what clipping would have left of a contribution of which it left ``kept``, given ``leeway``."""
+    if not kept:
+        return 0.0
+    # This inverts _shortened: a vector of `excess` times the limit keeps 1 / excess, or TAPER² / excess³ beyond TAPER.
+    excess = min(1 / kept, (TAPER**2 / kept) ** (1 / 3))
+    return float(_shortened(np.array([excess]), leeway)[0])
+
+
+def norm_factors(norms: Doubles, lengths: Doubles, leeway: Doubles | float = 1.0) -> Doubles:
+    """Return factors that shorten each norm, per unit of length and leeway, to :data:`NORM_LIMIT` times the median."""
     if len(norms) < FEWEST:
         return np.ones(len(norms))
-    return _shortened(norms / lengths, NORM_LIMIT * float(np.median(norms / lengths)))
+    return _shortened(norms / lengths / leeway, NORM_LIMIT * float(np.median(norms / lengths)))
 
 
 def clip_norms(norms: Doubles, sizes: Sizes) -> Clipping:
     """Return the weighted mean of the contributions after :func:`norm_factors` has shortened them."""
     trim = sizes.trim(norms)
-    kept = norm_factors(trim * norms, sizes.lengths)
+    kept = norm_factors(trim * norms, sizes.lengths, sizes.leeway)
     return Clipping(trim * kept * sizes.shares, kept)
 
 
@@ -176,7 +199,7 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
             products -= centre * (1 - centre) * squares
         is_delicate |= radius < DELICATE_RADIUS * usual
         is_delicate |= sizes.is_guarded and median(products.tolist()) < DELICATE_PRODUCT * usual**2
-        kept = _shortened(distances, radius)
+        kept = _shortened(distances / sizes.leeway, radius)
         return kept * _unopposed(products) if sizes.is_guarded else kept
 
     centre = shares * start.kept

@@ -355,6 +355,7 @@ class Manifest(Section):
             speed_of=speed_of,
             checked=rules.is_checked,
             is_divided=rules.nodes > 0,
+            has_leeway=self.protocol >= 6,
         )
 
     @property

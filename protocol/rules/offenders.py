@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from atoll.protocol.diloco.robust import FEWEST, FULL, LENGTH_LIMIT
+from atoll.protocol.diloco.robust import FEWEST, FULL, LENGTH_LIMIT, kept_with, leeway_of
 from atoll.protocol.wire.messages import Body
 
 from .attestation import Mark
@@ -59,15 +59,24 @@ def clipped_of(body: Body) -> dict[str, float]:
 
 
 def judged_of(body: Body, inner_steps: int) -> dict[str, float]:
-    """Return :func:`clipped_of` without the members that had far more of a round's steps than the median member.
+    """Return :func:`clipped_of` without what clipping takes from honest members too.
 
-    Clipping shortens their contributions even if they are honest. This happens to the few peers that did not fit into a
-    round, because the others have hardly trained when the next round begins.
+    A member with fewer tokens than the median member sends a noisier update, so only the clipping that this noise does
+    not explain counts. A member with far more of a round's steps than the median member is left out. This happens to
+    the few peers that did not fit into a round, because the others have hardly trained when the next round begins.
     """
     found = clipped_of(body)
-    steps = {member.peer: min(member.steps, inner_steps) for member in body.seal.members if member.peer in found}
-    limit = LENGTH_LIMIT * max(statistics.median(steps.values() or [0]), 1)
-    return {peer: share for peer, share in found.items() if steps[peer] <= limit}
+    if not found:
+        return {}
+    members = [member for member in body.seal.members if member.peer in found]
+    steps = {member.peer: min(member.steps, inner_steps) for member in members}
+    limit = LENGTH_LIMIT * max(statistics.median(steps.values()), 1)
+    leeways = leeway_of([max(member.weight, 1) for member in members])
+    return {
+        member.peer: round(1 - kept_with(1 - found[member.peer], leeway), 3)
+        for member, leeway in zip(members, leeways, strict=True)
+        if steps[member.peer] <= limit
+    }
 
 
 def standings(commits: Iterable[Mapping[str, float]]) -> dict[str, Standing]:

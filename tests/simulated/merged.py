@@ -55,18 +55,24 @@ def kept_of(length: float, limit: float) -> float:
     return 1.0 if length <= limit else limit / length if length <= 2 * limit else 4 * (limit / length) ** 3
 
 
-def norm_factors(norms: np.ndarray, lengths: np.ndarray) -> np.ndarray:
+def leeways(weight: list[int], manifest: Manifest) -> np.ndarray:
+    """The factors by which the limits of contributions with these weights are wider."""
+    widest = 4 if manifest.protocol >= 6 else 1
+    return np.array([min(max(median_high(weight) / each, 1) ** 0.5, widest) for each in weight])
+
+
+def norm_factors(norms: np.ndarray, lengths: np.ndarray, leeway: np.ndarray | float = 1.0) -> np.ndarray:
     """The factors by which norm clipping shortens contributions with these norms."""
     limit = 1.5 * np.median(norms / lengths) if len(norms) > 2 else np.inf
-    return np.array([kept_of(norm, limit) for norm in norms / lengths])
+    return np.array([kept_of(norm, limit) for norm in norms / lengths / leeway])
 
 
-def centered(x, weight, uncapped, lengths, guarded=False, divided=False):
+def centered(x, weight, uncapped, lengths, guarded=False, divided=False, leeway=1.0):
     """The rows of ``x`` after centered clipping, computed on the vectors themselves. Their mean is the result."""
-    return clipped(x, weight, uncapped, lengths, guarded, divided)[0]
+    return clipped(x, weight, uncapped, lengths, guarded, divided, leeway)[0]
 
 
-def clipped(x, weight, uncapped, lengths, guarded, divided):
+def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0):
     """Return the result of :func:`centered`, and the factor by which it magnifies rounding errors in float32.
 
     A reducer takes each squared distance from inner products, so its error is a share of the squared norm. What
@@ -77,14 +83,14 @@ def clipped(x, weight, uncapped, lengths, guarded, divided):
     y = x / lengths[:, None]
     norms = np.linalg.norm(y, axis=1)
     # The centre is a combination of the rows, with these coefficients.
-    parts = np.array(weight) / sum(weight) * norm_factors(norms * lengths, lengths)
+    parts = np.array(weight) / sum(weight) * norm_factors(norms * lengths, lengths, leeway)
 
     def radius():
         return max(1.25 * np.median(np.linalg.norm(y - parts @ y, axis=1)), 0.01 * np.median(norms))
 
     def kept():
         distances, r = np.linalg.norm(y - parts @ y, axis=1), radius()
-        factors = np.array([kept_of(d, r) for d in distances])
+        factors = np.array([kept_of(d, r) for d in distances / leeway])
         seen = np.tile(parts, (len(y), 1))
         if divided:
             np.fill_diagonal(seen, parts**2)
@@ -169,6 +175,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
         steps = np.array([min(max(body.seal.members[i].steps, 1), manifest.round.inner_steps) for i in inside])
         lengths = np.clip(steps / np.median(steps), 1 / 4, 4) if robust else steps
         surplus = np.ones(len(inside))
+        leeway = leeways([weight[i] for i in inside], manifest)
         if guarded:
             steps = np.array([max(body.seal.members[i].steps, 1) for i in inside])
             lengths = np.clip(steps / median_high(steps), 1 / 4, [speed[i] for i in inside])
@@ -177,7 +184,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
             rows = np.array(list(values.values()))
             rows *= trim_of(np.linalg.norm(rows, axis=1), lengths, surplus)[:, None]
             both = np.array([weight, weights(body, manifest, cap=False)])[:, inside]
-            pulled, magnified = clipped(rows, *both, lengths, guarded, manifest.round.nodes > 0)
+            pulled, magnified = clipped(rows, *both, lengths, guarded, manifest.round.nodes > 0, leeway)
             values = dict(zip(inside, pulled, strict=True))
         elif robust:
             rest = np.ones(len(sums), bool)
@@ -185,7 +192,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
                 rest[max(starts[tensor] - span.start, 0) : max(starts[tensor + 1] - span.start, 0)] = False
             measured = np.array([np.linalg.norm(values[i][rest]) for i in inside])
             trim = trim_of(measured, lengths, surplus)
-            factors = trim * norm_factors(trim * measured, lengths)
+            factors = trim * norm_factors(trim * measured, lengths, leeway)
             for i, factor in zip(inside, factors, strict=True):
                 values[i][rest] *= factor
         for tensor, size in enumerate(sizes):
@@ -198,7 +205,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
             if robust:
                 stated = np.array(list(norms.values()))
                 stated *= trim_of(stated, lengths, surplus)
-                norms = dict(zip(inside, stated * norm_factors(stated, lengths), strict=True))
+                norms = dict(zip(inside, stated * norm_factors(stated, lengths, leeway), strict=True))
             others = {i: max((norms[j] for j in inside if j != i), default=0.0) for i in inside}
             bound = {i: min(norms[i], 100 * others[i]) if others[i] else norms[i] for i in inside}
             radii[index, tensor] = sum(weight[i] * bound[i] for i in inside) / whole

@@ -13,7 +13,7 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.diloco.outer_step import outer_step
 from atoll.protocol.diloco.partial_step import BLOCK, partial_step
-from atoll.protocol.diloco.robust import FULL, Sizes, cap_weights
+from atoll.protocol.diloco.robust import FULL, Sizes, cap_weights, clip_centered, kept_with, norm_factors
 from atoll.protocol.wire.messages import Member
 from tests.simulated.merged import centered
 
@@ -201,3 +201,30 @@ def test_contributions_that_cancel_out_are_not_taken_for_reversed_ones():
     x = np.random.default_rng(0).standard_normal((8, SIZE)).astype(np.float32)
     x += 0.01 - x.mean(axis=0)
     assert not any(merge(x, rule=ALLOWED).clipped)
+
+
+@pytest.mark.parametrize("leeway", [1.0, 1.5, 4.0])
+@pytest.mark.parametrize("norm", [1.0, 2.0, 3.0, 5.0, 20.0, 1e3])
+def test_what_leeway_would_have_left_follows_from_what_was_left(norm, leeway):
+    norms, lengths = np.array([norm, 1.0, 1.0]), np.ones(3)
+    wanted = norm_factors(norms, lengths, leeway)[0]
+    assert kept_with(norm_factors(norms, lengths)[0], leeway) == pytest.approx(wanted)
+
+
+@pytest.mark.parametrize("allowance", [None, 1])
+@pytest.mark.parametrize("tokens", [1, 10, 100, 500, 900])
+def test_a_quarter_that_claims_few_tokens_pulls_less_than_with_the_median_and_no_leeway(tokens, allowance):
+    x = honest(8).astype(np.float64)
+    direction = np.resize([1.0, -1.0], SIZE)
+
+    def furthest(tokens, has_leeway):
+        rule = replace(RULE, speed_of=allowance and (lambda member: allowance), has_leeway=has_leeway)
+        roster = [Member(str(n), bytes(16), tokens if n < 2 else 1000, STEPS, 0, 0.0, 0.0, True) for n in range(8)]
+        pulls = []
+        for size in np.geomspace(0.1, 100, 60):
+            x[:2] = x[2:].mean(axis=0) + size * direction
+            merged = clip_centered(x @ x.T, rule.sizes(roster, range(8))).coefficients @ x
+            pulls.append(np.linalg.norm(merged - x[2:].mean(axis=0)))
+        return max(pulls)
+
+    assert furthest(tokens, False) < furthest(tokens, True) < furthest(1000, False) == furthest(1000, True)

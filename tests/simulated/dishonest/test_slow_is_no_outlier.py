@@ -1,0 +1,124 @@
+"""A slow node's small batch makes its updates noisy. Clipping allows for that, and a liar gains nothing from it."""
+
+from __future__ import annotations
+
+import asyncio
+from statistics import mean
+
+import numpy as np
+import pytest
+
+from atoll.protocol.diloco.robust import FULL
+from atoll.protocol.rules.offenders import ROUNDS, judged_of, standings
+from atoll.protocol.rules.shares import doubted_in, suspects_of
+
+from ..island import SimulatedIsland
+from ..swarm import Swarm, manifest
+
+pytestmark = pytest.mark.slow
+
+STEPS, BATCH, TOKENS = 20, 20, 10
+USUAL, SLOW = 0.1, 1.0
+"""The seconds that a step of the planned batch takes."""
+
+
+class NoisyIsland(SimulatedIsland):
+    """Its noise falls with the square root of its batch. It also drifts along ``push``, which is 0 if it is honest."""
+
+    push = 0.0
+
+    def _train(self, first: int) -> None:
+        noise = np.random.default_rng(first).standard_normal(len(self.local), np.float32)
+        self.local += np.float32(0.002 * (BATCH / self.share) ** 0.5) * noise
+        self.local += np.float32(0.002)
+        self.local += np.float32(0.002 * self.push) * sideways(len(self.local))
+
+
+def sideways(size: int) -> np.ndarray:
+    """Return a direction in which honest training does not move."""
+    return np.resize(np.array([1, -1], np.float32), size)
+
+
+def trained(protocol: int, step_times: list[float], rounds: int, push: float = 0.0, **changes: dict) -> Swarm:
+    """Play a run with a divided batch, whose first two nodes drift by ``push``."""
+    nodes, each = len(step_times), STEPS * BATCH
+    rules = {
+        "nodes": nodes, "by": "tokens", "every": nodes * each * TOKENS, "grace": 0.0, "robust": True, "allowance": 1,
+        "quorum": 3, "pace": "majority", "stale": "shorten", "weight_cap": 8 * nodes * each * TOKENS,
+        "first_lease": 2 * each, "max_lease": 2 * nodes * each,
+    } | changes.pop("round", {})  # fmt: skip
+    run = manifest(round=rules, model={"context": TOKENS}, inner={"batch": BATCH}, budget={"rounds": rounds}, **changes)
+
+    class Noisy(Swarm):
+        def island_for(self, name: str) -> SimulatedIsland:
+            island = NoisyIsland(self.layout.parameters, step_time=step_times[int(name[1:])], batch=BATCH)
+            if name in ("p0", "p1"):
+                island.push = push
+            return island
+
+    swarm = Noisy(run.replace(protocol=protocol), log=False)
+    for number in range(nodes):
+        swarm.add(f"p{number}")
+
+    async def main() -> None:
+        while swarm.best.outer_step < rounds:
+            await asyncio.sleep(0.2)
+
+    swarm.network.run(main(), limit=2000)
+    assert swarm.violations == []
+    return swarm
+
+
+def bodies_of(swarm: Swarm) -> list:
+    return [commit.body for commit in swarm.chain(swarm.best.id) if commit.body.chunks]
+
+
+def clipped_of_slow(swarm: Swarm) -> float:
+    slow = swarm.hosts["p0"].peer_id
+    return mean(
+        body.clipped[body.seal.peers.index(slow)] / FULL for body in bodies_of(swarm) if slow in body.seal.peers
+    )
+
+
+def accused(swarm: Swarm) -> set[str]:
+    """Return the nodes that are suspects or offenders at the end."""
+    bodies = bodies_of(swarm)
+    suspects = suspects_of([doubted_in(body, swarm.manifest) for body in bodies[-ROUNDS:]])
+    found = standings(judged_of(body, STEPS) for body in bodies)
+    return set(map(swarm.name_of, suspects | {peer for peer, standing in found.items() if standing.is_offender}))
+
+
+def drift_of(swarm: Swarm) -> float:
+    params = swarm.life("p2").peer.replica.params
+    return float(params @ sideways(len(params))) / len(params)
+
+
+def test_a_slow_node_of_an_older_run_is_clipped_but_not_accused() -> None:
+    swarm = trained(5, [SLOW, *[USUAL] * 4], ROUNDS)
+    assert clipped_of_slow(swarm) > 0.5
+    assert accused(swarm) == set()
+
+
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("changes", [{}, {"codec": {"name": "sparse"}}, {"round": {"average": "radial"}}])
+def test_a_slow_node_is_neither_clipped_nor_accused(changes: dict) -> None:
+    swarm = trained(6, [SLOW, *[USUAL] * 4], ROUNDS, **changes)
+    assert clipped_of_slow(swarm) < 0.03
+    assert accused(swarm) == set()
+
+
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("protocol", [6, 5])
+def test_slow_nodes_that_poison_are_still_accused(protocol: int) -> None:
+    assert accused(trained(protocol, [SLOW] * 2 + [USUAL] * 6, 5, push=30.0)) == {"p0", "p1"}
+
+
+@pytest.mark.long
+def test_a_dishonest_quarter_moves_the_model_no_further_with_leeway() -> None:
+    def furthest(protocol: int, step_time: float) -> float:
+        runs = (trained(protocol, [step_time] * 2 + [USUAL] * 6, 6, push) for push in (0.25, 0.5, 1.0, 2.0))
+        return max(map(drift_of, runs))
+
+    before = furthest(5, USUAL)
+    assert furthest(6, USUAL) == pytest.approx(before, rel=0.05)
+    assert max(furthest(6, 2 * USUAL), furthest(6, SLOW)) < before
