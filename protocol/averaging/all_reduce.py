@@ -30,6 +30,7 @@ from typing import Any
 import msgspec
 from blake3 import blake3
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.digest import BytesLike
 from atoll.protocol.base.errors import PeerMisbehaved, PeerSlow, StreamClosed
 from atoll.protocol.codecs import Codec
@@ -177,7 +178,7 @@ async def exchange(
     order = course or Course(Part(0, hello.first, hello.count))
     first = order.start(me)
     await stream.send(encode(hello))
-    async with asyncio.timeout(3 * silence):
+    async with asyncio.timeout(waits.WELCOME(silence)):
         welcome = decode(await stream.receive(1024), Welcome, stream.peer)
     if welcome.roster != roster_id or welcome.next > progress.end:
         raise PeerMisbehaved("a welcome to another roster", stream.peer)

@@ -7,6 +7,7 @@ import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from atoll.protocol.base import waits
 from atoll.protocol.rules.cost import Load, links_of
 from atoll.protocol.rules.load_balancing import TOP
 from atoll.protocol.wire.messages import MAX_HELPERS, Helper, Member
@@ -75,7 +76,9 @@ class HelperRatings:
             load = Load.of(manifest.layout.wire(seal.fragment, seal.rank), manifest.codec.format, seal.members)
             size = (len(seal.members) - len(seal.slow)) * load.average * part.count / load.chunks
             reached, before = size * current.account().load / max(seconds, 1e-3), self._ratings.get(peer)
-            if seconds > current.account().load * max(LATE * times.ideal, times.unhelped) + current.silence / 10:
+            if seconds > current.account().load * max(LATE * times.ideal, times.unhelped) + waits.LATENCY(
+                current.silence
+            ):
                 self._ratings[peer] = _Rating(reached, CAREFUL)
             elif before is not None and before.careful:
                 self._ratings[peer] = _Rating(max(before.rate, reached), before.careful - 1)

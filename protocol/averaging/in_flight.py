@@ -17,6 +17,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import RoundVoid
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.overlap import left
@@ -275,7 +276,7 @@ class Flights:
         return max(
             (
                 flight.round.started + flight.round.times.deadline
-                + 2 * silence * min(at - flight.place, self.width - 1)
+                + waits.VOTE(silence) * min(at - flight.place, self.width - 1)
                 for flight in self._all
                 if flight.place < at
             ),

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault, PeerMisbehaved
 from atoll.protocol.rules.cost import Routes, cut, divide
 from atoll.protocol.rules.deadline import chunk_seconds, transfer_seconds
@@ -73,7 +74,9 @@ class Reassignment(RoundState, ABC):
             if member == sender:
                 return True
             silent = self.around.messenger.silent_for(self.peers[member], self.started)
-            if member == self.me or (member not in self._gone | self._doubted and silent < self.silence / 2):
+            if member == self.me or (
+                member not in self._gone | self._doubted and silent < waits.SUSPICIOUS(self.silence)
+            ):
                 return False
         return False
 
@@ -147,7 +150,7 @@ class Reassignment(RoundState, ABC):
         # A reducer may wait one failure timeout for a member, plus twice a chunk's transfer time. Waiting longer would
         # leave another reducer no time to average the partition again.
         travel = max(transfer_seconds(sum(sizes), count, rate), 3 * chunk_seconds(max(sizes, default=0), count, rate))
-        patience = 1.5 * self.silence + travel + self.times.spare
+        patience = waits.REDUCER(self.silence) + travel + self.times.spare
         still = around.transport.now() - max(self._progress[(part.first, part.count)], around.messenger.epoch)
         return self._alive(part.reducer) and still <= patience and part not in self._late()
 
@@ -156,13 +159,16 @@ class Reassignment(RoundState, ABC):
 
         If more than half are late, none is returned, because this member or the links are the likely cause.
         """
-        now, budget = self.around.transport.now(), max(self.times.deadline - self.times.spare - 4 * self.silence, 0.0)
+        now, budget = (
+            self.around.transport.now(),
+            max(self.times.deadline - self.times.spare - waits.BESIDES_TRANSFER(self.silence), 0.0),
+        )
         began = max(self.started, self.around.messenger.epoch) + self.times.spare
 
         def late(part: Part) -> bool:
             done = sum(self.chunks[i] is not None for i in range(part.first, part.first + part.count))
             # Allow three times the ideal transfer time, since a reducer allows its members twice that time.
-            due = began + 2 * self.silence + 0.75 * budget * (done + 1) / part.count
+            due = began + waits.PARTITION_START(self.silence) + 0.75 * budget * (done + 1) / part.count
             return done < part.count and now > due
 
         parts = [part for part in self.seal.parts if late(part)]

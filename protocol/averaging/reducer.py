@@ -8,6 +8,7 @@ from functools import partial
 
 import numpy as np
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.digest import BytesLike
 from atoll.protocol.base.errors import Fault, NonFinite, PeerMisbehaved, PeerSlow, StreamClosed
@@ -117,7 +118,7 @@ class Reducer:
         """The total seconds for which a minority may delay the others. This is the failure timeout, but at most about
         half the remaining time for a partition that starts late (a reassigned one), or the other members' chunks would
         miss the cut-off."""
-        pace = max(room - 2 * silence, 0.0) / 2
+        pace = max(room - waits.VOTE(silence), 0.0) / 2
         self._travel = pace / max(part.count, 1)
         """The seconds allowed for the transfer of one chunk, which can exceed ``silence`` on a slow link. All chunks
         together get half the spare time before the cut-off, which is twice the partition's ideal transfer time."""
@@ -270,7 +271,7 @@ class Reducer:
                 # cause.
                 paced = 2 * len(self._out.union(missing) & self._waited.keys()) <= len(self._waited)
                 late = paced and self._stood > self._slack + self._travel and now > self._due(index)
-                left = self._silence / 4
+                left = waits.STREAM_POLL(self._silence)
                 for member in missing:
                     waited = now - max(since, self._delivered[member], self._floor())
                     silent = self._silent(member)
@@ -290,7 +291,7 @@ class Reducer:
                     left = min(left, patience - waited, self._silence - silent)
                 if all(member in self._out for member in missing):
                     break
-                await self._arrived.wait(max(left, self._silence / 100))
+                await self._arrived.wait(max(left, waits.MOMENT(self._silence)))
                 if few:
                     waited = max(self._transport.now() - max(now, self._floor()), 0.0)
                     self._stood += waited
@@ -313,7 +314,7 @@ class Reducer:
                 for member in hopeless:
                     self._drop(member)
                 continue
-            await self._arrived.wait(min(max(left, self._silence / 1000), self._silence / 4))
+            await self._arrived.wait(min(max(left, waits.INSTANT(self._silence)), waits.STREAM_POLL(self._silence)))
             self._spare -= self._transport.now() - now
 
     @property
@@ -383,7 +384,7 @@ class Reducer:
             raise StreamClosed(f"{stream.peer} broke the protocol on an earlier stream")
         self._check_open()  # A member that still needs averages fetches them by hash.
         other = self._connected.get(member)
-        if other is not None and self._transport.now() - other.last_heard < self._silence / 2:
+        if other is not None and self._transport.now() - other.last_heard < waits.SUSPICIOUS(self._silence):
             # Honest peers do this too, when the first stream broke on their side only.
             raise PeerSlow("two streams for one part, the first not closed")
         if other is not None:
@@ -426,7 +427,7 @@ class Reducer:
         reading = asyncio.get_running_loop().create_task(expect_close(stream))
         try:
             while not reading.done():
-                await asyncio.wait([reading], timeout=self._silence / 4)
+                await asyncio.wait([reading], timeout=waits.STREAM_POLL(self._silence))
                 if written.is_set():
                     break
             if reading.done():
@@ -500,7 +501,7 @@ class Reducer:
             awaited = max(index, self._before_portions) if member in self._course.slow else index
             while awaited not in self._averages:
                 self._check_open()
-                await self._averaged.wait(self._silence / 3)
+                await self._averaged.wait(waits.KEEP_ALIVE(self._silence))
                 self._check_open()
                 if awaited not in self._averages:
                     await stream.send(bytes([ALIVE]))

@@ -15,6 +15,7 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import PeerMisbehaved, PeerSlow, RoundVoid, TransportError
 from atoll.protocol.codecs import averages_codec
 from atoll.protocol.membership.bandwidth import Account
@@ -145,7 +146,7 @@ class Round(Reassignment, Voting):
     def _close_reducers(self) -> None:
         is_needed = self.has_commit and any(reducer.serves_slow for reducer in self._serving.values())
         if is_needed and self.around.transport.now() < self.ends + self.times.deadline:
-            asyncio.get_running_loop().call_later(self.silence / 2, self._close_reducers)
+            asyncio.get_running_loop().call_later(waits.SLOW_POLL(self.silence), self._close_reducers)
             return
         for reducer in self._serving.values():
             reducer.close()
@@ -167,7 +168,7 @@ class Round(Reassignment, Voting):
     async def _see_off(self, tasks: list[asyncio.Task[None]]) -> None:
         try:
             # Allow one failure timeout for the end frame and one for the close.
-            await asyncio.wait(tasks, timeout=2 * self.silence)
+            await asyncio.wait(tasks, timeout=waits.EXCHANGE(self.silence))
         finally:
             for task in tasks:
                 task.cancel()
@@ -175,7 +176,7 @@ class Round(Reassignment, Voting):
 
     async def _ping(self) -> None:
         while True:
-            await asyncio.sleep(self.silence / 3)
+            await asyncio.sleep(waits.KEEP_ALIVE(self.silence))
             if self._is_paced and self.has_commit:
                 return  # The others would answer each ping with the commit, which a slow link has no room for.
             self.around.messenger.post_all(self.peers, Ping(self.roster_id))
@@ -192,7 +193,7 @@ class Round(Reassignment, Voting):
         self._reducer_of[key] = part.reducer
         self._progress[key] = self.around.transport.now()
         if part.reducer == self.me:
-            around, cutoff = self.around, self.ends - 2 * self.silence
+            around, cutoff = self.around, self.ends - waits.VOTE(self.silence)
             reducer = Reducer(
                 around.transport, self._chunks, around.replica.codec, self.seal.members, self.me, part,
                 merging=self._merging, silence=self.silence, cutoff=cutoff, sink=self._hold,
@@ -229,7 +230,7 @@ class Round(Reassignment, Voting):
             while self._arrived[largest.first, largest.count] < share * largest.count and not self._moved:
                 if (left := self.started + share * self.times.ideal - self.around.transport.now()) <= 0:
                     return  # A reducer that is behind the model holds up no other.
-                await self._changed.wait(max(left, self.silence / 1000))
+                await self._changed.wait(max(left, waits.INSTANT(self.silence)))
 
         return wait
 
@@ -360,7 +361,7 @@ class Round(Reassignment, Voting):
         waited = self.around.transport.now() + self.silence
         # The partition may just have been reassigned to this peer, with the message still on its way.
         while key not in self._serving and self.around.transport.now() < waited:
-            await self._changed.wait(self.silence / 4)
+            await self._changed.wait(waits.STREAM_POLL(self.silence))
         reducer = self._serving.get(key)
         if reducer is None:
             # The member may be following a different leader.
@@ -411,13 +412,13 @@ class Round(Reassignment, Voting):
                 self._turn_at = self.around.transport.now()
             if self.leader() == self.me:
                 now = self.around.transport.now()
-                if now - repeated_at > self.silence / 2:
+                if now - repeated_at > waits.REPEAT(self.silence):
                     repeated_at = now
                     for message in self._given:
                         self.around.messenger.post_all(self.peers, message)
                 if None in self.chunks:
                     self._replace_silent()
-                elif now - proposed_at > self.silence / 2 and self._in_turn() and self._is_screened():
+                elif now - proposed_at > waits.REPEAT(self.silence) and self._in_turn() and self._is_screened():
                     proposed_at = now
                     await self._propose()
             elif not self._expects_proposal():
@@ -426,4 +427,4 @@ class Round(Reassignment, Voting):
                 self._unled = True
                 if waited > self._patience(self._order.index(self.me)):
                     await self._propose()
-            await self._changed.wait(self.silence / 5)
+            await self._changed.wait(waits.POLL(self.silence))

@@ -10,6 +10,7 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, RoundVoid, TransportError
 from atoll.protocol.rules.attestation import expected_members
 from atoll.protocol.rules.averaged_chunk import check_all, clipping_of, idleness_of, unpack
@@ -185,7 +186,7 @@ class Voting(Checking):
 
         Votes are due two failure timeouts after our own, plus four times the duration of the all-reduce.
         """
-        patience = 2 * self.silence + 4 * self._reduced_in
+        patience = waits.VOTE(self.silence) + 4 * self._reduced_in
         if self.around.transport.now() - max(self._signed_at, self.around.messenger.epoch) <= patience:
             return set()
         return set(range(len(self.members))) - self._voters() - {self.me}
@@ -202,8 +203,8 @@ class Voting(Checking):
         if coordinator in self._idle():
             return True
         # With several rounds in flight, a round can end before its turn to vote has come.
-        ended = self.around.transport.now() >= self.ends - self.silence / 5
-        had_time = self._turn_at is not None and self.ends - self._turn_at > 2 * self.silence
+        ended = self.around.transport.now() >= self.ends - waits.POLL(self.silence)
+        had_time = self._turn_at is not None and self.ends - self._turn_at > waits.VOTE(self.silence)
         return not self._led and (self._unled or (ended and had_time))
 
     def _give_up_if_hopeless(self) -> None:
@@ -213,10 +214,10 @@ class Voting(Checking):
         count, needed = len(self.members), self._needed
         floor, messenger = self.started, self.around.messenger
         lost = set(self._gone)
-        if self.around.transport.now() - floor > 2 * self.silence:
+        if self.around.transport.now() - floor > (patience := waits.CERTAINLY_GONE(self.silence)):
             lost |= {
                 member for member in range(count)
-                if member != self.me and messenger.silent_for(self.peers[member], floor) > 2 * self.silence
+                if member != self.me and messenger.silent_for(self.peers[member], floor) > patience
             }  # fmt: skip
         # Two members behind NAT may never hear each other. A reachable one hears all, and says when it gives up.
         hidden = {number for number, member in enumerate(self.seal.members) if not member.reachable}
@@ -357,7 +358,7 @@ class Voting(Checking):
             if others - {proposer} and len(others) >= len(self.members) // 2:
                 self._two_stories(reducer, f"another average of chunk {index} than it sent to the other members")
                 break
-            if not proposal.refused and self.around.transport.now() - began > self.silence / 2:
+            if not proposal.refused and self.around.transport.now() - began > waits.REPEAT(self.silence):
                 proposal.refused = True
                 reason = f"chunk {index} is not proposed as its reducer sent it, and one of the two lies:"
                 self._refused(proposer, f"{reason} this peer, or {self.peers[reducer]}")
@@ -408,7 +409,7 @@ class Voting(Checking):
         """Return whether reducers are about to send the chunks that have been missing ``since`` then."""
         if any(self.chunks[index] is not None for index in missing):
             return False
-        parts, patience = list(self._parts()), self.silence / 2
+        parts, patience = list(self._parts()), waits.REPEAT(self.silence)
         # A large reducer can propose long before its averages have left, and fetching them would double its traffic.
         is_on_time = self.around.transport.now() < self.started + 1.5 * self.times.ideal
         if is_on_time or (self._is_paced and (self.has_commit or self.me in self._slow)):

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.averaging.device_encoder import Encoded
+from atoll.protocol.base import waits
 from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, TransportError, fault_of
 from atoll.protocol.diloco.radial import TIMES
@@ -235,7 +236,9 @@ class CommitApplier:
             # because identities are free and must not make us wait much longer for a fake commit.
             crowd = min(max((len(self._directory.known) + 1) / self._manifest.round.max_group, 1.0), CROWD)
             delays = self._donors(body.seal, seconds := transfer_seconds(size, 2, rate))
-            async with asyncio.timeout(4 * self._core.silence + 4 * crowd * seconds + max(delays.values(), default=0)):
+            async with asyncio.timeout(
+                waits.FETCH(self._core.silence) + 4 * crowd * seconds + max(delays.values(), default=0)
+            ):
                 chunks = await self._core.fetcher.chunks(body, list(delays), self._flights.recent, delays)
         except (TransportError, TimeoutError) as error:
             # Any peer at that head has the chunks, so ordinary catching up will get them.
@@ -263,7 +266,7 @@ class CommitApplier:
                 :NEIGHBOURS
             ]
             relayed = sorted(relayed, key=lambda peer: (core.messenger.failing(peer), nearness(peer)))[:NEIGHBOURS]
-        wait = seconds + core.silence / 10
+        wait = seconds + waits.LATENCY(core.silence)
         has_direct = not all(map(core.messenger.failing, direct))
         last = (1 + RETRIES * bool(neighbours)) * wait if has_direct else 0.0
         return dict.fromkeys(direct, 0.0) | dict.fromkeys(neighbours, wait) | dict.fromkeys(relayed, last)

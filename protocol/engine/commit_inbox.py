@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 
 from atoll.protocol.averaging.in_flight import Flight
+from atoll.protocol.base import waits
 from atoll.protocol.membership.backoff import PutOff
 from atoll.protocol.rules.commits import new_votes, verify_commit, votes_needed
 from atoll.protocol.rules.round_slots import place
@@ -41,9 +42,10 @@ class CommitInbox:
         """Ids of commits that are invalid despite a majority of signatures."""
         self._missed: deque[bytes] = deque(maxlen=64)
         """Ids of commits whose chunks could not be fetched from their members."""
-        self._owing = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
+        distrust = waits.FIRST_DISTRUST(core.silence), waits.LONGEST_DISTRUST(core.silence)
+        self._owing = PutOff(core.transport.now, *distrust)
         """Backoff for the signers of such commits. A commit signed only by them does not abort our round."""
-        self._false = PutOff(core.transport.now, 8 * core.silence, 64 * core.silence)
+        self._false = PutOff(core.transport.now, *distrust)
         """The same backoff for the signers of invalid commits."""
 
     def offer(self, peer: PeerId, commit: Commit) -> None:

@@ -12,6 +12,7 @@ from atoll.protocol.averaging.device_encoder import Encoder
 from atoll.protocol.averaging.in_flight import Flights
 from atoll.protocol.averaging.island import Island
 from atoll.protocol.averaging.replica import Replica
+from atoll.protocol.base import waits
 from atoll.protocol.base.aio import Agenda, Tasks
 from atoll.protocol.base.errors import Fault
 from atoll.protocol.base.event_log import is_missing
@@ -92,7 +93,7 @@ class Context:
         self.silence = self.manifest.round.silence
         self.link = LinkReport(self.me, self.manifest, self.rates, self.events, self.transport.now, self.relay_of)
         self.rosters = PastRosters(self)
-        self.penalties = Penalties(self.transport.now, lambda: max(self.period(), 2 * self.silence))
+        self.penalties = Penalties(self.transport.now, lambda: max(self.period(), waits.SHORTEST_ROUND(self.silence)))
         self._outer_steps = self.manifest.outer_steps
         self._reasoned = False, False
         """Whether the last ``state`` event had a reason, and whether that reason was a missing quorum."""

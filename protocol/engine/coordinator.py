@@ -10,6 +10,7 @@ import contextlib
 
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.diloco.round_schedule import PAUSED
 from atoll.protocol.rules.commits import lacks_contributors
@@ -188,7 +189,7 @@ class Coordinator:
     async def _await_helpers(self, calling: Calling, began: float) -> None:
         """Wait briefly for the helpers that have not answered yet. No round needs them."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(began + self._silence / 5 - self._transport.now(), 0)):
+            async with asyncio.timeout(max(began + waits.BRIEF(self._silence) - self._transport.now(), 0)):
                 while any(rate is None and not self._messenger.failing(p) for p, rate in calling.helpers.items()):
                     calling.changed.clear()
                     await calling.changed.wait()
@@ -200,9 +201,13 @@ class Coordinator:
         frozen = self._transport.now()
         # On a large island one sequence can take longer than the failure timeout, and a peer answers only after it.
         slowest = max((report.step_time for report in live.values()), default=0.0)
-        window = began + min(self._silence + 2 * slowest, 2 * self._silence)
+        window = began + min(self._silence + 2 * slowest, waits.LONGEST_CALL(self._silence))
         # Freezing a large model takes longer, both here and at the invited peers.
-        window = began + self._silence / 2 if call.leases else max(window, frozen + self._silence / 2)
+        window = (
+            began + waits.LEASE_CALL(self._silence)
+            if call.leases
+            else max(window, frozen + waits.REPEAT(self._silence))
+        )
         while not calling.complete() and self._transport.now() < window and not self._core.stopping:
             calling.changed.clear()
             await self._rounds.land_beside()
@@ -217,12 +222,12 @@ class Coordinator:
                     calling.answer(peer)
                 # A slow peer's answer may be stuck behind the traffic of the last round, and that of a penalised one
                 # may never come. The round needs neither once it has a quorum.
-                is_late = self._transport.now() - frozen > self._silence / 5 + live[peer].step_time
+                is_late = self._transport.now() - frozen > waits.BRIEF(self._silence) + live[peer].step_time
                 is_doubtful = peer in self._succession.slow or self._penalties.has(peer, Role.MEMBER)
                 if is_late and is_doubtful and self._is_quorum(calling, own):
                     calling.answer(peer)
             try:
-                async with asyncio.timeout(self._silence / 10):
+                async with asyncio.timeout(waits.QUICK_POLL(self._silence)):
                     await calling.changed.wait()
             except TimeoutError:
                 self._messenger.post_all(list(calling.busy), call)
@@ -295,7 +300,7 @@ class Coordinator:
             looking = self._heads.looking
             if looking is not None and looking is not self._waited_for:
                 self._waited_for = looking  # Wait only once per check, so that a slow peer cannot delay every round.
-                await asyncio.wait([looking], timeout=self._silence / 2)
+                await asyncio.wait([looking], timeout=waits.BETTER_HEAD(self._silence))
         return self._heads.plan is not None
 
     def _with_newcomers(self, chosen: list[PeerId], live: dict[PeerId, Report], now: float) -> list[PeerId]:
@@ -325,7 +330,7 @@ class Coordinator:
         a late member can take longer than the failure timeout.
         """
         while True:
-            await asyncio.sleep(self._silence / 3)
+            await asyncio.sleep(waits.KEEP_ALIVE(self._silence))
             self._messenger.post_all(calling.entered, Heard(self._core.head, self._core.last_round))
 
     def _is_relayed(self, peer: PeerId) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 
+from atoll.protocol.base import waits
 from atoll.protocol.membership.backoff import PutOff
 from atoll.protocol.sync.fetcher import Plan
 from atoll.protocol.wire.messages import GENESIS, Head, better
@@ -33,7 +34,7 @@ class HeadTracker:
         """The head that each peer last claimed."""
         self.ahead: dict[PeerId, Head] = {}
         """The claims worth verifying: heads that are better than ours, or that descend from the organiser's anchor."""
-        self.doubts = PutOff(core.transport.now, core.silence, 60 * core.silence)
+        self.doubts = PutOff(core.transport.now, core.silence, waits.LONGEST_DOUBT(core.silence))
         """Backoff for peers that claimed a head that could not be fetched."""
         self._mute: dict[PeerId, bool] = {}
         """The backed-off peers that did not answer at all, which does not disprove their claims. The value says whether
@@ -104,7 +105,9 @@ class HeadTracker:
         self.better_since = self.better_since or now
         # Wait longer if one of our rounds in flight may be about to produce the next commit.
         coming = self._flights.at(self._core.head.outer_step) is not None
-        return self._reached(self.better_since + (2 * self._silence if coming else self._silence / 5))
+        return self._reached(
+            self.better_since + (waits.COMING_COMMIT(self._silence) if coming else waits.BRIEF(self._silence))
+        )
 
     def disbelieve(self, peer: PeerId, *, mute: bool = False, longer: bool = True) -> None:
         """Ignore a peer's claims for an exponentially growing time, because it did not deliver the head that it

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from atoll.protocol.averaging.checks import Checks
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.averaging.round_state import Surroundings
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.commits import check_seal, verify_commit
@@ -50,7 +51,7 @@ class HelperRound(Round):
     async def _lead(self) -> None:
         while not self.outcome.done():
             self._give_up_if_hopeless()
-            await self._changed.wait(self.silence / 5)
+            await self._changed.wait(waits.POLL(self.silence))
 
     async def _screen_when_whole(self) -> None:
         """The members check the averages."""
@@ -143,7 +144,7 @@ class Helping:
                 )  # fmt: skip
                 # The averages stay until this peer has logged the commit, which saves it their download.
                 while core.head.outer_step <= current.place and core.transport.now() < current.ends:  # noqa: ASYNC110
-                    await asyncio.sleep(core.silence / 5)
+                    await asyncio.sleep(waits.POLL(core.silence))
         finally:
             del self._rounds[current.roster_id], core.flights.helped[current.roster_id]
             current.release()

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from itertools import takewhile
 
 from atoll.protocol.averaging.roster_builder import Calling
+from atoll.protocol.base import waits
 from atoll.protocol.rules.leader_order import put_back, rank
 from atoll.protocol.wire.messages import Seal
 from atoll.protocol.wire.transport import PeerId
@@ -161,7 +162,7 @@ class LeaderElection:
         """
         self.callers.pop(coordinator, None)
         spent = self._held[coordinator] = self._held.get(coordinator, 0.0) + seconds
-        if spent > 4 * self._silence:
+        if spent > waits.SEAL(self._silence):
             del self._held[coordinator]
             self._penalties.impose(coordinator, Role.COORDINATOR, "it has kept members waiting for a seal")
 
@@ -200,7 +201,7 @@ class LeaderElection:
 
         Time during which a round may be running without room for this peer does not count.
         """
-        return self.ready_for() > 2 * self._silence
+        return self.ready_for() > waits.OVERLOOKED(self._silence)
 
     def ready_for(self) -> float:
         """Return the seconds for which this peer has been ready for a round on this base."""

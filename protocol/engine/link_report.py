@@ -7,6 +7,7 @@ import statistics
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.membership.bandwidth import Rates
 from atoll.protocol.rules.commits import contributed, number_of
@@ -39,7 +40,9 @@ class LinkReport:
         self._events = events
         self._now = now
         self._seen: deque[tuple[int, float]] = deque(maxlen=RECENT + 1)
-        """The newest outer steps of the run, each with the time at which this peer first learned of it."""
+        """The newest rounds of the run, each with its number and the time at which this peer first learned of it."""
+        self._newest = 0, 0
+        """The outer step and the height of the last of them."""
         self._seal: Seal | None = None
         """The roster of the newest of them."""
         self._shares: deque[float] = deque(maxlen=RECENT)
@@ -52,8 +55,12 @@ class LinkReport:
 
     def saw(self, body: Body) -> None:
         """Record that a verified commit exists. This peer may be far from applying it."""
-        if body.chunks and (not self._seen or body.outer_step > self._seen[-1][0]):
-            self._seen.append((body.outer_step, self._now()))
+        step, height = self._newest
+        if body.chunks and body.outer_step > step:
+            # A commit may skip outer steps, and one that only grants leases takes none.
+            rounds = max(min(body.outer_step - step, body.height - height), 1)
+            self._seen.append((rounds + (self._seen[-1][0] if self._seen else 0), self._now()))
+            self._newest = body.outer_step, body.height
             self._seal = body.seal
 
     def applied(self, body: Body) -> None:
@@ -79,9 +86,9 @@ class LinkReport:
         began, first, _ = self._fetch
         if done >= total:
             self._fetch = None
-        if now - began > silence / 10:  # A shorter time is mostly latency.
+        if now - began > waits.LATENCY(silence):  # A shorter time is mostly latency.
             self._fetched = (done - first) / (now - began)
-            if now - self._told_at > 2 * silence:
+            if now - self._told_at > waits.PROGRESS_NOTE(silence):
                 self._tell()
         elif done >= total:
             self._fetched = 0.0

@@ -9,6 +9,7 @@ import asyncio
 
 from atoll.protocol.averaging.in_flight import CALLS, Answer
 from atoll.protocol.averaging.island import Snapshot
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import PeerMisbehaved, ResourceError
 from atoll.protocol.rules.round_slots import place, reach
 from atoll.protocol.wire.control_messages import Busy, Call, Enter, Refuse, Relayed, Sealed, Voided
@@ -17,7 +18,7 @@ from atoll.protocol.wire.transport import PeerId
 
 from .call_state import CallState, Invitation
 from .conduct.penalties import Role
-from .conduct.roster_review import EARLY, OBJECTS, WASTEFUL, is_early, is_narrow
+from .conduct.roster_review import EARLY, WASTEFUL, is_early, is_narrow
 from .context import Context
 from .head_tracker import HeadTracker
 from .island_control import IslandControl
@@ -27,9 +28,7 @@ from .round_trigger import RoundTrigger
 
 GIVEN_UP = 2
 """How many invitations a coordinator may abandon on one base, however quickly, before each counts against it."""
-GIVES_UP = 2.5
-"""Failure timeouts after which an abandoned invitation counts against its coordinator. An honest one needs at most two
-for the answers, unless its inner steps take longer, and half of one to check better heads."""
+GIVES_UP = waits.GIVES_UP.times  # The released name.
 
 
 class RoundMember:
@@ -77,7 +76,7 @@ class RoundMember:
         if answer is Answer.WAIT:
             self._heads.learn(peer, call.base)
             self._parked[peer] = call
-            asyncio.get_running_loop().call_later(self._silence / 2, self._unpark, peer, call)
+            asyncio.get_running_loop().call_later(waits.REPEAT(self._silence), self._unpark, peer, call)
             return
         if answer is not Answer.ENTER:
             if (
@@ -190,7 +189,7 @@ class RoundMember:
         while not self._engagement.sealed.done():
             waited = self._transport.now() - entered
             silent = self._messenger.silent_for(coordinator, entered)
-            if silent > self._silence or waited > 4 * self._silence:
+            if silent > self._silence or waited > waits.SEAL(self._silence):
                 if silent <= self._silence:
                     self._succession.held(coordinator, self._since(entered))
                     assert self._engagement.awaited is not None
@@ -199,17 +198,17 @@ class RoundMember:
                 self._events("void", round=self._core.last_round + 1, roster="", reason="no seal came")
                 return None
             if not self._flights.several:
-                await asyncio.wait([self._engagement.sealed], timeout=self._silence / 5)
+                await asyncio.wait([self._engagement.sealed], timeout=waits.POLL(self._silence))
                 continue
             self._wake.clear()
             await self._rounds.land_beside()
             if not self._engagement.sealed.done():
-                await self._wake.wait(self._silence / 5)
+                await self._wake.wait(waits.POLL(self._silence))
         sealed = self._engagement.sealed.result()
         if sealed is None and self._engagement.failed:
             held = self._since(entered)
             self._succession.held(coordinator, held)
-            late = held > GIVES_UP * self._silence
+            late = held > waits.GIVES_UP(self._silence)
             # Without this count, a peer that keeps inviting and giving up would stay ahead of all honest coordinators.
             assert self._engagement.awaited is not None
             here = coordinator, self._engagement.awaited.base.id
@@ -232,7 +231,7 @@ class RoundMember:
             return "it was called far too early"
         # Departures are noticed late, so this objection ends after a while.
         has_work = any(member.weight for member in seal.members if member.peer == self._me)
-        is_recent = self._succession.ready_for() < OBJECTS * self._silence
+        is_recent = self._succession.ready_for() < waits.OBJECTION(self._silence)
         if has_work and is_recent and is_narrow(self._core, seal.members):
             return "it leaves out most of the nodes that train"
         return ""

@@ -20,6 +20,7 @@ from atoll.protocol.averaging.evidence import PROTOCOL as EVIDENCE
 from atoll.protocol.averaging.in_flight import Flights
 from atoll.protocol.averaging.island import Island, Progress
 from atoll.protocol.averaging.replica import Replica
+from atoll.protocol.base import waits
 from atoll.protocol.base.aio import Agenda, Tasks
 from atoll.protocol.base.refusal_log import Events, Refusals
 from atoll.protocol.base.stall_detector import HoldUps
@@ -195,7 +196,7 @@ class Peer:
             events=self._events,
         )  # fmt: skip
         self._hold_ups = HoldUps(
-            transport.now, self._held_up, every=self._silence / 5, most=self._silence / 2
+            transport.now, self._held_up, every=waits.POLL(self._silence), most=waits.STALL(self._silence)
         )  # fmt: skip
         self._tasks = Tasks()
         self._is_at_chore = False
@@ -307,7 +308,9 @@ class Peer:
     def company(self) -> int:
         """The number of other peers of the run that were heard recently."""
         since = float("-inf")
-        return sum(self.messenger.silent_for(peer, since) <= 3 * self._silence for peer in self.directory.known)
+        return sum(
+            self.messenger.silent_for(peer, since) <= waits.COMPANY(self._silence) for peer in self.directory.known
+        )
 
     # --- lifecycle
 
@@ -444,7 +447,7 @@ class Peer:
             if core.finished:
                 now = self.transport.now()
                 finished_at = finished_at or now
-                self._agenda.look_at = now + self._silence / 20
+                self._agenda.look_at = now + waits.CLOSE_POLL(self._silence)
                 core.set_state("finished")
                 if self._linger < float("inf") and (self._everyone_knows() or now - finished_at > self._linger):
                     return
@@ -484,7 +487,7 @@ class Peer:
             and (known.record is None or known.record.state != "leaving")
         ]  # fmt: skip
         waited = self.transport.now() - self._core.base_since
-        return waited > self._silence / 2 and all(self._heads.claimed.get(peer) == self.head for peer in live)
+        return waited > waits.REPEAT(self._silence) and all(self._heads.claimed.get(peer) == self.head for peer in live)
 
     def _held_up(self, seconds: float) -> None:
         """Recover from a process stall: reset the failure timers, and report to other peers to learn their heads."""
@@ -635,7 +638,7 @@ class Peer:
 
         def doubtful(peer: PeerId) -> tuple[bool, bool]:
             record = self.directory.known[peer].record
-            silent = self.messenger.silent_for(peer, float("-inf")) > 30 * self._silence
+            silent = self.messenger.silent_for(peer, float("-inf")) > waits.LONG_GONE(self._silence)
             return record is not None and not record.reachable, silent
 
         return sorted(peers, key=doubtful)

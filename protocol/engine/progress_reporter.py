@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.event_log import missing as below_quorum
 from atoll.protocol.base.event_log import quorum_remedy
@@ -73,7 +74,7 @@ class ProgressReporter:
             self._say_what_it_alone_has()
         told: tuple[Head, bool, int | None, bool] | None = None
         told_at, beat = float("-inf"), 0
-        every = min(REPORT_EVERY, self._silence / 2.5)
+        every = min(REPORT_EVERY, waits.REPORT(self._silence))
         while True:
             self.soon.clear()
             if self._core.lacks and not self._core.finished:
@@ -111,7 +112,7 @@ class ProgressReporter:
             # Wake when the next report is due, or when this peer will be ready, whichever is first.
             pause = max(told_at + every - self._transport.now(), 0.01)
             if not report.ready and report.leased:
-                pause = min(pause, max(report.eta, self._silence / 50))
+                pause = min(pause, max(report.eta, waits.SHORTEST_ETA(self._silence)))
             await self.soon.wait(pause)
 
     def _overlooked(self, now: float) -> bool:
@@ -124,7 +125,7 @@ class ProgressReporter:
         since = self._idle_since if ready_since is None else ready_since
         if since is None:
             return False
-        long = 2 * self._silence
+        long = waits.OVERLOOKED(self._silence)
         if ready_since is None and now - self._core.base_since > long:
             return True
         # With several groups most peers are waiting for their turn, and each one's traffic must not grow with the

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from atoll.protocol.base import waits
 from atoll.protocol.wire.control_messages import Committed
 from atoll.protocol.wire.messages import Commit, hash_of
 from atoll.protocol.wire.transport import PeerId
@@ -48,7 +49,7 @@ class RecentCommits:
     def tell(self, peer: PeerId, roster: bytes) -> None:
         """Send the commit to a member that still pings its roster, unless the ping may just be late."""
         commit, ended = self._ended[roster]
-        now, pause = self._transport.now(), self._core.silence / 5
+        now, pause = self._transport.now(), waits.BRIEF(self._core.silence)
         since = ended if self._flights.several else self._core.base_since
         if now - max(since, self._told.get(peer, since)) <= pause:
             return

@@ -20,6 +20,7 @@ from atoll.protocol.averaging.in_flight import Flight, Limbo
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.averaging.round_state import Surroundings
+from atoll.protocol.base import waits
 from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, PeerSlow, RoundVoid
 from atoll.protocol.base.vectors import Vectors
@@ -56,8 +57,7 @@ EARLY_LIMIT = 256
 """The most messages that are buffered for rosters that this peer does not know yet."""
 EARLY_EACH = 8
 """The most such messages from one peer."""
-EARLY_FOR = 4
-"""Failure timeouts for which such messages are buffered. By then the seal has arrived or never will."""
+EARLY_FOR = waits.EARLY_MESSAGE.times  # The released name.
 ABORTS = 3
 """The aborted rounds in a row after which the user is told why. The next warning comes after four times as many."""
 
@@ -175,9 +175,9 @@ class RoundRunner:
     def _keep_early(self, came: float, peer: PeerId, message: RoundMessage) -> None:
         """Buffer a message until its sealed roster arrives, for a limited time."""
         now = self._transport.now()
-        while self._early and now - self._early[0][0] > EARLY_FOR * self._silence:
+        while self._early and now - self._early[0][0] > waits.EARLY_MESSAGE(self._silence):
             self._early.popleft()
-        if isinstance(message, Ping | Receipt) or now - came > EARLY_FOR * self._silence:
+        if isinstance(message, Ping | Receipt) or now - came > waits.EARLY_MESSAGE(self._silence):
             return
         if isinstance(message, Ballot):
             members = {member.peer for member in message.body.seal.members}
@@ -198,10 +198,10 @@ class RoundRunner:
             return
         try:
             try:
-                async with asyncio.timeout(2 * self._silence):
+                async with asyncio.timeout(allowed := waits.EXCHANGE(self._silence)):
                     hello = decode(await stream.receive(HELLO_LIMIT), Hello, peer)
             except TimeoutError:
-                self._refuse(peer, f"a reduce stream without a hello in {2 * self._silence:.1f} s", Fault.SLOW)
+                self._refuse(peer, f"a reduce stream without a hello in {allowed:.1f} s", Fault.SLOW)
                 return
             roster_id = hash_of(hello.seal)
             self._check_hello(peer, hello, roster_id)
@@ -299,7 +299,7 @@ class RoundRunner:
         self._events(
             "seal", round=seal.round, fragment=seal.fragment, roster=roster_id.hex(),
             members=[m.peer for m in seal.members], coordinator=seal.coordinator, deadline=deadline,
-            bound=max(deadline, patience - self._transport.now()) + 3 * self._silence,
+            bound=max(deadline, patience - self._transport.now()) + waits.AFTER_DEADLINE(self._silence),
             **({"helpers": [helper.peer for helper in seal.helpers]} if seal.helpers else {}),
             **({"stopped": snapshot.stopped} if self._training.ahead else {}),
             **({"rank": seal.rank} if seal.rank else {}),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from enum import Enum
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.membership.directory import PUBLISH_EVERY, READ_EVERY
 from atoll.protocol.rules.pace import Slack, window_of
@@ -14,18 +15,14 @@ from atoll.protocol.wire.messages import MAX_ROUND_GAP, Head
 from atoll.protocol.wire.transport import PeerId
 
 from .conduct.penalties import Role
-from .conduct.roster_review import OBJECTS, omits_most
+from .conduct.roster_review import omits_most
 from .context import Context
 from .head_tracker import HeadTracker
 from .island_control import IslandControl
 from .leader_election import LeaderElection
 from .peer_progress import PeerProgress
 
-ALONE = 3
-"""Failure timeouts that a peer waits, hearing nobody, before it makes a single-peer commit."""
-LOOKING = 7
-"""The same wait while others claim a better head that has not been disproved. It matches the longest that a commit may
-take after a fault, and is finite so that a mere claim cannot block a peer for ever."""
+ALONE, LOOKING = waits.ALONE.times, waits.LOOKING.times  # The released names.
 LATE_COMMITS = 2
 """The most commits by which a peer that is waited for may seem to be behind. Its record can be a commit old."""
 MEETING = PUBLISH_EVERY + 2 * READ_EVERY[1]
@@ -111,7 +108,7 @@ class RoundTrigger:
                 starved = now if self._starved_since is None else max(self._starved_since, self._core.base_since)
                 ready = self.quorum_since if self.quorum_since is not None else starved
                 ready = max(ready, self._core.elsewhere_until)
-                return self._reached(ready + 3 * self._silence + self._grace(live))
+                return self._reached(ready + waits.TAKE_OVER(self._silence) + self._grace(live))
         return True
 
     def _grace(self, live: dict[PeerId, Report]) -> float:
@@ -159,7 +156,7 @@ class RoundTrigger:
             return False
         if self._elsewhere_since is None:
             self._elsewhere_since = self._transport.now()
-        return not self._reached(self._elsewhere_since + LOOKING * self._silence + MEETING)
+        return not self._reached(self._elsewhere_since + waits.LOOKING(self._silence) + MEETING)
 
     def _of_all(self, everyone: dict[PeerId, Report]) -> Due | None:
         """Return the kind of round that the coordinator, whoever that is, should start now.
@@ -181,8 +178,8 @@ class RoundTrigger:
             self.in_company()
         else:
             # If others claim a better head, give catching up more time, because a commit made alone would be a fork.
-            patience = LOOKING if self._heads.ahead or self._heads.looking is not None else ALONE
-            if not self._reached(self.alone_since + patience * self._silence):
+            patience = waits.LOOKING if self._heads.ahead or self._heads.looking is not None else waits.ALONE
+            if not self._reached(self.alone_since + patience(self._silence)):
                 return None
         if len(live) < rules.quorum:
             self.quorum_since = None
@@ -205,14 +202,16 @@ class RoundTrigger:
         if wait > 0:
             self.quorum_since = None
             if rules.by != "steps":  # With steps, a report announces readiness, so no timer is needed.
-                self._reached(now + max(wait, self._silence / 50))
+                self._reached(now + max(wait, waits.SHORTEST_ETA(self._silence)))
             beyond = {peer for peer, one in zip(working, trainers, strict=True) if one.tokens < live[peer].tokens}
             without = [
                 peer for peer, report in live.items()
                 if not report.leased and self.may_call_for(peer, now) and not (rules.nodes and peer in beyond)
             ]  # fmt: skip
             # Lease rounds are cheap, but a peer that claims to have no samples must not trigger them back to back.
-            near = wait <= 2 * self._silence or not self._reached(self._core.base_since + self._silence / 2)
+            near = wait <= waits.IMMINENT(self._silence) or not self._reached(
+                self._core.base_since + waits.LEASE_CALL(self._silence)
+            )
             near = near or len(flights) > 0
             if not without or near:
                 return None
@@ -228,7 +227,7 @@ class RoundTrigger:
             return None
         if not trainers:
             # Nobody has samples yet. Wait briefly for peers that are just starting.
-            return Due.ROUND if self._reached(self.quorum_since + self._silence / 5) else None
+            return Due.ROUND if self._reached(self.quorum_since + waits.BRIEF(self._silence)) else None
         over = self.quorum_since + self._grace(everyone)
         late = [
             peer for peer, report in live.items()
@@ -244,7 +243,7 @@ class RoundTrigger:
         bringing = {peer for peer, report in live.items() if report.tokens}
         if not omits_most(self._core, bringing, live.keys() - bringing):
             return False
-        self._reached(self._transport.now() + self._silence / 10)
+        self._reached(self._transport.now() + waits.QUICK_POLL(self._silence))
         return not self.is_overdue()
 
     def is_overdue(self) -> bool:
@@ -260,14 +259,16 @@ class RoundTrigger:
         elif not ready <= seen:
             seen, since = seen | ready, now
         self._narrow = head, seen, since
-        return self._reached(since + (OBJECTS + 1) * self._silence)
+        return self._reached(since + waits.AFTER_OBJECTION(self._silence))
 
     def idle_before(self, coordinator: PeerId) -> list[PeerId]:
         """Return the candidates ahead of ``coordinator`` that have let a due round wait.
 
         A ready peer knows that a round is due only if steps or time decide. By tokens, it needs the others' reports.
         """
-        is_due = self.quorum_since is not None and self._transport.now() > self.quorum_since + 2 * self._silence
+        is_due = self.quorum_since is not None and self._transport.now() > self.quorum_since + waits.OVERLOOKED(
+            self._silence
+        )
         return self._succession.idle_before(coordinator) if is_due or not self._by_tokens else []
 
     def _awaits_late_peers(self, live: dict[PeerId, Report]) -> bool:
@@ -290,10 +291,12 @@ class RoundTrigger:
         if not any(late):
             return False
         now = self._transport.now()
-        self._reached(now + self._silence / 10)  # A late peer's arrival does not always wake the main loop.
+        self._reached(
+            now + waits.QUICK_POLL(self._silence)
+        )  # A late peer's arrival does not always wake the main loop.
         longest = self.slack().interval
         if not (core.rosters.can_wait or core.winding_up):  # What the others train meanwhile would exceed the budget.
-            longest = min(longest, self._silence / 5)
+            longest = min(longest, waits.BRIEF(self._silence))
         return not self._reached(now - core.elapsed() + longest)
 
     def _are_newcomers_many(self, live: dict[PeerId, Report], now: float) -> bool:

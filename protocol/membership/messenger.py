@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.errors import Fault, NetworkDown, PeerMisbehaved, PeerSlow, PeerUnreachable, TransportError
 from atoll.protocol.wire.control_messages import Control
@@ -233,13 +234,13 @@ class Messenger:
                     try:
                         if link.stream is None:
                             link.stream = await self._transport.open(peer, PROTOCOL, timeout=self._silence)
-                        async with asyncio.timeout(2 * self._silence):
+                        async with asyncio.timeout(waits.EXCHANGE(self._silence)):
                             await link.stream.send(data)
                     except NetworkDown:
                         # Our own network is down. That is not the peer's fault, and its messages could not reach us
                         # either.
                         self.forgive()
-                        await asyncio.sleep(self._silence / 5)
+                        await asyncio.sleep(waits.POLL(self._silence))
                         continue
                     except PeerUnreachable:
                         # If the peer has reached us from behind NAT meanwhile, retry once over that new connection.
@@ -250,7 +251,7 @@ class Messenger:
                         link.queue.clear()
                         self._lost()
                         # Each later post costs one attempt, so that we do not keep dialling a dead peer.
-                        await asyncio.sleep(self._silence / 5)
+                        await asyncio.sleep(waits.POLL(self._silence))
                         continue
                     except (TransportError, TimeoutError):
                         stream, link.stream = link.stream, None

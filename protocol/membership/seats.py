@@ -9,6 +9,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 
+from atoll.protocol.base import waits
 from atoll.protocol.rules.leader_order import rank
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Member
@@ -73,7 +74,7 @@ async def wait_for_seat(
             # Anybody can claim that the run is over, so while others train, that only delays this peer.
             if transport.now() - since >= (line.index(me) // free + is_over) * STARTS_IN:
                 break
-        await asyncio.sleep(manifest.round.silence / 2)
+        await asyncio.sleep(waits.SLOW_POLL(manifest.round.silence))
     return True
 
 

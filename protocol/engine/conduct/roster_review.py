@@ -12,9 +12,6 @@ from atoll.protocol.wire.messages import Member
 EARLY, WASTEFUL = 1 / 2, 1 / 4
 """A roster with less than the first share of a round's work is held against its coordinator. Members leave one that has
 less than the second."""
-OBJECTS = 4
-"""The failure timeouts for which a ready member leaves rosters that omit most peers. Another coordinator takes over
-in three."""
 
 
 def is_early(core: Context, members: Sequence[Member], share: float) -> bool:

@@ -1,0 +1,128 @@
+"""The waits of a round, as multiples of the failure timeout, each with its reason.
+
+A wait is called with the run's failure timeout, ``round.silence``, and returns seconds. Waits of exactly one failure
+timeout need no name: they mean that the other peer has failed. The round's deadline is consensus, and is defined in
+:mod:`atoll.protocol.rules.deadline`.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Wait(NamedTuple):
+    """A duration of ``times / part`` failure timeouts."""
+
+    times: float = 1
+    part: float = 1
+
+    def __call__(self, silence: float) -> float:
+        return self.times * silence / self.part
+
+
+# Loops that look again. None of these decides anything, so each only trades wake-ups against delay.
+
+INSTANT = Wait(part=1000)
+"""The shortest sleep towards a known time. It keeps a rounding error from spinning the loop."""
+MOMENT = Wait(part=100)
+"""The shortest sleep of a reducer that waits for a chunk."""
+SHORTEST_ETA = Wait(part=50)
+"""The shortest sleep towards an estimated time, since the estimate may stay just short of it."""
+CLOSE_POLL = Wait(part=20)
+"""Between the looks of a peer that is about to leave a finished run."""
+QUICK_POLL = Wait(part=10)
+"""Between two looks at something that keeps a due round from starting."""
+POLL = Wait(part=5)
+"""Between two looks at something that normally wakes the loop by itself."""
+STREAM_POLL = Wait(part=4)
+"""Between two looks of a reducer at its streams."""
+SLOW_POLL = Wait(part=2)
+"""Between two looks at something that no round waits for."""
+
+# Signs of life
+
+KEEP_ALIVE = Wait(part=3)
+"""Between two signs of life, so that one may be lost without a false alarm."""
+REPORT = Wait(part=2.5)
+"""The longest pause between two reports. The candidates that get every second one still hear it in time."""
+SUSPICIOUS = Wait(part=2)
+"""A live peer has sent a sign of life in this time, so a longer silence supports other evidence of its failure."""
+CERTAINLY_GONE = Wait(2)
+"""A silence after which a member's vote is given up, and with it perhaps the round."""
+COMPANY = Wait(3)
+"""A peer that was heard in this time is shown as present."""
+LONG_GONE = Wait(30)
+"""A peer that has been silent for so long is the first to be forgotten."""
+STALL = Wait(part=2)
+"""A longer gap between two looks at the clock means that this process, and not the others, was held up."""
+
+# Messages and streams
+
+BRIEF = Wait(part=5)
+"""For something that a healthy peer does at once, and that a round can do without."""
+LATENCY = Wait(part=10)
+"""A difference in time that latency alone can explain."""
+REPEAT = Wait(part=2)
+"""Before a message is repeated or an answer is given up. It leaves time for a second attempt within the timeout."""
+EXCHANGE = Wait(2)
+"""For a message and its answer, each of which may take a failure timeout."""
+WELCOME = Wait(3)
+"""For a reducer to answer a hello. It may first have to receive the roster, and start its own round."""
+
+# Matchmaking
+
+LEASE_CALL = Wait(part=2)
+"""For the answers to a call that needs no snapshot, and the least time from a commit to such a call."""
+LONGEST_CALL = Wait(2)
+"""For the answers to any call, however long the members' inner steps are."""
+BETTER_HEAD = Wait(part=2)
+"""For the proof of a better head, before a coordinator seals on its own."""
+GIVES_UP = Wait(2.5)
+"""An honest coordinator seals or gives up within :data:`LONGEST_CALL` and :data:`BETTER_HEAD`."""
+SEAL = Wait(4)
+"""For a seal, and the most that a coordinator may keep a member waiting in vain between two of its commits."""
+OVERLOOKED = Wait(2)
+"""A peer that has been ready for so long takes its coordinator for failed. It reports widely and joins anybody."""
+TAKE_OVER = Wait(3)
+"""Before the next candidate calls a due round. The members have waited :data:`OVERLOOKED` by then."""
+OBJECTION = Wait(4)
+"""For which a ready member leaves rosters that omit most peers. It outlasts :data:`TAKE_OVER`."""
+AFTER_OBJECTION = Wait(5)
+"""Before an honest coordinator seals such a roster. It outlasts :data:`OBJECTION` and a report's delay."""
+IMMINENT = Wait(2)
+"""A regular round that is due so soon makes a round for leases pointless."""
+ALONE = Wait(3)
+"""Before a peer that hears nobody makes a single-peer commit."""
+LOOKING = Wait(7)
+"""The same while others claim a better head. It is the longest that a commit may take after a fault, and
+is finite so that a mere claim cannot block a peer for ever."""
+SHORTEST_ROUND = Wait(2)
+"""The least that a round counts for in the length of a penalty."""
+
+# Averaging and voting
+
+REDUCER = Wait(1.5)
+"""For a reducer's next average. It outlasts the failure timeout for which the reducer may wait for a member."""
+PARTITION_START = Wait(2)
+"""For the start of a partition, before its progress is held against its reducer."""
+VOTE = Wait(2)
+"""The end of a round that is kept for its proposal and votes."""
+BESIDES_TRANSFER = Wait(4)
+"""The part of a round's deadline that does not depend on links: :data:`PARTITION_START` and :data:`VOTE`."""
+AFTER_DEADLINE = Wait(3)
+"""The most by which a member's round outlasts its deadline, while it closes its streams and fetches the commit."""
+EARLY_MESSAGE = Wait(4)
+"""For which messages of an unknown roster are kept. By then its seal has come, or never will (:data:`SEAL`)."""
+
+# Following the chain
+
+FETCH = Wait(4)
+"""The part of the time for fetching a commit's averages that does not depend on links. Several donors may fail."""
+COMING_COMMIT = Wait(2)
+"""Before a peer catches up with a head that one of its own rounds may be about to reach."""
+FIRST_DISTRUST, LONGEST_DISTRUST = Wait(8), Wait(64)
+"""For which the signers of a false or unavailable commit cannot end a round with another one."""
+LONGEST_DOUBT = Wait(60)
+"""The most for which a peer's claims of a head are ignored after they could not be verified."""
+PROGRESS_NOTE = Wait(2)
+"""Between two notes on a download."""
