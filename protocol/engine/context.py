@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import statistics
-from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -16,6 +14,7 @@ from atoll.protocol.base import waits
 from atoll.protocol.base.aio import Agenda, Tasks
 from atoll.protocol.base.errors import Fault
 from atoll.protocol.base.event_log import is_missing
+from atoll.protocol.base.period import Period
 from atoll.protocol.base.refusal_log import Refusals
 from atoll.protocol.codecs import Codec
 from atoll.protocol.diloco.layout import ChunkLayout
@@ -93,17 +92,15 @@ class Context:
         self.silence = self.manifest.round.silence
         self.link = LinkReport(self.me, self.manifest, self.rates, self.events, self.transport.now, self.relay_of)
         self.rosters = PastRosters(self)
-        self.penalties = Penalties(self.transport.now, lambda: max(self.period(), waits.SHORTEST_ROUND(self.silence)))
+        shortest = waits.SHORTEST_ROUND(self.silence)
+        self.penalties = Penalties(self.transport.now, lambda: max(self.period.shorter(), shortest))
         self._outer_steps = self.manifest.outer_steps
         self._reasoned = False, False
         """Whether the last ``state`` event had a reason, and whether that reason was a missing quorum."""
         self.replica = None  # type: ignore[assignment]
         self.base_since = self.transport.now()
         """The time at which this peer reached its head."""
-        self._stepped = (-1, self.base_since)
-        """The head's outer step, and the time at which this peer reached it."""
-        self._periods: deque[float] = deque(maxlen=2)
-        """The seconds between the last outer steps."""
+        self.period = Period(self.transport.now)
 
     @property
     def head(self) -> Head:
@@ -158,11 +155,7 @@ class Context:
 
     def elapsed(self) -> float:
         """Return the seconds since this peer saw the last outer step, or since it started."""
-        return self.transport.now() - self._stepped[1]
-
-    def period(self) -> float:
-        """Return the usual seconds between two outer steps. One long wait does not raise it."""
-        return statistics.median_low([*self._periods, self.elapsed()])
+        return self.period.elapsed()
 
     @property
     def is_crowded(self) -> bool:
@@ -194,10 +187,7 @@ class Context:
         """Reset the per-head state after the head has changed."""
         self.base_since = self.transport.now()
         self.penalties.new_head()
-        if self.head.outer_step != self._stepped[0]:
-            if self._stepped[0] >= 0:
-                self._periods.append(self.elapsed())
-            self._stepped = (self.head.outer_step, self.base_since)
+        self.period.note(self.head.outer_step)
         self.last_round = max([self.head.round, *(flight.round.seal.round for flight in self.flights)])
         self.elsewhere_until = float("-inf")
 

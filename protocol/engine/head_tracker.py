@@ -200,7 +200,6 @@ class HeadTracker:
     def new_head(self) -> None:
         """Reset the catch-up timer after our head has changed."""
         self.better_since = None
-        self.split.new_head()
 
     def forget(self, peer: PeerId) -> None:
         for table in (self.claimed, self.ahead, self._mute):

@@ -294,7 +294,7 @@ class RoundRunner:
         around = self._surround(seal, roster_id)
         # A quorum may really need a slow link. Each attempt therefore allows the next one more time.
         tried = self._transport.now() - self._attempts.since
-        around.usual = max(self._core.period(), self._timing.slack().overlap, tried)
+        around.usual = max(self._core.period.shorter(), self._timing.slack().overlap, tried)
         deadline = times_of(seal, self._manifest, around.relay, around.usual).deadline
         self._events(
             "seal", round=seal.round, fragment=seal.fragment, roster=roster_id.hex(),

@@ -6,9 +6,6 @@ and every switch costs a download, its leases and its uncommitted steps.
 
 from __future__ import annotations
 
-from collections import deque
-from statistics import median_high
-
 from atoll.protocol.sync.fetcher import Plan
 from atoll.protocol.wire.messages import Head, better
 from atoll.protocol.wire.transport import PeerId
@@ -17,8 +14,6 @@ from .context import Context
 
 ROUNDS, TIMEOUTS = 3, 4
 """A chain counts as stopped if it has not grown for this many of our own rounds plus this many failure timeouts."""
-RECENT = 8
-"""The number of outer steps from which the length of a round is estimated."""
 
 
 class SplitWatch:
@@ -26,22 +21,9 @@ class SplitWatch:
 
     def __init__(self, core: Context) -> None:
         self._core = core
-        self._step = -1
-        self._stepped_at = 0.0
-        """The time at which our head reached the outer step ``_step``."""
-        self._gaps: deque[float] = deque(maxlen=RECENT)
-        """The seconds between our recent outer steps."""
         self._other: tuple[Head, float] | None = None
         """The head of the fork that we stay away from, and the time at which we first saw that head."""
         self._rounds = ROUNDS
-
-    def new_head(self) -> None:
-        """Note the time if our head has reached another outer step."""
-        step, now = self._core.head.outer_step, self._core.transport.now()
-        if step != self._step:
-            if self._step >= 0:
-                self._gaps.append(now - self._stepped_at)
-            self._step, self._stepped_at = step, now
 
     def switched(self) -> None:
         """Record that this peer has left its chain."""
@@ -54,14 +36,14 @@ class SplitWatch:
             plan: A verified sync plan.
             holders: The serving peers that claim a head on the plan's chain.
         """
-        core = self._core
-        if core.island is None or not self._gaps or not self._is_heavier_fork(plan) or self._is_decided(plan):
+        core, period = self._core, self._core.period.longer()
+        if core.island is None or period is None or not self._is_heavier_fork(plan) or self._is_decided(plan):
             return False
         if any(better(plan.offered[peer], core.head) and self._may_train(peer) for peer in holders):
             return False
         now, known = core.transport.now(), self._other
-        patience = self._rounds * median_high(self._gaps) + TIMEOUTS * core.silence
-        if now - self._stepped_at > patience:
+        patience = self._rounds * period + TIMEOUTS * core.silence
+        if core.elapsed() > patience:
             return False
         if known is None or known[0] != plan.head:
             self._other = plan.head, now
