@@ -69,7 +69,9 @@ def new(
     batch: Annotated[int | None, setting("--batch", group=TRAINING, default=SCALED)] = None,
     inner_steps: Annotated[int | None, setting("--inner-steps -H", "Inner steps in a round.", ROUNDS, SCALED)] = None,
     fragments: Annotated[int | None, setting("--fragments", group=ROUNDS)] = None,
-    overlap: Annotated[int | None, setting("--overlap", group=ROUNDS)] = None,
+    overlap: Annotated[
+        int | None, setting("--overlap", group=ROUNDS, default="all of a round with a token budget, else 0")
+    ] = None,
     by: Annotated[str | None, setting("--by", "What starts a round. Tokens and time need --every.", ROUNDS)] = None,
     every: Annotated[
         str | None, option("--every", "Tokens or time between rounds, such as 1M or 90s.", "AMOUNT", group=ROUNDS)

@@ -80,6 +80,8 @@ class LoopIsland(Island):
         # What ``local`` contains.
         self._steps = self._tokens = self._units = 0
         self._outer_step = 0
+        self._advances = 0
+        """The changes of the outer step that the loop has not seen. Skipped steps are no missed rounds."""
         self._is_training = False
         self._until: int | None = None
         self._is_finished = False
@@ -247,6 +249,7 @@ class LoopIsland(Island):
         self._tokens = left(self._tokens, spent, of.tokens if of is not None else None)
         self._units = left(self._units, spent, of.units if of is not None else None)
         self._is_stale |= reload
+        self._advances += outer_step != self._outer_step
         self._is_training, self._outer_step = True, outer_step
         self._limit(before, ahead, until)
 
@@ -378,7 +381,8 @@ class LoopIsland(Island):
 
     def _is_obsolete(self) -> bool:
         """Return whether the steps that the loop has not handed over belong to an abandoned chain or are too old."""
-        missed = (self._outer_step - self._seen_outer_step) // self._manifest.round.fragments
+        passed = self._advances if self._manifest.is_elastic else self._outer_step - self._seen_outer_step
+        missed = passed // self._manifest.round.fragments
         return self._is_finished or self._generation != self._seen_generation or self._manifest.stale.drops(missed)
 
     def _may_step(self) -> bool:
@@ -412,6 +416,7 @@ class LoopIsland(Island):
         )  # fmt: skip
         self._warnings.clear()
         self._is_stale = self._is_asked = self._has_rejected = self._is_rewound = False
+        self._advances = 0
         self._seen_outer_step, self._seen_generation, self._seen_phase = self._outer_step, self._generation, self._phase
         return reply
 

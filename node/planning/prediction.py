@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
-from atoll.node.organiser.drafts.manifest_defaults import CAP_ROUNDS
+from atoll.node.organiser.drafts.manifest_defaults import CAP_ROUNDS, LEASE_ROUNDS
 from atoll.node.organiser.drafts.stage_drafts import IN_FLIGHT_PER_STAGE
 from atoll.node.sizing import host
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
@@ -421,7 +421,7 @@ def predict(job: Job, settings: Settings) -> Prediction:
     activations = settings.inner_steps / fragments * max(kind.link_seconds for kind in needs)
     shortest = fragments * max(one.busy + activations, groups * one.host, groups * one.own_seconds * (groups > 1))
     cycle = max(unpaused, shortest, is_through * fragments * one.seconds)
-    stretch = min(cycle / unpaused, CAP_ROUNDS) if is_through else 1.0
+    stretch = min(cycle / unpaused, max(CAP_ROUNDS, LEASE_ROUNDS * settings.nodes)) if is_through else 1.0
     steps = [max(stretch * unpaused - pause, 0) / cycle * rate for pause, rate in zip(pauses, rates, strict=True)]
     busy = [
         rate / kind.counted / kind.size * kind.compute_seconds / nodes for rate, kind in zip(steps, needs, strict=True)

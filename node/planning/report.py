@@ -76,9 +76,14 @@ def to_json(found: Prediction) -> dict[str, Any]:
         "sufficient_up": round(8 * one.sufficient_up), "sufficient_down": round(8 * found.sufficient_down),
         "relay_rate": 8 * job.relay if one.is_relayed and math.isfinite(job.relay) else None,
         "compute_share": round(found.compute_share, 4), "useful_nodes": _useful(found),
-        "helper_share": round(one.helped, 4),
+        "helper_share": round(one.helped, 4), "stretch": round(found.stretch, 2),
         "curve": [{"up": round(8 * up), "utilisation": round(value, 4)} for up, value in curve(found)],
     }  # fmt: skip
+
+
+def _actual_rounds(found: Prediction) -> int:
+    """Return the rounds that the run will take, which are fewer than planned if the links make them longer."""
+    return math.ceil(found.rounds / found.stretch)
 
 
 def warnings(found: Prediction) -> list[str]:
@@ -89,10 +94,13 @@ def warnings(found: Prediction) -> list[str]:
             "the sparse codec raised the loss by about 6 % in small trials with density 64, and by 1 % with 256; "
             "faster links avoid it"
         )
-    if found.rounds < FEW_ROUNDS:
+    if (rounds := _actual_rounds(found)) < FEW_ROUNDS:
+        remedy = "set a lower --inner-steps or --batch, which may cost utilisation"
+        if rounds < found.rounds:
+            remedy = "use faster links or a smaller model"
         notes.append(
-            f"the run has only {several(found.rounds, 'round')}, which is too few for DiLoCo to do well; for "
-            f"{FEW_ROUNDS} or more, set a lower --inner-steps or --batch, which may cost utilisation, or raise --tokens"
+            f"the run has only {several(rounds, 'round')}, which is too few for DiLoCo to do well; for "
+            f"{FEW_ROUNDS} or more, {remedy}, or raise --tokens"
         )
     if behind := _behind(found):
         notes.append(f"{several(behind, 'node')} cannot download the averages as fast as they are made")
@@ -146,7 +154,7 @@ def to_text(found: Prediction) -> list[str]:
     join = duration(found.join) if math.isfinite(found.join) else "never"
     if behind := _behind(found):
         join += f" (without the {several(behind, 'node')} that cannot keep up)"
-    rounds = math.ceil(found.rounds / found.stretch)
+    rounds = _actual_rounds(found)
     rows = {
         "settings": f"batch {settings.batch}, {settings.inner_steps} inner steps, "
         f"{several(settings.fragments, 'fragment')}, overlap {settings.overlap}, {settings.codec}{density}{layout}",
@@ -169,10 +177,12 @@ def to_text(found: Prediction) -> list[str]:
     length = ", if rounds kept their planned length," * found.trains_through
     lines += [f"Utilisation of these settings{length} against {rate}:", *_bars(curve(found)[2:-2:2]), ""]
     if limit is not None:
-        effect = f"The run stays below {TARGET:.0%} utilisation"
-        if found.stretch > 1:
-            effect = f"Rounds hold {found.stretch:.1f} times their planned tokens, so the model learns less from each"
-        lines.append(f"{effect}. The bottleneck is {limit[0]}: {limit[1]}.")
+        if found.utilisation < TARGET:
+            lines.append(f"The run stays below {TARGET:.0%} utilisation. The bottleneck is {limit[0]}: {limit[1]}.")
+        else:
+            lines.append(f"The bottleneck is {limit[0]}: {limit[1]}.")
+    if found.stretch * TARGET > 1:
+        lines.append(f"Rounds hold {found.stretch:.1f} times their planned tokens, so each token teaches less.")
     lines += [f"Warning: {note}." for note in warnings(found)]
     speed = "your --step-time" if job.step_time else f"{job.mfu:.0%} of the peak speed (see --mfu and --step-time)"
     return [*lines, f"These figures are calculated, and assume {speed}."]

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from itertools import takewhile
+from statistics import median_high
 
 from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base import waits
+from atoll.protocol.rules.cost import links_of
 from atoll.protocol.rules.leader_order import put_back, rank
 from atoll.protocol.wire.messages import Seal
 from atoll.protocol.wire.transport import PeerId
@@ -16,6 +18,8 @@ from .context import Context
 from .head_tracker import HeadTracker
 
 BUSY = "it has claimed to be busy with a round that never came"
+SLOWER = 0.8
+"""A slow member goes last in the order only if it states less than this share of the median rate."""
 LED_RECENTLY = 64
 """The commits after one of its own during which a peer may coordinate only in its turn. Otherwise a peer that always
 calls first could choose the members of every round."""
@@ -47,8 +51,8 @@ class LeaderElection:
         """The time since which this peer has reported that it is ready."""
         self.slow: set[PeerId] = set()
         """The peers that were slow members in the last round that averaged with them."""
-        self._can_spare_slow = False
-        """Whether one of the other members of that round can be called, directly or through a relay."""
+        self._demoted: set[PeerId] = set()
+        """Those of them whose own stated links are slow, if another member can be called, perhaps through a relay."""
         self.rosters = core.rosters
         self._led: dict[PeerId, int] = {}
         """Per coordinator, the height of its last commit."""
@@ -86,7 +90,7 @@ class LeaderElection:
         A slow link would need long to send the roster to everybody, so it comes last if the others can do without it.
         Otherwise unreachable peers come last, because they need a relay to connect to each other.
         """
-        is_demoted = self._can_spare_slow and peer in self.slow
+        is_demoted = peer in self._demoted
         known = self._directory.known.get(peer)
         if known is not None and known.record is not None:
             return is_demoted, not known.record.reachable, self._rank(peer)
@@ -125,7 +129,11 @@ class LeaderElection:
             self.slow = self.slow.difference(peers) | {peers[member] for member in seal.slow}
             relayed = self._core.relay_of(seal.members).reserved
             awaited = (member for member in seal.members if member.peer not in self.slow)
-            self._can_spare_slow = any(member.reachable or member.peer in relayed for member in awaited)
+            can_spare_them = any(member.reachable or member.peer in relayed for member in awaited)
+            # A coordinator could otherwise move its rivals to the end by listing them as slow.
+            rates = [min(link) for link in links_of(seal.members)]
+            slower = {peers[member] for member in seal.slow if rates[member] < SLOWER * median_high(rates)}
+            self._demoted = (self._demoted & self.slow).difference(peers) | slower if can_spare_them else set()
 
     def lags(self, peer: PeerId) -> bool:
         """Return whether a peer is probably still downloading what led to our head, and is not to be waited for."""

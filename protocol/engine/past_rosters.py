@@ -176,7 +176,8 @@ class PastRosters:
         """Return this peer's share of the tokens that the chain has yet to count, or infinity if that is unknown."""
         if not (self._manifest.is_elastic and self.share):
             return math.inf
-        return self.share * tokens_left(self._core.replica.position.tokens, self._manifest)
+        position = self._core.replica.position
+        return self.share * tokens_left(position.head.outer_step, position.tokens, self._manifest)
 
     def had_turn(self, peer: PeerId, fragment: int) -> None:
         self._turns.setdefault(peer, {})[fragment] = self._core.transport.now()

@@ -225,6 +225,8 @@ def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables)
     if isinstance(full["round"], dict):
         if isinstance(nodes := full["round"].get("nodes"), int) and nodes > 0 and "max_group" not in raw["round"]:
             full["round"]["max_group"] = seats(nodes, tables.inner.batch)
+        if "overlap" not in raw.get("round", {}):
+            _complete_overlap(full)
         _complete_round(full["round"], tables)
         _complete_stale(full["round"])
 
@@ -283,6 +285,14 @@ def _complete_round(section: dict[str, Any], tables: Tables) -> None:
     first = section.get("first_lease")
     if isinstance(first, int):
         section.setdefault("max_lease", max(LEASE_GROWTH, nodes) * first)
+
+
+def _complete_overlap(full: dict[str, Any]) -> None:
+    """Let the nodes train through rounds if the run's rounds can grow longer; see ``Manifest.trains_through``."""
+    with contextlib.suppress(KeyError, TypeError, AttributeError, ZeroDivisionError):  # Validation reports those.
+        counts_steps = full.get("stages", {}).get("count", 1) > 1 or full["outer"]["period"] > 1
+        if full["budget"].get("by") == "tokens" and not (counts_steps or full["codec"].get("window")):
+            full["round"]["overlap"] = full["round"]["inner_steps"] // full["round"]["fragments"]
 
 
 def _complete_stale(section: dict[str, Any]) -> None:

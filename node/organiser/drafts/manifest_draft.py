@@ -211,6 +211,8 @@ def draft(manifest: Manifest, keep: Collection[str] = ()) -> str:
     sized = [("model", key) for key, value in preset.items() if manifest.model.get(key) == value]
     if manifest.batch and manifest.round.max_group == seats(manifest.round.nodes, int(manifest.inner["batch"])):
         sized.append(("round", "max_group"))
+    if manifest.trains_through:
+        sized.append(("round", "overlap"))
     own = unusual(manifest, CHOSEN).keys()
     chosen, keep = CHOSEN - own, {*keep, *map(".".join, own)}
     return to_toml(manifest, (*DERIVED, *PINNED, *MODEL_PINS, *STAGE_FIELDS, *sized, *chosen), keep)

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import math
 from fractions import Fraction
+from statistics import median_high
 
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Body
 
-from .work import credited
+from .work import contributors_of, credited
 
 STRETCH = 0.6, 1.5
 """The least and the most of its planned tokens that a round is due at, in order to bring the run back to its budget."""
@@ -35,6 +36,9 @@ def outer_step_after(before: int, body: Body, manifest: Manifest) -> int:
     reached = _steps_for(body.tokens + waiting, manifest)
     # Only whole rounds are skipped, so that the fragments keep their order.
     rounds = min(math.floor((reached - step) / fragments + Fraction(1, 2)), (last - step) // fragments)
+    # A long round gives every member more steps. A minority that overstates its tokens does not.
+    steps = median_high([member.steps for member in contributors_of(body)] or [0])
+    rounds = min(rounds, (steps - 1) // manifest.round.inner_steps)
     if step + rounds * fragments == last and last - reached > NEARLY_DONE * last:
         rounds -= 1
     return step + max(rounds, 0) * fragments
@@ -59,10 +63,12 @@ def stretch_of(outer_step: int, tokens: float, manifest: Manifest) -> float:
     return min(max(1 + rounds - done, least), most)
 
 
-def tokens_left(tokens: int, manifest: Manifest) -> float:
-    """Return what remains of the budget when the chain has counted ``tokens``."""
-    steps = manifest.regular_steps - _steps_for(tokens, manifest)
-    return float(steps) * manifest.round.every / manifest.round.fragments
+def tokens_left(outer_step: int, tokens: int, manifest: Manifest) -> float:
+    """Return the tokens that a run has yet to count after an outer step at which its chain has ``tokens``."""
+    rules, last = manifest.round, manifest.regular_steps
+    # False claims can use up the budget early. The remaining outer steps then still get their shortest rounds.
+    least = STRETCH[0] * (last - outer_step - 2 * rules.fragments)
+    return max(float(last - _steps_for(tokens, manifest)), least) * rules.every / rules.fragments
 
 
 def _steps_for(tokens: Fraction | int, manifest: Manifest) -> Fraction:

@@ -5,14 +5,15 @@ The budget, the trigger of the next round, the shares of the batch, the seats an
 
 from __future__ import annotations
 
+from statistics import median_high
 from typing import NamedTuple
 
-from atoll.protocol.diloco.robust import FULL, counted_within
+from atoll.protocol.diloco.robust import FULL
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import HEAVY, idle_of
 from atoll.protocol.wire.messages import Body, Member
 
-from .contributions import averaged_of, elements_of
+from .contributions import averaged_of, elements_of, members_in
 
 OPEN_SPEED = 8
 """With a divided batch, the multiple of the median member's tokens that counts without any grant."""
@@ -40,30 +41,38 @@ def token_speed(member: Member, manifest: Manifest) -> int:
 def work_of(body: Body, manifest: Manifest) -> list[Work]:
     """Return the work of each member of a sound commit. Whole numbers decide, so every peer gets the same tokens."""
     members, layout = body.seal.members, manifest.layout
+    elements = elements_of(body.seal, body.chunks, layout)
+    usual = median_high([member.weight for member in contributors_of(body)] or [0])
     allowed = [member.weight for member in members]
     if manifest.round.is_guarded:
-        allowed = counted_within(allowed, [token_speed(member, manifest) for member in members])
-    believed = _believed(body, allowed)
+        allowed = [min(member.weight, token_speed(member, manifest) * usual) for member in members]
+    believed = _believed(body, allowed, usual)
     fragment = layout.fragment(body.fragment).parameters
     return [
-        Work(allowed[number], elements / fragment, believed[number] * elements // layout.parameters)
-        for number, elements in enumerate(elements_of(body.seal, body.chunks, layout))
+        Work(allowed[number], count / fragment, believed[number] * count // layout.parameters)
+        for number, count in enumerate(elements)
     ]
 
 
-def _believed(body: Body, allowed: list[int]) -> list[int]:
+def contributors_of(body: Body) -> list[Member]:
+    """Return the members that are in any chunk. Only they set medians, since a coordinator can invent the others."""
+    count = len(body.seal.members)
+    bitmaps = {entry.contributors for entry in body.chunks}
+    return [body.seal.members[number] for number in {n for bits in bitmaps for n in members_in(bits, count)}]
+
+
+def _believed(body: Body, allowed: list[int], usual: int) -> list[int]:
     """Return the tokens that each member is believed to have trained.
 
     Nobody can check a claim, so a member that sends noise or nothing must not use up the budget. Heavy clipping also
     strikes honest members after an uneven round, so it only limits a member to the usual tokens.
     """
-    usual, idle = counted_within(allowed, [1] * len(allowed)), idle_of(body)
-    believed = list(allowed)
+    believed, idle = list(allowed), idle_of(body)
     for number, clipped in enumerate(body.clipped):
         if clipped >= REJECTED * FULL or body.seal.members[number].peer in idle:
             believed[number] = 0
         elif clipped >= HEAVY * FULL:
-            believed[number] = usual[number]
+            believed[number] = min(allowed[number], usual)
     return believed
 
 

@@ -15,7 +15,7 @@ from ...churn.trial import ScenarioTrial
 from ..ideal import Ideal
 from ..time_ledger import shares
 
-pytestmark = [pytest.mark.slow, pytest.mark.xfail(strict=True, raises=AssertionError, reason="atoll wastes this time")]
+pytestmark = pytest.mark.slow
 
 USUAL = Card("rtx3060", up=100 * MBIT, down=500 * MBIT)
 PLAN = {"preset": "60m", "fragments": 1, "codec": "int8", "inner_steps": 40}

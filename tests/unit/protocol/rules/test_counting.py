@@ -28,7 +28,9 @@ def run_of(fragments=1, by="tokens", **tables):
 def commit(run, weights, *, step=0, tokens=0, clipped=(0, 0, 0, 0), idle=(), last_sends=CHUNKS):
     """Return a valid body of four members on a parent with this outer step and these tokens."""
     parent = Position(Head(bytes([1] * 32), 50, 0, 50, step), 0, tokens)
-    members = [Member(str(number), bytes(16), weight, 1, 0, 0.0, 0.0, True) for number, weight in enumerate(weights)]
+    members = [  # A planned round has 100 tokens for each member, in 50 steps.
+        Member(str(number), bytes(16), weight, weight // 2, 0, 0.0, 0.0, True) for number, weight in enumerate(weights)
+    ]
     fragment = run.layout.due(step)
     deadline = deadline_seconds(members, run.layout.wire(fragment), run.codec.format, run.round.silence, 1)
     seal = Seal(run.run_id, 51, fragment, parent.head, "0", bytes(16), members, [Part(0, 0, CHUNKS)], False, deadline)
@@ -86,6 +88,15 @@ def test_the_outer_step_follows_the_tokens(fragments, step, tokens, each, after)
     assert commit(run_of(fragments), [each] * 4, step=step, tokens=tokens).outer_step == after
 
 
+def test_one_member_cannot_make_a_usual_round_skip_steps():
+    assert commit(run_of(), [100, 100, 100, 5000], step=5, tokens=2000).outer_step == 6
+
+
+def test_an_entry_that_sent_nothing_does_not_set_the_median():
+    run = run_of()
+    assert credited(commit(run, [100, 100, 5000, 5000], last_sends=0), run) == [100, 100, 800, 0]
+
+
 def test_delayed_momentum_keeps_every_outer_step():
     run = run_of(outer={"optimizer": "delayed-nesterov", "period": 2})
     assert commit(run, [300] * 4, step=5, tokens=2000).outer_step == 6
@@ -115,4 +126,5 @@ def test_the_next_round_makes_up_for_the_last_ones(step, tokens, stretch):
 
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_the_tokens_that_are_left(fragments):
-    assert tokens_left(3000, run_of(fragments)) == EVERY * ROUNDS - 3000
+    assert tokens_left(7 * fragments, 3000, run_of(fragments)) == EVERY * ROUNDS - 3000
+    assert tokens_left(8 * fragments, 9000, run_of(fragments)) == 0.6 * 10 * EVERY
