@@ -112,9 +112,6 @@ class LinkMeter:
         elif not (is_cut or is_late or me in seal.slow):
             usual = self._usual_rate(account)
             upload, download = max(upload, usual if due else 0.0), max(download, usual)
-        if not is_late:
-            # The averages came no faster than the slowest member sent its part, which says little of this link.
-            download = max(download, upload)
         is_sure = me in seal.slow or account.seconds > BRIEF * self._silence
         sent = Reading(upload * account.load, is_sure, is_cut, is_portion)
         return sent, Reading(download * account.load, is_sure, is_late)

@@ -162,7 +162,7 @@ def make_seal(
         reducers, awaited = _reducers(members, manifest, unfit, is_relayed), list(range(len(members)))
         if rules.pace == "majority" and (reducers(awaited) or helpers):
             pacing = choose_pace(
-                [Link(member.upload, member.download) for member in members],
+                _links(members),
                 Load.of(wire, codec, members),
                 slack or Slack(),
                 rules.silence,
@@ -196,6 +196,17 @@ def make_seal(
         limit=limit,
     )
     return helped(seal, tuple(helpers[number - len(members)] for number in used))
+
+
+def _links(members: Sequence[Member]) -> list[Link]:
+    """Return the stated links, without the downloads that show only how long a round has waited for a slow uplink."""
+    slowest = min((member.upload for member in members if member.upload), default=0.0)
+
+    def download(member: Member) -> float:
+        is_paced = math.isclose(member.download, slowest, rel_tol=NOISE)
+        return max(member.download, member.upload) if is_paced and member.download else member.download
+
+    return [Link(member.upload, download(member)) for member in members]
 
 
 def _reducers(

@@ -184,9 +184,11 @@ class Voting(Checking):
     def _idle(self) -> set[int]:
         """Return the members whose votes are overdue.
 
-        Votes are due two failure timeouts after our own, plus four times the duration of the all-reduce.
+        Votes are due two failure timeouts after our own, plus four times the duration of the all-reduce. If half of
+        the members have slow downlinks, the round needs their votes although we had all averages long before them.
         """
-        patience = waits.VOTE(self.silence) + 4 * self._reduced_in
+        awaited = self.times.ideal if self.around.manifest.round.pace == "majority" else 0.0
+        patience = waits.VOTE(self.silence) + max(4 * self._reduced_in, awaited)
         if self.around.transport.now() - max(self._signed_at, self.around.messenger.epoch) <= patience:
             return set()
         return set(range(len(self.members))) - self._voters() - {self.me}
@@ -202,6 +204,8 @@ class Voting(Checking):
             return False  # The coordinator is gone, or this process was stalled.
         if coordinator in self._idle():
             return True
+        if self.around.transport.now() - self.started < self.times.ideal + self.silence:
+            return False  # It has cost the round no time, and may still have been receiving the averages.
         # With several rounds in flight, a round can end before its turn to vote has come.
         ended = self.around.transport.now() >= self.ends - waits.POLL(self.silence)
         had_time = self._turn_at is not None and self.ends - self._turn_at > waits.VOTE(self.silence)

@@ -93,7 +93,7 @@ class Context:
         self.link = LinkReport(self.me, self.manifest, self.rates, self.events, self.transport.now, self.relay_of)
         self.rosters = PastRosters(self)
         shortest = waits.SHORTEST_ROUND(self.silence)
-        self.penalties = Penalties(self.transport.now, lambda: max(self.period.shorter(), shortest))
+        self.penalties = Penalties(self.transport.now, lambda: max(self.period.longer() or 0.0, shortest))
         self._outer_steps = self.manifest.outer_steps
         self._reasoned = False, False
         """Whether the last ``state`` event had a reason, and whether that reason was a missing quorum."""

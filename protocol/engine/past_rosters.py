@@ -226,10 +226,11 @@ class PastRosters:
         self._turns.pop(peer, None)
 
     def _warn_of_surplus(self, times: float, speed: int) -> None:
-        if self._surplus_rounds == SURPLUS_ROUNDS:
+        commits = SURPLUS_ROUNDS * self._rules.fragments
+        if self._surplus_rounds == commits:
             return
         self._surplus_rounds = self._surplus_rounds + 1 if times >= SURPLUS * speed else 0
-        if self._surplus_rounds < SURPLUS_ROUNDS:
+        if self._surplus_rounds < commits:
             return
         wanted = min(round(times), self._manifest.most_speed)
         if speed == self._manifest.most_speed:

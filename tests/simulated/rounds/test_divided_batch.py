@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from atoll.protocol.membership import seats
-from atoll.protocol.rules.counting.work import OPEN_SPEED
+from atoll.protocol.rules.counting.work import OPEN_SPEED, work_of
 from atoll.protocol.rules.shares import counted_of
 
 from ..lanes import SHAPE, FakeStage, StagedRun, staged_manifest
@@ -114,11 +114,11 @@ def test_every_node_warns_if_too_few_rounds_remain_to_return_to_the_budget():
 
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize("fragments", [1, 2])
-def test_a_node_beyond_the_open_limit_trains_only_what_counts(fragments):
+def test_a_node_beyond_the_open_limit_keeps_training_and_is_told_what_counts(fragments):
     swarm = started(planned(rounds=8, fragments=fragments), [0.01, 0.8, 0.8, 0.8])
     for body in play(swarm)[4 * fragments : 8 * fragments]:
-        *others, fast = sorted(member.weight for member in body.seal.members)
-        assert OPEN_SPEED / 2 < fast / max(others) < 1.3 * OPEN_SPEED
+        *others, fast = sorted(work.allowed for work in work_of(body, swarm.manifest))
+        assert fast == OPEN_SPEED * max(others) < max(member.weight for member in body.seal.members)
     assert counted_of(body, swarm.manifest)[swarm.hosts["p0"].peer_id].limit == "speed"
 
 
@@ -146,6 +146,7 @@ def test_members_leave_a_roster_that_omits_most_of_them():
         liar = swarm.life("p0").peer._coordinating
         choose = liar._choose
         liar._choose = lambda *arguments: choose(*arguments)[:1]
+        liar._would_be_rejected = lambda members: False
         liar._succession._rank = lambda peer: b"" if peer == liar._me else peer.encode()
         await reach(swarm, 8)
 

@@ -218,7 +218,7 @@ def test_a_slow_member_does_not_wait_for_a_reducer_that_has_left_the_round():
     assert all(fields["took_part"] and fields["seconds"] < 0.5 for fields in own)
 
 
-@pytest.mark.parametrize("rules", [{}, {"overlap": 2, "fragments": 2}], ids=str)
+@pytest.mark.parametrize("rules", [{"inner_steps": 21}, {"overlap": 2, "fragments": 2}], ids=str)
 def test_a_slow_member_that_encodes_on_its_device_gives_the_same_bits(rules):
     hosts, mixed = (play(capped(kind, round=rules, budget={"rounds": 5}), 25) for kind in (Hosts, Mixed))
     assert mixed.life("p0").island.encoder is not None
