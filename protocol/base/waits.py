@@ -111,6 +111,8 @@ BESIDES_TRANSFER = Wait(4)
 """The part of a round's deadline that does not depend on links: :data:`PARTITION_START` and :data:`VOTE`."""
 AFTER_DEADLINE = Wait(3)
 """The most by which a member's round outlasts its deadline, while it closes its streams and fetches the commit."""
+STALLED_ROUND = Wait(8)
+"""For which a lease should outlast a round that a fault holds up: its deadline, and the call of another."""
 EARLY_MESSAGE = Wait(4)
 """For which messages of an unknown roster are kept. By then its seal has come, or never will (:data:`SEAL`)."""
 

@@ -12,6 +12,7 @@ from atoll.protocol.averaging.accounts import Accounts
 from atoll.protocol.averaging.device_encoder import Encoded, Encoder
 from atoll.protocol.averaging.in_flight import Brought, Entering
 from atoll.protocol.averaging.island import Progress, Run, Snapshot
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.vectors import copy_into
 from atoll.protocol.diloco.overlap import Merge, Overlap
@@ -156,28 +157,33 @@ class IslandControl:
 
     def _lease_for(self, brought: Snapshot) -> int:
         """Return how many sample units this peer wants to hold, given its work since the fragment's last round."""
-        rules, rosters = self._manifest.round, self._core.rosters
-        rounds = 2.0
-        if self._manifest.trains_through:
-            rounds = max(rounds, LEASED_AHEAD / rules.fragments)
+        assert self._island is not None
+        rules, batch, now = self._manifest.round, self._core.rosters.batch, self._island.progress()
         usual = brought.units if brought.units or brought.leased else rules.first_lease / 2
-        target = max(rounds * usual, rules.first_lease // 2)
-        if brought.tokens:  # Samples that are still leased at the end are missing from their epoch.
-            target = min(target, 2 * rosters.tokens_left() * brought.units / brought.tokens)
-        return min(math.ceil(max(target, 2 * rosters.batch)), rules.max_lease)
+        target = max(2 * usual, rules.first_lease // 2)
+        if self._manifest.trains_through:
+            interval = usual / rules.fragments
+            stall = batch * waits.STALLED_ROUND(rules.silence) / now.step_time if now.step_time else 0.0
+            target = max(target, LEASED_AHEAD * interval, 2 * interval + stall)
+        if brought.tokens:  # Samples beyond the budget would be trained in vain, or be missing from their epoch.
+            target = min(target, self._tokens_left() * brought.units / brought.tokens)
+        return min(math.ceil(max(target, 2 * batch)), rules.max_lease)
+
+    def _tokens_left(self) -> float:
+        """Return this peer's share of the tokens that the run has yet to train."""
+        assert self._island is not None
+        return self._core.rosters.tokens_left() - self.accounts.unmerged(self._island.progress())
 
     def _steps_ahead(self) -> int:
         """Return how many inner steps the island may take while the round that it is entering is in flight."""
         assert self._island is not None
         if not self._manifest.trains_through:
             return self._manifest.round.overlap
-        now = self._island.progress()
-        done = self.accounts.progress(now, self._core.fragment)
+        done = self.accounts.progress(self._island.progress(), self._core.fragment)
         if not done.tokens:
             return ENDLESS
         # Only the end of the run stops it, because steps beyond the budget would be wasted.
-        tokens = self._core.rosters.tokens_left() - self.accounts.unmerged(now)
-        return math.ceil(min(max(tokens * done.steps / done.tokens, 1), ENDLESS))
+        return math.ceil(min(max(self._tokens_left() * done.steps / done.tokens, 1), ENDLESS))
 
     def counted(self) -> Snapshot:
         """Return the island's current counters."""

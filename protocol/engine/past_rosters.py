@@ -217,9 +217,7 @@ class PastRosters:
     @property
     def can_wait(self) -> bool:
         """Whether a round may be longer than planned, because the run can still come back to its budget."""
-        if self._manifest.is_elastic:
-            return self._core.replica.position.head.outer_step + self._rules.fragments < self._manifest.regular_steps
-        return self._rules.nodes > 0 and self._stretch() > STRETCH[0]
+        return self._manifest.is_elastic or (self._rules.nodes > 0 and self._stretch() > STRETCH[0])
 
     def forget(self, peer: PeerId) -> None:
         self._speeds.pop(peer, None)

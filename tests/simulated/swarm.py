@@ -445,6 +445,8 @@ class Swarm:
                 used += rounded
             rounds = 4 if self.manifest.trains_through and self.layout.fragments == 1 else 2
             target = rounds * used if used > rounded or snapshot.leased else rounds * rules.first_lease // 2
+            if self.manifest.trains_through and (step_time := island.progress().step_time):
+                target += math.ceil(life.peer._core.rosters.batch * 8 * rules.silence / step_time)  # A stalled round.
             two_steps = math.ceil(2 * life.peer._core.rosters.batch)
             target = min(max(target, rules.first_lease // 2, two_steps), rules.max_lease)
             life.due[call.call] = max(target, snapshot.leased)
