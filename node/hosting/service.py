@@ -22,8 +22,17 @@ from atoll.protocol.base.state_folder import folder_error
 
 from .folder import HostFolder
 
-VARIABLES = ("PATH", "PYTHONPATH", "ATOLL_CACHE", "HF_HOME", "HF_ENDPOINT", "XDG_CACHE_HOME", "XDG_STATE_HOME")
+VARIABLES = (
+    "PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "ATOLL_CACHE", "XDG_CACHE_HOME", "XDG_STATE_HOME",
+    "HF_HOME", "HF_ENDPOINT", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_XET_CACHE", "HF_HUB_OFFLINE",
+)  # fmt: skip
 """What a unit keeps of the present environment. It is readable by everybody, so it gets no tokens."""
+GPU_VARIABLES = re.compile(
+    r"(CUDA|CUBLAS|CUDNN|NVIDIA|HIP|HSA|ROCM|ROCR|MIOPEN|NCCL|RCCL|GLOO|PYTORCH|TORCH|TORCHINDUCTOR|TRITON|BNB)_\w+"
+    r"|GPU_DEVICE_ORDINAL"
+)
+"""The further variables that a node's unit keeps. They choose and number the cards, and configure their libraries."""
+SECRET = re.compile("TOKEN|KEY|SECRET|PASSWORD")
 
 UNIT = """\
 # Written by `atoll host --service systemd`. The server's options are in host.json in its state folder.
@@ -143,7 +152,8 @@ def write_user_unit(run_id: str, words: list[str], state: Path | None = None) ->
     """
     name = f"atoll-node-{run_id[:12]}" + (f"-{zlib.crc32(bytes(state.resolve())):08x}" if state else "")
     file = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "systemd", "user", f"{name}.service")
-    variables = (*VARIABLES, "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "TZ")
+    for_gpus = [key for key in sorted(os.environ) if GPU_VARIABLES.fullmatch(key) and not SECRET.search(key)]
+    variables = (*VARIABLES, *for_gpus, "TZ")
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.touch(0o600)

@@ -17,6 +17,7 @@ import msgspec
 
 import atoll
 from atoll.protocol.base.event_log import is_missing
+from atoll.protocol.base.installation import how_to_update
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import format_count, format_duration
 from atoll.protocol.base.units import human_bytes as human_bytes
@@ -237,7 +238,9 @@ def describe_announcement(event: dict[str, Any]) -> str:
     text, version = event.get("text"), event.get("min_version")
     if not text and not version:
         return "the organiser has withdrawn the announcement"
-    upgrade = f", and this is {atoll.__version__}: upgrade it" if is_outdated(atoll.__version__, version) else ""
+    upgrade = ""
+    if is_outdated(atoll.__version__, version):
+        upgrade = f", and this is {atoll.__version__}: to upgrade it, {how_to_update()}"
     return f"the organiser announces: {text}" + (f" (nodes need atoll {version} or newer{upgrade})" if version else "")
 
 

@@ -15,20 +15,35 @@ IN_IMAGE = Path("/usr/local/bin/atoll-entrypoint")
 
 def pip_install(package: str, build: str = "") -> str:
     """Return the command that installs a package into atoll's environment, or a ``build`` of the tested torch."""
-    home, index = Path(sys.prefix), f"{WHEELS}/{build}"
+    index = f"{WHEELS}/{build}"
     if IN_IMAGE.exists() and build:
         settings = f"--build-arg TORCH_INDEX_URL={index} --build-arg CUDA={build}"
         return f"docker build -f docker/Dockerfile -t atoll:local {settings} ."
     if IN_IMAGE.exists():
         layer = f'FROM atoll:local\\nUSER 0\\nRUN pip install "{package}"\\nUSER 10001:10001\\n'
         return f"printf {shlex.quote(layer)} | docker build -t atoll:local -"
-    words = [sys.executable, "-m", "pip", "install"]
-    if (home / "pipx_metadata.json").exists():
-        words = ["pipx", "runpip", home.name, "install"]
-    elif (home / "pyvenv.cfg").exists() and b"\nuv = " in (home / "pyvenv.cfg").read_bytes():
-        words = ["uv", "pip", "install", "--python", sys.executable]
     # Without the suffix, pip would consider the installed build good enough.
-    return shlex.join([*words, *([f"{package}=={TESTED_TORCH}+{build}", "--index-url", index] if build else [package])])
+    wanted = [f"{package}=={TESTED_TORCH}+{build}", "--index-url", index] if build else [package]
+    return shlex.join([*_installer(), *wanted])
+
+
+def how_to_update() -> str:
+    """Return advice on updating atoll that keeps the installed build of torch, unlike ``pipx install --force``."""
+    if IN_IMAGE.exists():
+        return "build the image again from the organiser's URL, with the same --build-arg options"
+    install = shlex.join(_installer())
+    # pip skips a new commit with the same version number unless it is forced. The second command adds new dependencies.
+    commands = f"{install} --force-reinstall --no-deps URL && {install} URL"
+    return f"run `{commands}` with the URL from the run's install command, which keeps your build of PyTorch"
+
+
+def _installer() -> list[str]:
+    home = Path(sys.prefix)
+    if (home / "pipx_metadata.json").exists():
+        return ["pipx", "runpip", home.name, "install"]
+    if (home / "pyvenv.cfg").exists() and b"\nuv = " in (home / "pyvenv.cfg").read_bytes():
+        return ["uv", "pip", "install", "--python", sys.executable]
+    return [sys.executable, "-m", "pip", "install"]
 
 
 def hf(arguments: str) -> str:

@@ -34,6 +34,7 @@ from .node.commands import app as node_cli
 from .node.commands import host as host_cli
 from .protocol.base.disk import temporary_home
 from .protocol.base.errors import AtollError
+from .protocol.base.installation import how_to_update
 from .protocol.base.printable import printable
 from .protocol.base.state_folder import state_home
 
@@ -119,7 +120,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
         streams.flush()
         return result if isinstance(result, int) and not isinstance(result, bool) else 0
     except AtollError as error:
-        return _fail(str(error), error.exit_code)
+        # The advice names local paths, so it is no part of the error, which other peers may get to see.
+        advice = f". To update, {how_to_update()}" if "update atoll" in str(error) else ""
+        return _fail(f"{error}{advice}", error.exit_code)
     except _ClickException as error:
         if type(error).__name__ == "NoArgsIsHelpError":  # A bare `atoll manifest` prints its help.
             with contextlib.suppress(OSError):

@@ -1,6 +1,7 @@
 """The systemd unit of a node."""
 
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,7 @@ import pytest
 import typer
 
 from atoll.__main__ import app
+from atoll.node.hosting.service import write_user_unit
 
 UNIT = Path(__file__).parents[2] / "docker" / "systemd" / "atoll-node.service"
 
@@ -31,3 +33,32 @@ def test_systemd_accepts_the_unit_and_would_notice_a_mistake(tmp_path):
 def test_the_unit_sets_only_variables_that_the_node_reads():
     known = {parameter.envvar for parameter in typer.main.get_command(app).commands["node"].params}
     assert {"ATOLL_STATE"} <= set(re.findall(r"ATOLL_[A-Z_]+", UNIT.read_text())) <= known
+
+
+@pytest.mark.parametrize(
+    ("programs", "expected"),
+    [
+        (["nvidia-smi", "nvidia-modprobe", "modprobe"], ["nvidia-smi -L", "nvidia-modprobe -u -c 0"]),
+        (["nvidia-smi", "modprobe"], ["nvidia-smi -L", "modprobe nvidia-uvm"]),
+        (["modprobe"], []),
+    ],
+)
+def test_the_driver_is_loaded_outside_the_sandbox(tmp_path, programs, expected):
+    (line,) = re.findall(r"^ExecStartPre=-\+(.*)", UNIT.read_text(), re.MULTILINE)
+    (calls := tmp_path / "calls").touch()
+    for name in programs:
+        (tmp_path / name).write_text(f'#!/bin/sh\necho {name} "$@" >>{calls}\n')
+        (tmp_path / name).chmod(0o700)
+    subprocess.run(shlex.split(line), env={"PATH": str(tmp_path)}, check=True)
+    assert calls.read_text().splitlines() == expected
+    assert "\nNoNewPrivileges=yes\n" in UNIT.read_text()
+
+
+def test_a_user_unit_keeps_the_variables_of_the_gpu_but_no_secret(tmp_path, monkeypatch):
+    kept = ["CUDA_DEVICE_ORDER", "CUDA_VISIBLE_DEVICES", "HSA_OVERRIDE_GFX_VERSION", "ROCR_VISIBLE_DEVICES"]
+    kept += ["NCCL_P2P_DISABLE", "HF_HUB_CACHE", "LD_LIBRARY_PATH", "PYTORCH_ALLOC_CONF"]
+    for name in [*kept, "HF_TOKEN", "NVIDIA_API_KEY"]:
+        monkeypatch.setenv(name, "given")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    text = write_user_unit("ab" * 32, []).file.read_text()
+    assert sorted(re.findall(r'"(\w+)=given"', text)) == sorted(kept)

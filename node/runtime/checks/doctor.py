@@ -40,6 +40,7 @@ from atoll.protocol.base.errors import (
 from atoll.protocol.base.file_lock import LOCKS as LOCKS
 from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.host_limits import available_memory, cores
+from atoll.protocol.base.installation import how_to_update
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.libp2p.daemon.ports import reserve
@@ -336,7 +337,7 @@ def check_phases(log: PhaseLog) -> list[Finding]:
         fix = fixes.get(phase.state, "")
         findings.append(Finding("phase", "warning" if fix else "ok", message, fix))
     if (told := announcement_row(log)) is not None:
-        fix = "upgrade atoll" if is_outdated(atoll.__version__, told.min_version) else ""
+        fix = f"to upgrade atoll, {how_to_update()}" if is_outdated(atoll.__version__, told.min_version) else ""
         message = describe_announcement(msgspec.structs.asdict(told))
         findings.append(Finding("announcement", "warning" if fix else "ok", message, fix))
     return findings

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from atoll.protocol.base import installation
-from atoll.protocol.base.installation import TESTED_TORCH, hf, pip_install
+from atoll.protocol.base.installation import TESTED_TORCH, hf, how_to_update, pip_install
 
 ROOT = Path(__file__).parents[4]
 
@@ -54,3 +54,21 @@ def test_all_places_name_the_same_tested_torch():
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     pinned = re.findall(r"^torch==.*", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
     assert extras["tested"] == pinned == [f"torch=={TESTED_TORCH}"]
+
+
+def test_an_update_forces_only_atoll_itself(home):
+    (home / "pipx_metadata.json").write_text("{}")
+    commands = how_to_update().split("`")[1].split(" && ")
+    assert commands == ["pipx runpip atoll install --force-reinstall --no-deps URL", "pipx runpip atoll install URL"]
+    guide = (ROOT / "docs/volunteer.md").read_text()
+    assert all(command.replace("URL", "git+https://") in guide for command in commands)
+    (home / "entrypoint").touch()
+    assert "same --build-arg" in how_to_update()
+
+
+def test_a_command_that_meets_a_newer_protocol_says_how_to_update(home, capsys):
+    from atoll.__main__ import run
+
+    (home / "run.toml").write_text("protocol = 99\n")
+    assert run(["manifest", "show", str(home / "run.toml")]) == 8
+    assert how_to_update() in capsys.readouterr().err
