@@ -44,7 +44,7 @@ from .options.arguments import (
     TimeoutOption,
     device_option,
 )
-from .options.device_options import CompileOption, DeviceMemoryOption
+from .options.device_options import CompileOption, DeviceMemoryOption, PrecisionOption
 from .options.inherited import as_words, defaults_of
 from .options.stage_options import StageOption
 from .options.watch_options import TensorboardOption, WandbOption
@@ -123,6 +123,7 @@ def node(
     service: Annotated[
         Literal["systemd"] | None, option("--service", "Write a user unit that runs this command after every boot.")
     ] = None,
+    precision: PrecisionOption = "auto",
 ) -> int:
     """Join a run and train on this machine.
 
@@ -193,6 +194,7 @@ def node_options(arguments: Mapping[str, Any]) -> NodeOptions:
         "state": folder,
         "name": given.name and check_name(given.name),
         "device_memory": None if given.device_memory is None else round(given.device_memory * 1e9),
+        "precision": None if given.precision == "auto" else given.precision,
         "max_traffic": given.max_traffic and round(given.max_traffic * 1e9),
         "data": data[0] if data and len(data) == 1 else data or None,
         "val_data": tuple(given.val_data or ()),

@@ -1,7 +1,7 @@
 """Looks at the machine's GPUs from a short-lived process, so that the caller never holds torch in its own memory.
 
 ``python -m atoll.node.islands.device_survey`` prints the survey as JSON. With a device as its argument, it prints the
-results of that device's self-test.
+results of that device's self-test, and with ``--time`` and devices, their speeds.
 """
 
 from __future__ import annotations
@@ -10,10 +10,11 @@ import os
 import platform
 import shutil
 import sys
+from collections.abc import Sequence
 from typing import TypeVar
 
 from atoll.node.training.options import Check as Check
-from atoll.node.training.options import Devices, Gpu
+from atoll.node.training.options import Devices, Gpu, Timing
 from atoll.protocol.base.child_process import ChildFailed, answer, call
 from atoll.protocol.base.errors import ResourceError
 
@@ -43,6 +44,11 @@ def run_self_test(device: str) -> list[Check]:
     return _ask(list[Check], device, timeout=2 * TIMEOUT)
 
 
+def time_cards(devices: Sequence[str]) -> dict[str, Timing]:
+    """Return the speeds of the cards that work. This blocks for seconds, and raises like :func:`survey_devices`."""
+    return _ask(dict[str, Timing], "--time", *devices)
+
+
 def _ask(kind: type[T], *arguments: str, timeout: float = TIMEOUT) -> T:
     try:
         return call(__name__, *arguments, kind=kind, timeout=timeout)
@@ -52,7 +58,11 @@ def _ask(kind: type[T], *arguments: str, timeout: float = TIMEOUT) -> T:
         ) from None
 
 
-def _look(device: str | None = None) -> object:
+def _look(device: str | None = None, *more: str) -> object:
+    if device == "--time":
+        from atoll.node.training.device import time_cards
+
+        return time_cards(more)
     if device is None:
         from atoll.node.training.device import describe_devices
 

@@ -255,6 +255,7 @@ def _device_fits(job: Job, settings: Settings, peer: Machine) -> dict[ModelShape
         in_flight=IN_FLIGHT_PER_STAGE * settings.stages if settings.stages > 1 else 0,
         encoding_vectors=may_encode * (1 + on_host.has_residual),
         snapshot_share=on_host.overlap / settings.fragments,
+        is_batch_variable=settings.nodes > 0,
     )
     kind = "cuda" if on_host.on_gpu else "cpu"
     card = Hardware(kind, int(gpu.gigabytes * 2**30), gpu.precision, has_bitsandbytes=True)

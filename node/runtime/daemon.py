@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import closing, nullcontext, suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -13,17 +14,24 @@ from typing import Any
 
 from atoll.node.data.cache import FOLDER as DATA_FOLDER
 from atoll.node.data.loader import open_samples
+from atoll.node.islands.device_survey import survey_devices
 from atoll.node.islands.ranks.local_ranks import offered_devices, sharding_devices
 from atoll.node.islands.ranks.world import World, open_world
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho, several
 from atoll.node.monitor.watch import NodeWatch
+from atoll.node.training.fallbacks import NO_PEER_TO_PEER
+from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.pipeline.whole import WholeModel
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.address import RunAddress
 
 from .checkpoint_command import CheckpointCommand, CommandOptions
+from .checks.arrangement import arrange, cards_of, is_open, link_finding
 from .checks.preflight import prepare
 from .checks.resources import check_resources
 from .exporter import EXPORTS, LEAVING, MAX_CONTRIBUTORS, Waiting
@@ -45,6 +53,8 @@ async def run_node(options: NodeOptions) -> int:
     """Take part in a run until it ends or a signal arrives, and return the exit code. Raises AtollError."""
     with closing(ConsoleEcho(options.log)) as echo:
         offered, left_out = await offered_devices(options.device, options.world)
+        is_undecided = is_open(options) and len(offered) + left_out > 1
+        arranged: list[str] = []
 
         @cache
         def ranks() -> list[str]:
@@ -54,23 +64,53 @@ async def run_node(options: NodeOptions) -> int:
                 on_warning=lambda message: echo({"t": time.time(), "event": "warning", "message": message}),
             )  # fmt: skip
 
-        async def check(*arguments: Any, **more: Any) -> Any:
-            return await check_resources(options, *arguments, processes=len(ranks()), machines=machines, **more)
+        async def check(manifest: Manifest, store: Store, log: EventLog, **more: Any) -> Any:
+            nonlocal is_undecided
+            if is_undecided and not manifest.stage_manifests:  # Only now is the size of any model known.
+                arranged[:] = await _arranged(manifest, options, log)
+                is_undecided = False
+            own = replace(options, device=arranged[0]) if len(arranged) == 1 else options
+            processes = len(arranged or ranks())
+            return await check_resources(own, manifest, store, log, processes=processes, machines=machines, **more)
 
         async def train(session: Session, name: str) -> None:
             is_box = session.manifest.has_boxes and machines == 1
             if is_box and left_out:
                 message = f"this box leaves out {several(left_out, 'GPU')} with less memory or another precision"
                 session.event("warning", message=f"{message}; --gpus {len(offered) + left_out} uses all")
-            devices = offered if is_box else ranks()
+            devices = offered if is_box else arranged or ranks()
             own = world if machines > 1 else World(devices) if len(devices) > 1 else None
-            await _train(session, name, options=replace(options, device=devices[0]), world=own, check=check, echo=echo)
+            await _train(
+                session,
+                name,
+                options=replace(options, device=devices[0]),
+                world=own,
+                check=check,
+                echo=echo,
+                arranged=arranged,
+            )
 
         if options.world.is_member:
             return await run_member(options, ranks(), echo)
         machines, run = options.world.machines, RunAddress.parse(options.address).run_id.hex()
         async with open_world(options.world, run, ranks()) if machines > 1 else nullcontext() as world:
             return await take_part(options, echo, train, check=check)
+
+
+async def _arranged(manifest: Manifest, options: NodeOptions, log: EventLog) -> Sequence[str]:
+    """Choose among several cards, say why, and return them. Without a choice, the default cards apply."""
+    try:
+        cards = cards_of(await aside(survey_devices), options.device)
+    except ResourceError:  # The trainer reports a broken device, with more detail.
+        return ()
+    if len(cards) < 2:
+        return ()
+    found = await arrange(manifest, options, cards, lambda message: log.write("warning", message=message))
+    if len(found.devices) > 1 and found.link is not None and found.link.problem:
+        os.environ[NO_PEER_TO_PEER] = "1"  # The ranks inherit it.
+        log.write("warning", message=str(link_finding(found.link)))
+    log.write("island", message=found.reason)
+    return found.devices
 
 
 async def take_part(
@@ -127,7 +167,7 @@ async def _logged(session: Session, work: Coroutine[Any, Any, None]) -> int:
 
 async def _train(
     session: Session, name: str, *, options: NodeOptions, world: World | None, check: Callable[..., Awaitable[Any]],
-    echo: Callable[[dict[str, Any]], None],
+    echo: Callable[[dict[str, Any]], None], arranged: Sequence[str] = (),
 ) -> None:  # fmt: skip
     from .stages.stage_box import StageBox
     from .stages.stage_node import StageNode
@@ -138,7 +178,7 @@ async def _train(
     elif session.manifest.stage_manifests:
         await StageNode(session, options, name, world).run()
     else:
-        await TrainingNode(session, options, name, world, check=check).run()
+        await TrainingNode(session, options, name, world, check=check, arranged=arranged).run()
 
 
 async def _fetch_and_observe(

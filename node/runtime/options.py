@@ -9,6 +9,7 @@ from pathlib import Path
 
 from atoll.node.islands.ranks.world_options import WorldOptions
 from atoll.node.monitor.console import LogStyle
+from atoll.node.sizing.device import Precision
 from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.libp2p.daemon.ports import ALL_INTERFACES
 from atoll.protocol.watch.options import WatchOptions
@@ -105,6 +106,8 @@ class NodeOptions:
     """For a node of a box, the number of nodes that share this machine's disk."""
     memory_share: int | None = None
     """For a node of a box, the bytes of RAM that it may plan for."""
+    precision: Precision | None = None
+    """The precision to train in. None means the fastest one that is safe on the device."""
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import gc
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -52,16 +52,17 @@ class TrainingNode:
         run_peer: Runs the peer of a chain.
         saving_every: Returns the default seconds between two saves of the progress, for a number of parameters.
         check: Checks the machine for each phase of a whole model, like :func:`.checks.resources.check_resources`.
+        arranged: The cards that replace ``world`` and the options' device. The first check may fill it in.
     """
 
     def __init__(
         self, session: Session, options: NodeOptions, name: str, world: World | None, *,
         run_peer: Callable[..., Awaitable[None]] = run_peer, saving_every: Callable[[int], float] = saving_every,
-        check: Callable[..., Awaitable[Any]] | None = None,
+        check: Callable[..., Awaitable[Any]] | None = None, arranged: Sequence[str] = (),
     ) -> None:  # fmt: skip
         self._session, self._options, self._name, self._world = session, options, name, world
         self._run_peer, self._saving_every = run_peer, saving_every
-        self._check = check
+        self._check, self._arranged = check, arranged
         self._network = StageNetwork(session.transport)
         self._keeper, self._data, self._held = TrainerKeeper(session.folder), DataKeeper(), Holdings()
         self._chain = session
@@ -176,6 +177,11 @@ class TrainingNode:
             self._held = Holdings()
         check = partial(self._check or partial(check_resources, options), held=self._held)
         chain = self._chain = await enter(open_chain(whole, self._network, index, bootstrap, options.timeout, check))
+        if self._arranged:
+            devices, self._arranged = self._arranged, ()
+            self._world = World(devices) if len(devices) > 1 else None
+            options = self._options = replace(options, device=devices[0])
+            await keeper.make_way(self._layout(chain.manifest))
         if index == 0:  # Only the first chain reads the data. It is shared for the whole run, without a chain's prefix.
             fetching = replace(chain, transport=whole.transport)
             chain.data = await self._data.open(fetching, bootstrap, options.data_cache)
@@ -194,7 +200,8 @@ class TrainingNode:
             self._start_trainer, chain=chain, device=options.device, threads=options.threads or None, feed=feed,
             folder=chain.folder, offload=chain.host is not None and chain.host.shares_on_disk,
             options=DeviceOptions(
-                options.compile, options.device_memory, had_gpu(chain.folder), chain.manifest.round.silence
+                options.compile, options.device_memory, had_gpu(chain.folder), chain.manifest.round.silence,
+                options.precision, chain.manifest.batch > 0,
             ),
             log=lambda event, fields: self._chain.event(event, **fields),
         )  # fmt: skip
@@ -219,11 +226,11 @@ class TrainingNode:
         rules, inner, options = manifest.round, self._session.inner, self._options
         may_be_mps = options.device == "mps" or (options.device == "auto" and sys.platform == "darwin")
         # Such a trainer never tries a larger micro-batch, so it has to be fitted to the batch.
-        is_capped = self._world is not None or options.device_memory is not None or may_be_mps
+        is_capped = self._world is not None or options.device_memory is not None or may_be_mps or options.compile
         coding = self._coding(manifest)[0]
         return (
             inner.optimizer, manifest.data.get("packing"), rules.overlap > 0, rules.in_flight > 1,
-            inner.batch if is_capped else None, coding, rules.silence,
+            inner.batch if is_capped else None, coding, rules.silence, manifest.batch > 0,
         )  # fmt: skip
 
     def _coding(self, manifest: Manifest) -> tuple[Coding | None, str]:

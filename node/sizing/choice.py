@@ -6,6 +6,8 @@ import importlib.util
 import sys
 from dataclasses import dataclass, field, replace
 
+from atoll.protocol.base.errors import ResourceError
+
 from .device import RUNTIME, Fit, Precision, Settings, fit
 from .shape import ModelShape
 
@@ -13,11 +15,13 @@ UNLIMITED = sys.maxsize
 """The capacity of a CPU for which the user has set no limit."""
 DESKTOP = 512 << 20
 """The bytes of a card that stay free for the desktop, unless ``--device-memory`` says how much to take."""
+HOST_SHARE = 0.25
+"""The share of unified memory that stays free for the rest of the node, unless the model does not fit without it."""
 
 
 @dataclass(frozen=True)
 class Workload:
-    """What a run asks of a trainer. The last two fields are those of :class:`.device.Settings` if there is room."""
+    """What a run asks of a trainer. The fields for encoding are those of :class:`.device.Settings` if there is room."""
 
     batch: int
     optimizer: str
@@ -27,6 +31,8 @@ class Workload:
     """A stage's ``stages.in_flight``, or 0 for a whole model."""
     encoding_vectors: int = 0
     snapshot_share: float = 0.0
+    is_batch_variable: bool = False
+    """Whether a node may get a larger share than ``batch``, as in a run with ``round.nodes``."""
 
 
 @dataclass(frozen=True)
@@ -40,6 +46,23 @@ class Hardware:
     precision: Precision = "float32"
     """The precision in which the device is fastest."""
     has_bitsandbytes: bool = field(default_factory=lambda: importlib.util.find_spec("bitsandbytes") is not None)
+    half: Precision | None = None
+    """A precision that may be slower, for a model that does not fit in float32."""
+    is_unified: bool = False
+    """Whether the device's memory is the machine's RAM."""
+
+    def forced_to(self, precision: Precision | None, name: str) -> Hardware:
+        """Return the device under ``--precision``. Raises :class:`ResourceError` if it lacks that precision."""
+        if precision is None:
+            return self
+        known = {"float32", self.precision, self.half or "float32"}
+        if self.kind == "cuda":
+            known.add("float16")
+        if precision not in known:
+            raise ResourceError(
+                f"{name} cannot train in {precision}; leave out --precision, or choose {' or '.join(sorted(known))}"
+            )
+        return replace(self, precision=precision, half=None)
 
     def has_8bit_state(self, optimizer: str) -> bool:
         """Return whether the optimizer's state can be kept in 8 bits."""
@@ -56,6 +79,19 @@ def choose_fit(run: Workload, shape: ModelShape, card: Hardware, *, limit: int |
         limit: The bytes of ``--device-memory``.
         shards: The number of such devices that share a whole model.
     """
+    cards = [card]
+    if card.is_unified and card.free is not None and limit is None:
+        cards.insert(0, replace(card, free=int((1 - HOST_SHARE) * card.free)))
+    if card.precision == "float32" and card.half is not None:
+        cards.append(replace(card, precision=card.half))
+    for candidate in cards:
+        found = _fit_on(run, shape, candidate, limit, shards)
+        if found.fits:
+            break
+    return found
+
+
+def _fit_on(run: Workload, shape: ModelShape, card: Hardware, limit: int | None, shards: int) -> Fit:
     capacity = min(size for size in (card.free, limit, UNLIMITED) if size is not None)
     if card.kind == "cuda" and card.free is not None and limit is None:
         capacity = max(capacity - DESKTOP, 0)
@@ -72,7 +108,8 @@ def choose_fit(run: Workload, shape: ModelShape, card: Hardware, *, limit: int |
         # The last stage starts a micro-batch's backward pass as soon as it has the loss.
         in_flight=min(run.in_flight, 1 if shape.has_head else -(-run.batch // size)),
         is_packed=shape.is_packed,
-        batch=batch,
+        # A larger share takes several passes, and all but the first meet the gradients.
+        batch=None if run.is_batch_variable else batch,
     )
     if run.encoding_vectors and shards == 1 and not run.in_flight:
         wanted = replace(wanted, encoding_vectors=run.encoding_vectors, snapshot_share=run.snapshot_share)

@@ -5,19 +5,23 @@ A ROCm build of torch presents AMD cards as ``cuda`` devices, so both vendors ta
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import re
 import warnings
+from collections.abc import Iterable
 
 import torch
 
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.host_limits import available_memory
 
 from .builds import matching_build, nvidia_cards
 from .microbatch import out_of_memory
 from .options import LEAST_FREE as LEAST_FREE
-from .options import Devices, Gpu, ranked_gpus
+from .options import Devices, Gpu, Timing, ranked_gpus
+from .speed import forget_timings, product_speed, time_precisions, timed_precision
 
 NAMES = "auto, cpu, mps, cuda or cuda:N"
 _CUDA_ERRORS = (RuntimeError, AssertionError, torch.cuda.DeferredCudaCallError)
@@ -37,14 +41,58 @@ def precision(device: torch.device) -> torch.dtype:
 
 
 def training_precision(device: torch.device) -> torch.dtype:
-    """Return the precision of the forward pass: as :func:`precision`, but float16 on cards that are fast only in that.
+    """Return the precision of the forward pass: the fastest after :func:`time_device`, and until then the usual one."""
+    if device.type != "cuda":
+        return precision(device)
+    candidates = _candidates(device)
+    return timed_precision(device, candidates) or candidates[0]
 
-    These are NVIDIA's Volta and Turing cards (V100, T4, RTX 20xx), and AMD's cards without bfloat16.
-    """
-    dtype = precision(device)
-    if dtype is torch.float32 and device.type == "cuda":
-        return torch.float16 if torch.version.hip or torch.cuda.get_device_capability(device)[0] == 7 else dtype
-    return dtype
+
+def half_precision(device: torch.device) -> torch.dtype:
+    """Return the 16-bit type in which a CUDA or ROCm card can train, however fast. Only float16 needs loss scaling."""
+    return torch.bfloat16 if precision(device) is torch.bfloat16 else torch.float16
+
+
+def _candidates(device: torch.device) -> tuple[torch.dtype, torch.dtype]:
+    """Return a card's safe precisions, the usual one first. That is float32 on NVIDIA's cards before Volta."""
+    is_old = not torch.version.hip and torch.cuda.get_device_capability(device)[0] < 7
+    half = half_precision(device)
+    return (torch.float32, half) if is_old else (half, torch.float32)
+
+
+def time_device(device: torch.device) -> None:
+    """Time a card's precisions, unless that has been done on this machine. A card that is full stays untimed."""
+    if device.type == "cuda" and timed_precision(device, _candidates(device)) is None:
+        with contextlib.suppress(*_CUDA_ERRORS):  # Training reports what is wrong with the card.
+            time_precisions(device, *_candidates(device))
+            release_cache(device)
+
+
+def time_cards(names: Iterable[str]) -> dict[str, Timing]:
+    """Return the present speed of each CUDA or ROCm card, leaving out any that fails."""
+    timings = {}
+    for name in names:
+        device = torch.device(name)
+        with contextlib.suppress(*_CUDA_ERRORS), torch.cuda.device(device):
+            time_device(device)
+            dtypes = {torch.float32, torch.float16, half_precision(device)}
+            speeds = {dtype_name(dtype): product_speed(device, dtype) for dtype in dtypes}
+            timings[name] = Timing(dtype_name(training_precision(device)), speeds)
+    return timings
+
+
+def is_unified(device: torch.device) -> bool:
+    """Return whether an NVIDIA GPU has no memory but the machine's RAM, as in a DGX Spark or a Jetson."""
+    if device.type != "cuda" or torch.version.hip:  # AMD's integrated GPUs may use only a reserved part of the RAM.
+        return False
+    return bool(getattr(torch.cuda.get_device_properties(device), "is_integrated", False))
+
+
+def _unallocated(device: torch.device) -> int:
+    """Return the bytes that a card's driver can still hand out."""
+    if is_unified(device):  # CUDA counts the page cache as used, although the kernel gives it up on demand.
+        return int(min(available_memory(), torch.cuda.get_device_properties(device).total_memory))
+    return torch.cuda.mem_get_info(device)[0]
 
 
 def dtype_name(dtype: torch.dtype) -> str:
@@ -66,7 +114,7 @@ def free_memory(device: torch.device) -> int | None:
     if device.type != "cuda":
         return None
     cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
-    return torch.cuda.mem_get_info(device)[0] + cached
+    return _unallocated(device) + cached
 
 
 def release_cache(device: torch.device) -> None:
@@ -127,18 +175,21 @@ def _reason(error: object) -> str:
 def _cuda_gpu(index: int, free_by_uuid: dict[str, int | None], driver: str) -> Gpu:
     device = torch.device("cuda", index)
     name, total, free, dtype, problem, capability = "GPU", 0, 0, torch.float32, "", None
+    half, is_shared = "", False
     try:
         properties = torch.cuda.get_device_properties(device)
         name, total, capability = properties.name, properties.total_memory, (properties.major, properties.minor)
         dtype, problem = training_precision(device), _lacks_kernels(name, capability)
+        half = dtype_name(half_precision(device))
+        is_shared = is_unified(device)
         if not problem:
             # Asking torch creates a context on the card, which takes hundreds of megabytes until the process ends.
             known = free_by_uuid.get(str(properties.uuid))
-            free = known if known is not None else torch.cuda.mem_get_info(device)[0]
+            free = _unallocated(device) if known is None or is_shared else known
     except _CUDA_ERRORS as error:
         problem = "" if out_of_memory(error) else _reason(error)  # A full card works, and its memory may return.
     fix = _fix(problem, driver, capability) if problem else ""
-    return Gpu(str(device), name, total, free, dtype_name(dtype), problem, fix)
+    return Gpu(str(device), name, total, free, dtype_name(dtype), problem, fix, half, is_shared)
 
 
 def _lacks_kernels(name: str, capability: tuple[int, int]) -> str:
@@ -208,6 +259,7 @@ def forget_devices() -> None:
     """Make the next choice look at the machine again."""
     _initialise.cache_clear()
     _best_gpu.cache_clear()
+    forget_timings()
 
 
 unusable_gpu.cache_clear = forget_devices  # type: ignore[attr-defined]

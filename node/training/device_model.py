@@ -61,7 +61,8 @@ class DeviceModel(ABC):
         self.loss_scale = LossScale() if self.dtype is torch.float16 else None
         self.model = self._build(spec, apart)
         self._bits = fit.settings.optimizer_bits
-        self.optimizer = self._new_optimizer(self._bits)
+        self._forced_precision = options.precision
+        self._start_optimizer()
         self._has_stepped = False
         if options.compile and (why := self.blocks.compile(lambda: self._warm_up(spec.config.context))):
             self._forget()
@@ -85,6 +86,11 @@ class DeviceModel(ABC):
         if self.fit.settings.checkpointing:
             self.blocks.checkpoint()
         return network
+
+    def _start_optimizer(self) -> None:
+        self.optimizer: InnerOptimizer = self._new_optimizer(self._bits)
+        if self.optimizer.muon is not None and self._forced_precision is not None:
+            self.optimizer.muon.dtype = getattr(torch, self._forced_precision)
 
     def _new_optimizer(self, bits: int) -> InnerOptimizer:
         return InnerOptimizer(self.model, self.inner, bits)
@@ -204,7 +210,7 @@ class DeviceModel(ABC):
         if is_open and self._bits != 8 and has_8bit_state(self.inner, self.device):
             del self.optimizer
             self._bits = 8
-            self.optimizer = self._new_optimizer(self._bits)
+            self._start_optimizer()
             self._on_notice(f"the memory of {self.device} ran out, so the optimizer state now has 8 bits")
             return True
         return False

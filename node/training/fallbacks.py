@@ -10,6 +10,8 @@ import msgspec
 
 OVERFLOWS = "the model overflows in float16 even without loss scaling, so training restarts in float32"
 """The message with which ranks ask for :attr:`Fallbacks.float32`."""
+NO_PEER_TO_PEER = "NCCL_P2P_DISABLE"
+"""The variable that makes NCCL copy between cards through the host's memory."""
 
 
 class Fallbacks(msgspec.Struct, frozen=True):
@@ -17,3 +19,4 @@ class Fallbacks(msgspec.Struct, frozen=True):
 
     checkpointing: bool = False
     float32: bool = False
+    no_peer_to_peer: bool = False

@@ -14,7 +14,7 @@ from atoll.node.sizing.choice import Hardware, Workload, choose_fit
 from atoll.node.sizing.device import RUNTIME, Fit, Precision
 from atoll.node.sizing.shape import ModelShape
 
-from .device import dtype_name, free_memory, training_precision
+from .device import dtype_name, free_memory, half_precision, is_unified, time_device, training_precision
 
 CONTEXT = RUNTIME // 2
 """The bytes that a process is assumed to take on a card by asking how many are free."""
@@ -46,21 +46,31 @@ def fit_device(
     snapshot_share: float = 0.0,
     in_flight: int = 0,
     is_packed: bool = False,
+    precision: Precision | None = None,
+    is_batch_variable: bool = False,
 ) -> Fit:
     """Return the settings for training a model in the memory that is free on a device now.
 
     If only the estimated parts exceed that memory, the most frugal settings are returned, and the first step decides.
     The model must not be on the device yet. :func:`choose_fit`, :class:`Workload` and :class:`ModelShape` describe the
-    keyword arguments.
+    keyword arguments. Without a ``precision``, the device is timed once to find its fastest.
 
     Raises:
         DoesNotFit: The weights, gradients and optimizer state alone exceed the memory, or the total exceeds ``limit``.
+        ResourceError: The device lacks ``precision``.
     """
     free = free_memory(device)
     if free is not None and device.type == "cuda":
         free += CONTEXT
-    card = Hardware(device.type, free, cast(Precision, dtype_name(training_precision(device))))
-    run = Workload(inner.batch, inner.optimizer, micro_batch, in_flight, encoding_vectors, snapshot_share)
+    if precision is None:
+        time_device(device)
+    fastest = cast(Precision, dtype_name(training_precision(device)))
+    half = cast(Precision, dtype_name(half_precision(device))) if device.type == "cuda" else None
+    card = Hardware(device.type, free, fastest, half=half, is_unified=is_unified(device))
+    card = card.forced_to(precision, str(device))
+    run = Workload(
+        inner.batch, inner.optimizer, micro_batch, in_flight, encoding_vectors, snapshot_share, is_batch_variable
+    )
     found = choose_fit(run, replace(ModelShape.from_spec(spec), is_packed=is_packed), card, limit=limit, shards=shards)
     if found.is_refused:
         raise found.error(str(device))

@@ -9,6 +9,7 @@ import contextlib
 import math
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -19,7 +20,8 @@ from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW, longest
-from atoll.node.sizing.device import Fit
+from atoll.node.sizing.device import Fit, device_memory
+from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.host_limits import cores
 
@@ -42,6 +44,8 @@ LONGEST_PART = 6.0
 """The most seconds that a pass may take in order to be efficient."""
 LONGEST_TIMEOUTS = 1.5
 """The same limit in failure timeouts. A coordinator waits two of them for a member whose steps are this slow."""
+ANY_SIZE = 3
+"""After passes of 3, 2 and 1 sequences, torch has compiled code for any number of them."""
 
 
 class Learner(DeviceModel):
@@ -70,6 +74,9 @@ class Learner(DeviceModel):
         ResourceError: The device is absent, or the model does not fit it.
     """
 
+    _may_grow = True
+    """Whether a larger micro-batch may be tried."""
+
     def __init__(
         self,
         model: AnyModelConfig,
@@ -90,12 +97,21 @@ class Learner(DeviceModel):
     ) -> None:
         options, spec = options or DeviceOptions(), spec_of(model)
         device = choose_device(device, had_gpu=options.had_gpu) if isinstance(device, str) else device
-        fit = fit or fit_device(spec, inner, device, micro_batch=micro_batch, limit=options.memory)
+        fit = fit or fit_device(
+            spec,
+            inner,
+            device,
+            micro_batch=micro_batch,
+            limit=options.memory,
+            precision=options.precision,
+            is_batch_variable=options.is_batch_variable,
+        )
         self.inner_steps, self.rounds, self.fragments = inner_steps, rounds, fragments
         self.samples = ArraySamples(text, text[:0], model.context, model.seed) if isinstance(text, np.ndarray) else text
         self._at_once = MicroBatch(fit.settings.micro_batch, inner.batch, patience)
-        if options.memory is not None or device.type == "mps":
+        if options.memory is not None or device.type == "mps" or not self._may_grow:
             self._at_once.cap()
+        self._largest_pass = math.inf if options.is_batch_variable else inner.batch
         self.tokens_per_step = inner.batch * model.context
         self._pace = longest(device.type, spec.total_parameters, model.context)
         """Seconds per sequence in the last step. Before the first step, it is an upper estimate."""
@@ -104,10 +120,20 @@ class Learner(DeviceModel):
         self.in_vain = 0
         """The number of consecutive steps that were skipped because their gradients were not finite."""
         super().__init__(spec, inner, host, device, fit, options, on_notice, apart)
+        if self.blocks.is_compiled and (largest := self._compiled_size()) < ANY_SIZE:
+            self._at_once.cap(largest)  # A larger pass would run uncompiled.
+
+    def _compiled_size(self) -> int:
+        """Return the largest pass to compile for. It exceeds the micro-batch if that may grow, and memory allows."""
+        shape = replace(ModelShape.from_spec(self._spec), is_packed=self.fit.settings.is_packed)
+        for size in range(int(min(ANY_SIZE, self._largest_pass, self._at_once.limit)), self.micro_batch, -1):
+            if device_memory(shape, replace(self.fit.settings, micro_batch=size)).total <= self.fit.capacity:
+                return size
+        return min(self.micro_batch, ANY_SIZE)
 
     def _warm_up(self, context: int) -> None:
         """Compute and discard gradients. The second size makes torch compile for any batch, except a batch of one."""
-        for sequences in range(min(self.micro_batch, 3), 0, -1):
+        for sequences in range(self._compiled_size(), 0, -1):
             tokens = torch.zeros(sequences, context + 1, dtype=torch.int64, device=self.device)
             for positions in self._trial_positions(sequences, context):
                 with self._autocast():
@@ -148,7 +174,9 @@ class Learner(DeviceModel):
     ) -> None:
         """Continue with the settings of a new phase, whose optimizer is the same. ``reset`` drops its state."""
         if inner.batch != self.inner.batch:
-            self._at_once = MicroBatch(self.micro_batch, inner.batch)
+            limit, self._at_once = self._at_once.limit, MicroBatch(self.micro_batch, inner.batch)
+            if limit < math.inf:
+                self._at_once.cap(int(limit))
             self.tokens_per_step = inner.batch * self._spec.config.context
         self.inner, self.inner_steps, self.rounds, self.fragments = inner, inner_steps, rounds, fragments
         if samples is not None:

@@ -40,7 +40,8 @@ class MicroBatch:
 
     def __init__(self, size: int, most: int, patience: float = FIRST_TRY) -> None:
         self.size, self._most, self._patience = min(size, most), most, patience
-        self._cap = math.inf
+        self.limit = math.inf
+        """The size that is never exceeded, however large the batch becomes."""
         self._since: float | None = None
         """The time of the first step at the current size."""
         self._left = 0
@@ -51,13 +52,14 @@ class MicroBatch:
         """Whether the size was just increased and is not yet known to fit."""
         return self._left > 0
 
-    def cap(self) -> None:
-        """Never grow beyond the current size, because the device would not report that memory runs out."""
-        self._most = self._cap = self.size
+    def cap(self, size: int | None = None) -> None:
+        """Never grow beyond ``size``, which is the current size by default."""
+        self.limit = min(self.limit, size or self.size)
+        self._most = int(min(self._most, self.limit))
 
     def allow(self, batch: int) -> None:
         """Let the size grow up to a batch that is larger than any before."""
-        self._most = int(min(max(self._most, batch), self._cap))
+        self._most = int(min(max(self._most, batch), self.limit))
 
     def shrink(self) -> bool:
         """Halve the size after memory has run out. Return False if it is already 1."""

@@ -189,6 +189,8 @@ class Muon:
         self, parameters: list[tuple[nn.Parameter, tuple[int, ...]]], config: InnerConfig, bits: int = 32
     ) -> None:
         self.parameters = [p for p, _ in parameters]
+        self.dtype: torch.dtype | None = None
+        """The precision of the iteration, or None for the device's fastest."""
         self.momentum, self.weight_decay = config.momentum, config.weight_decay
         shapes: dict[tuple[int, int, float], list[_Slice]] = defaultdict(list)
         for number, (parameter, rows_of) in enumerate(parameters):
@@ -221,7 +223,7 @@ class Muon:
 
     def _update(self, stack: _Stack, lr: float) -> None:
         gradient = torch.stack([_slice(self.parameters[s.number].grad, s) for s in stack.slices])
-        direction = orthogonalise(self._with_momentum(stack.momentum, gradient))
+        direction = orthogonalise(self._with_momentum(stack.momentum, gradient), self.dtype)
         matrices = [_slice(self.parameters[s.number], s) for s in stack.slices]
         torch._foreach_add_(matrices, direction.unbind(), alpha=-lr * stack.scale)
 
@@ -243,14 +245,14 @@ NEWTON_SCHULZ = ((3.4445, -4.7750, 2.0315),) * 5
 """The coefficients of the quintic iteration, one triple per step (Jordan et al. 2024)."""
 
 
-def orthogonalise(x: Tensor) -> Tensor:
+def orthogonalise(x: Tensor, dtype: torch.dtype | None = None) -> Tensor:
     """Approximate U·Vᵀ for each matrix U·Σ·Vᵀ in ``x``, which has shape [count, small, large] with small ≤ large.
 
-    The resulting singular values lie between 0.7 and 1.2. The iteration runs in the precision in which the device is
-    fastest. Emulated bfloat16, as on a CPU, takes three times as long as float32.
+    The resulting singular values lie between 0.7 and 1.2. The iteration runs in ``dtype``, or else in the precision in
+    which the device is fastest. Emulated bfloat16, as on a CPU, takes three times as long as float32.
     """
     # The Frobenius norm bounds the spectral norm. Dividing before rounding brings any gradient into float16's range.
-    norm, dtype = x.norm(dim=(-2, -1), keepdim=True) + 1e-7, training_precision(x.device)
+    norm, dtype = x.norm(dim=(-2, -1), keepdim=True) + 1e-7, dtype or training_precision(x.device)
     # CUDA rounds in the same kernel, and MPS cannot.
     work = torch.div(x, norm, out=torch.empty_like(x, dtype=dtype)) if x.is_cuda else (x / norm).to(dtype)
     for a, b, c in NEWTON_SCHULZ:

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import msgspec
 
+from atoll.node.sizing.device import Precision
+
 COMPILE_TIMEOUT = 900.0
 """Seconds that compiling the model may add to the start of a trainer."""
 LEAST_FREE = 1 << 30
@@ -28,6 +30,10 @@ class DeviceOptions(msgspec.Struct, frozen=True):
     """Whether the node has trained on a GPU, so that ``auto`` must not fall back to the CPU."""
     silence: float = 5.0
     """The run's failure timeout in seconds, which limits how long a pass may take."""
+    precision: Precision | None = None
+    """The precision of the passes and of Muon's iteration. None means the fastest."""
+    is_batch_variable: bool = False
+    """Whether the run may give this node more sequences in a step than ``inner.batch``."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +51,20 @@ class Gpu:
     problem: str = ""
     """Why torch cannot use it, or an empty string if it can."""
     fix: str = ""
+    half: str = ""
+    """The 16-bit precision that a CUDA or ROCm card can train in, even if that is not its fastest."""
+    is_unified: bool = False
+    """Whether a CUDA card's memory is the machine's RAM."""
+
+
+@dataclass(frozen=True)
+class Timing:
+    """How fast one card multiplies matrices."""
+
+    precision: str
+    """The precision that it trains in."""
+    speeds: dict[str, float]
+    """The operations per second in each precision that it has."""
 
 
 @dataclass(frozen=True)

@@ -123,6 +123,8 @@ class ShardedLearner(Learner):
     The other arguments are those of :class:`.learner.Learner`.
     """
 
+    _may_grow = False  # A trial that runs out of memory would restart every rank.
+
     def __init__(
         self,
         ranks: Ranks,
@@ -145,7 +147,6 @@ class ShardedLearner(Learner):
             np.zeros(0, np.float32) if host is None else host, device=ranks.device,
             fit=self._common(fit, fallbacks or Fallbacks()), **more,
         )  # fmt: skip
-        self._at_once.cap()  # A trial that runs out of memory would restart every rank.
 
     def _common(self, own: Fit, fallbacks: Fallbacks) -> Fit:
         """Return the settings of the weakest device."""

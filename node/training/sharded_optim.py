@@ -82,7 +82,7 @@ class ShardedMuon(Muon):
             for matrix in whole.view(model.shapes[mine]).split(list(model.matrices[mine])):
                 rows, columns = matrix.shape
                 wide = matrix.mT if rows > columns else matrix
-                wide.copy_(orthogonalise(wide[None])[0].mul_(-lr * math.sqrt(max(1.0, rows / columns))))
+                wide.copy_(orthogonalise(wide[None], self.dtype)[0].mul_(-lr * math.sqrt(max(1.0, rows / columns))))
         dist.all_to_all_single(shards, whole, held, assembled)
         for name, update in zip(names, shards.split(held[: len(names)]), strict=True):
             model.named[name].add_(update.view(model.named[name].shape))

@@ -76,7 +76,15 @@ class StageLearner(DeviceModel):
         on_notice: Callable[[str], None] = lambda _: None,
     ) -> None:  # fmt: skip
         options, size = options or DeviceOptions(), shape.micro_batch
-        fit = fit or fit_device(spec, inner, device, micro_batch=size, limit=options.memory, in_flight=shape.count)
+        fit = fit or fit_device(
+            spec,
+            inner,
+            device,
+            micro_batch=size,
+            limit=options.memory,
+            in_flight=shape.count,
+            precision=options.precision,
+        )
         self._shape, self._wire, self._progress, self._samples = shape, wire, progress, samples
         self._is_first, self.recompute = spec.config.stage == 0, recompute or fit.settings.recompute
         self._inputs: Sequence[Tensor] = ()

@@ -12,6 +12,7 @@ import torch
 from . import CAPABILITIES
 
 aten = torch.ops.aten
+NAMES = {(8, 0): "Simulated A100", (7, 5): "Simulated T4"}
 PRODUCTS = {aten.mm, aten.bmm, aten.addmm, aten.baddbmm}
 ATTENTION = {
     aten._scaled_dot_product_flash_attention_for_cpu: (0, 2),
@@ -54,6 +55,9 @@ class Card:
         self.capability, self.memory = CAPABILITIES[precision], int(memory)
         self.fraction = 1.0
         self.backing = torch.device("cpu" if has_values else "meta")
+        self.name, self.is_integrated = NAMES[self.capability], False
+        self.speeds = {torch.float32: 1e8, torch.float16: 4e8, torch.bfloat16: 4e8}
+        """The operations per second by which events tell the time. They are low, so that timing the card is cheap."""
         self.measure()
 
     def measure(self) -> Work:

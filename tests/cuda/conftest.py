@@ -34,7 +34,7 @@ def pytest_pyfunc_call(pyfuncitem):
 
 
 def _start(cache):
-    os.environ.update(ATOLL_CACHE=cache, OMP_NUM_THREADS="1")
+    os.environ.update(ATOLL_CACHE=cache, XDG_STATE_HOME=cache, OMP_NUM_THREADS="1")
     install()
 
 

@@ -12,7 +12,6 @@ import torch.nn.functional as F
 from . import tensors
 from .card import aten, card
 
-NAMES = {(8, 0): "Simulated A100", (7, 5): "Simulated T4"}
 _plain_attention = F.scaled_dot_product_attention
 _kernels = []
 
@@ -32,13 +31,21 @@ class Stream(contextlib.nullcontext):
     def wait(self, other=None):
         pass
 
-    record = wait_event = wait_stream = wait
+    def record(self, stream=None):
+        self.time = sum(count / card.speeds.get(dtype, 1e8) for dtype, count in card.work.flops.items())
+
+    def elapsed_time(self, end):
+        return 1000 * (end.time - self.time)
+
+    wait_event = wait_stream = wait
 
 
 def properties(device=None):
     major, minor = card.capability
     memory = {"total_memory": card.memory, "memory_clock_rate": 5_001_000, "memory_bus_width": 256}
-    return SimpleNamespace(name=NAMES[major, minor], major=major, minor=minor, uuid="0", **memory)
+    return SimpleNamespace(
+        name=card.name, major=major, minor=minor, uuid="0", is_integrated=card.is_integrated, **memory
+    )
 
 
 def reset_peak(device=None):

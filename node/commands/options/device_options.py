@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from atoll.protocol.base.errors import UsageError
 
@@ -17,6 +17,10 @@ def _gigabytes(value: float | None) -> float | None:
 
 CompileOption = Annotated[
     bool, device_option("--compile", "Use torch.compile. If that fails, the node says why and trains without it.")
+]
+PrecisionOption = Annotated[
+    Literal["auto", "bfloat16", "float16", "float32"],
+    device_option("--precision", "The precision to train in. auto times a card once, and takes the fastest."),
 ]
 DeviceMemoryOption = Annotated[
     float | None,

@@ -15,7 +15,7 @@ GpusOption = Annotated[
     _option(
         "--gpus",
         "The GPUs to shard the model over, or to hold one stage each.",
-        default="every suitable one",
+        default="those that train fastest",
         min=1,
         max=MAX_PROCESSES,
     ),

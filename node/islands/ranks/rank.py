@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from atoll.node.training.fallbacks import NO_PEER_TO_PEER
 from atoll.protocol.base.errors import ResourceError
 
 from ..trainer.channel import Rank, Setup
@@ -36,6 +37,8 @@ def join(rank: Rank, device: torch.device) -> Ranks:
 
     from atoll.node.training.collectives import FOREVER, Ranks
 
+    if rank.fallbacks.no_peer_to_peer:
+        os.environ[NO_PEER_TO_PEER] = "1"
     is_local = rank.local_size == rank.size
     for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
         # The ranks do not authenticate each other, so a world on one machine listens only on loopback.

@@ -7,13 +7,14 @@ Rank 0 is the ordinary trainer child, so it alone receives orders and touches th
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import msgspec
 
-from atoll.node.training.fallbacks import OVERFLOWS, Fallbacks
+from atoll.node.training.fallbacks import NO_PEER_TO_PEER, OVERFLOWS, Fallbacks
 from atoll.protocol.base.errors import AtollError
 
 from ..trainer.channel import Failed, Rank, Ready, error_named
@@ -27,6 +28,8 @@ SLOWEST_LINK = 50e6
 """The lowest assumed speed, in bytes per second, at which weights move between machines."""
 SURVEY_EVERY = 120.0
 """Seconds between two searches for a lost GPU. Each starts a process that imports torch and opens every card."""
+NCCL_FAILURES = "NCCL error", "NCCL communicator", "ranks cannot connect"
+"""Parts of the messages with which a collective fails, if it does not hang."""
 
 
 class World:
@@ -42,6 +45,10 @@ class World:
         self.devices, self.rendezvous, self.machines = devices, rendezvous, machines
         self.surveyed: float | None = None
         """The ``time.monotonic()`` at which a trainer last chose among the devices, or looked for a lost one."""
+        self.no_peer_to_peer = False
+        """Whether NCCL has to do without direct copies between the cards."""
+        self.has_stepped = False
+        """Whether any ranks have made a step, which shows that they can communicate."""
 
     async def working(self) -> list[str]:
         """Return the devices that work now. The first trainer takes all, because they have just been chosen."""
@@ -80,7 +87,7 @@ class WorldSupervisor(Supervisor):
         self._world, self._ranks = world, LocalRanks()
         self._lost: Failed | None = None
         """The failure of another rank that ended the current world."""
-        self._fallbacks, self._devices = Fallbacks(), world.devices
+        self._fallbacks, self._devices = Fallbacks(no_peer_to_peer=world.no_peer_to_peer), world.devices
         speed = SLOWEST_COPY if world.rendezvous is None else SLOWEST_LINK
         # An order that collects the weights may have to wait for one that distributes them.
         self._watchdog.more = 2 * 4 * self.setup.parameters / speed
@@ -101,7 +108,10 @@ class WorldSupervisor(Supervisor):
     async def _run_child(self) -> tuple[AtollError, bool]:
         self._devices = await self._world.working() or self._devices
         devices, rendezvous = self._devices, self._world.rendezvous
-        self._lost = None
+        self._lost, stepping = None, self._memory.read().stepping
+        if rendezvous is None and len(self._world.devices) == 1:  # The way out of a broken NCCL must not need NCCL.
+            self._change(device=devices[0], rank=None)
+            return await super()._run_child()
         if rendezvous is not None:
             try:
                 await rendezvous.gather(self.setup.model, self._log)
@@ -128,6 +138,12 @@ class WorldSupervisor(Supervisor):
                 if rendezvous is not None:
                     rendezvous.stop()
                 await self._ranks.stop()
+        has_stepped = self._memory.read().stepping > stepping
+        self._world.has_stepped |= has_stepped
+        is_stuck = bool(self._silence) and not has_stepped
+        is_broken = any(sign in str(failure) for sign in NCCL_FAILURES) and not memory
+        if devices[0].startswith("cuda") and size > 1 and (is_stuck or is_broken):
+            self._remedy = self._avoid_link()
         if OVERFLOWS in str(failure):
             self._fallbacks = msgspec.structs.replace(self._fallbacks, float32=True)
             return failure, False
@@ -135,6 +151,21 @@ class WorldSupervisor(Supervisor):
             return failure, memory
         self._killed = self._lost.memory
         return failure, self._lost.memory
+
+    def _avoid_link(self) -> str:
+        """Take the next way around GPUs that cannot communicate, and return a sentence about it, if one is left."""
+        world = self._world
+        if not world.no_peer_to_peer and NO_PEER_TO_PEER not in os.environ:
+            world.no_peer_to_peer = True
+            self._fallbacks = msgspec.structs.replace(self._fallbacks, no_peer_to_peer=True)
+            return (
+                "the GPUs may be unable to copy directly to each other, as on many boards with an IOMMU, so the ranks "
+                f"restart without that; if it helps, set {NO_PEER_TO_PEER}=1 for the next time"
+            )
+        if world.rendezvous is not None or world.has_stepped:
+            return ""
+        self._devices = world.devices = self._devices[:1]
+        return f"the GPUs cannot work together, so the node tries {world.devices[0]} alone; `atoll doctor` tests them"
 
     def _shrink(self, stepping: float) -> bool:
         """Halve the micro-batch, or turn activation checkpointing on if a single sequence was too much."""
@@ -161,7 +192,8 @@ class WorldSupervisor(Supervisor):
         return Share(sum(share.used for share in shares), any(share.wants for share in shares)) if shares else None
 
     def _describe(self, ready: Ready) -> dict[str, Any]:
-        assert self.setup.rank is not None
+        if self.setup.rank is None:
+            return super()._describe(ready)
         size, machines = self.setup.rank.size, 1 + (len(self._world.rendezvous.team) if self._world.rendezvous else 0)
         where = f"{machines} machines" if machines > 1 else ", ".join(dict.fromkeys(self._devices))
         self._log("island", {"message": f"training as one peer with {size} ranks on {where}", "pids": self.pids})

@@ -53,7 +53,7 @@ class WorldOptions:
     """Which devices and machines train together as one peer. The defaults are those of the command line."""
 
     gpus: int | None = None
-    """The number of this machine's GPUs to use. None uses every suitable one."""
+    """The number of this machine's GPUs to use. None leaves the choice to the node."""
     processes: int = 1
     """The number of ranks on this machine's CPU."""
     machines: int = 1

@@ -92,6 +92,8 @@ class BaseSupervisor(ABC):
         self._look_timer: asyncio.TimerHandle | None = None
         self._silence: dict[str, float] = {}
         """If the current child was killed for hanging, the seconds for which it was ``silent``, and their ``limit``."""
+        self._remedy = ""
+        """What the next child does differently, if a subclass knows a way around the last one's failure."""
         self._closing = False
         self._end: asyncio.Future[AtollError] = asyncio.get_running_loop().create_future()
         """Resolves to the reason why no further child will be started."""
@@ -364,6 +366,7 @@ class BaseSupervisor(ABC):
         """Run one child and draw the consequences of its end. Return whether another is to follow."""
         began, stepping, restarts = time.monotonic(), self._memory.read().stepping, self._restarts
         self._ended_here, self._silence, self._killed = None, {}, False
+        self._remedy = ""
         try:
             failure, memory = await self._run_child()
         except OSError as error:
@@ -374,10 +377,13 @@ class BaseSupervisor(ABC):
         if not self._is_needed():
             self._write_off()
             return True
-        if not restarts.was_ready and not (memory or self.needs_host_encoding or self._silence):
+        if not restarts.was_ready and not (memory or self.needs_host_encoding or self._silence or self._remedy):
             self._give_up(failure)  # A restart would hit the same start-up error.
             return False
         self._warn(str(failure))
+        if self._remedy:
+            self._warn(self._remedy)
+            restarts.forgive()
         memory = memory and not self.needs_host_encoding
         is_shrunk = memory and self._shrink(stepping)
         if self._killed and self._device.startswith("cpu"):

@@ -61,6 +61,8 @@ def fit_trainer(
             snapshot_share=1 / setup.fragments if setup.frozen else 0.0,
             in_flight=in_flight,
             is_packed=is_packed(setup.data),
+            precision=setup.options.precision,
+            is_batch_variable=setup.options.is_batch_variable,
         )
     except DoesNotFit as error:
         if has_trained:

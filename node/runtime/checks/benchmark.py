@@ -188,7 +188,7 @@ def _measure(order: _Order) -> Measurement:
     if device.type == "cpu":
         keep_freed_memory(-1)
     try:
-        fit, notices = fit_device(spec, inner, device, limit=order.options.memory), list[str]()
+        fit = fit_device(spec, inner, device, limit=order.options.memory, precision=order.options.precision)
     except DoesNotFit as error:  # Its advice is for a node that wants to join a run.
         raise ResourceError(f"{str(error).partition('; ')[0]}; choose a smaller --preset") from None
     fit = replace(fit, settings=replace(fit.settings, checkpointing=fit.settings.checkpointing or order.checkpointing))
@@ -200,6 +200,7 @@ def _measure(order: _Order) -> Measurement:
             "--preset, or plan for less with --device-memory"
         )
     text = np.random.default_rng(0).integers(0, 256, 1 << 20, np.uint8)
+    notices: list[str] = []
     learner = Learner(
         model,
         inner,

@@ -59,6 +59,7 @@ from atoll.protocol.wire.identity import load_identity
 
 from ..options import NodeOptions
 from ..session import IDENTITY_FILE, MANIFEST_FILE, data_of
+from .arrangement import examine_cards
 from .benchmark import Benchmark
 from .benchmark import benchmark as run_benchmark
 from .peer_files import FileCheck
@@ -170,19 +171,24 @@ async def examine(
             gpus, unsharded = gpus or options.world.processes, Finding.of_error("device", error)
     ports, is_box = _check_ports(options), False
     add_shared(ports)
+    may_use_cards = self_test and not is_running
     if options.address:
         can_listen = ports.status == "ok" and not is_running
         for file in () if is_running else (folder / IDENTITY_FILE, *folder.glob("tickets-*")):
             with contextlib.suppress(OSError):
                 shutil.copy(file, scratch)
         manifest = await _check_network(options, scratch, report, can_listen=can_listen)
+        arranged = await examine_cards(manifest, options, report.survey, report.add) if may_use_cards else ()
         if manifest is not None:
             is_box = manifest.has_boxes and options.world.machines == 1
             usual = 1 if options.encode == "device" and not is_box else max(alike, 1)
-            for finding in await aside(partial(_check_run, manifest, options, report, gpus or usual)):
+            own = replace(options, device=arranged[0]) if len(arranged) == 1 else options
+            for finding in await aside(partial(_check_run, manifest, own, report, gpus or len(arranged) or usual)):
                 is_waived = options.skip_check and finding.status == "error"
                 add_shared(replace(finding, status="warning") if is_waived else finding)
     else:
+        if may_use_cards:
+            await examine_cards(None, options, report.survey, report.add)
         free = shutil.disk_usage(nearest_existing(folder)).free
         report.add(Finding("memory", "ok", f"{human_bytes(available_memory())} of RAM are available"))
         report.add(Finding("disk", "ok", f"{human_bytes(free)} are free on the disk of {folder}"))
@@ -208,7 +214,7 @@ async def examine(
     if benchmark and is_running:
         report.add(Finding("benchmark", "skipped", "it would take memory from the running node"))
     elif benchmark:
-        chosen = DeviceOptions(options.compile, options.device_memory)
+        chosen = DeviceOptions(options.compile, options.device_memory, precision=options.precision)
         measure = partial(run_benchmark, options=chosen, threads=options.threads or None, on_wait=report.on_wait)
         report.benchmark = await aside(partial(measure, report.survey, options.device, preset))
 

@@ -24,7 +24,7 @@ from atoll.node.sizing import host
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
 from atoll.node.sizing.device import Fit, Precision, halvings
 from atoll.node.sizing.shape import ModelShape
-from atoll.node.training.options import had_gpu
+from atoll.node.training.options import Gpu, had_gpu
 from atoll.protocol.base.errors import AtollError, ResourceError, UsageError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.host_limits import available_memory, is_in_memory
@@ -195,8 +195,9 @@ def assess(
     card, name = Hardware(), "the CPU"
     if cards:
         gpu = cards[:processes][-1]  # Each rank takes the same share, so the card with the least free memory decides.
-        card = Hardware(gpu.device.partition(":")[0], gpu.free, cast(Precision, gpu.precision))
-        name = f"{gpu.device} ({gpu.name})"
+        card, name = hardware_of(gpu), f"{gpu.device} ({gpu.name})"
+    if cards or options.device == "cpu":  # Otherwise the survey may have failed, and the trainer decides.
+        card = card.forced_to(options.precision, name)
     stages, shards = manifest.whole.stages, processes * machines
     encode = options.encode if shards == stages.count == 1 else "host"
     coding, _ = coding_of(manifest, encode, options.device if card.kind == "cuda" else "cpu")
@@ -207,6 +208,7 @@ def assess(
         in_flight=stages.in_flight if stages.count > 1 else 0,
         encoding_vectors=0 if coding is None else 1 + (coding.decay is not None),
         snapshot_share=(manifest.round.overlap > 0) / manifest.round.fragments,
+        is_batch_variable=manifest.batch > 0,
     )
     fitted = choose_fit(run, shape, card, limit=options.device_memory, shards=shards)
     is_planned, training = bool(cards) or fitted.is_limited, fitted.settings
@@ -219,8 +221,8 @@ def assess(
     )
     free, is_volatile = available_memory() + held, is_in_memory(nearest_existing(folder))
     free = min(free, options.memory_share or free)
-    if card.kind == "mps":
-        free = max(free - fitted.memory.total, 0)  # An Apple GPU uses the machine's RAM.
+    if card.kind == "mps" or card.is_unified:
+        free = max(free - fitted.memory.total, 0)  # Such a GPU uses the machine's RAM.
     sizes = list(halvings(training))  # A trainer on the CPU halves its micro-batch until the RAM suffices.
     if options.offload is Offload.disk:
         settings = host.offloaded(settings)
@@ -235,6 +237,12 @@ def assess(
         message = f"{folder} is on a file system in RAM, so its {human_bytes(disk.state_folder)} of files take memory"
         findings.append(Finding("disk", "warning", message, "choose a folder on a disk with --state"))
     return Needs(settings, memory, disk, fitted if is_planned else None, tuple(findings))
+
+
+def hardware_of(gpu: Gpu) -> Hardware:
+    """Return a surveyed GPU as the calculation of memory takes it."""
+    fastest, half = cast(Precision, gpu.precision), cast(Precision | None, gpu.half or None)
+    return Hardware(gpu.device.partition(":")[0], gpu.free, fastest, half=half, is_unified=gpu.is_unified)
 
 
 def _check_device(fitted: Fit, name: str) -> Finding:

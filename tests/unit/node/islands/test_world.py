@@ -163,6 +163,59 @@ def test_each_new_world_is_more_frugal_than_one_that_failed(monkeypatch):
     assert seen == [(None, False, False), (1, False, False), (1, True, False), (1, True, True)]
 
 
+def worlds_after(monkeypatch, failure, *, is_silent, has_stepped=False, devices=("cuda:0", "cuda:1")):
+    """Let every world fail. Return whether each had peer-to-peer copies (None for one process), and the log."""
+    seen, said = [], []
+
+    async def run_child(self):
+        place = self.setup.rank
+        seen.append(place and not place.fallbacks.no_peer_to_peer)
+        if has_stepped and len(seen) == 1:
+            counters = self._memory.read()
+            counters.stepping = 1.0
+            self._memory.write(counters)
+        self._silence = {"silent": 1.0, "limit": 1.0} if is_silent else {}
+        return DataError("the end") if place is None else ResourceError(failure), False
+
+    async def all_work(devices):
+        return list(devices)
+
+    async def start(*_):
+        pass
+
+    async def body():
+        model, inner = ModelConfig.from_table({}), InnerConfig.from_table({"batch": 4})
+        world = World(list(devices))
+        await TrainerProcess.start(model, DataConfig(), inner, 9, 9, world=world, log=lambda _, told: said.append(told))
+
+    monkeypatch.setattr(local_ranks.LocalRanks, "start", start)
+    monkeypatch.setattr("atoll.node.islands.ranks.world.working", all_work)
+    monkeypatch.setattr(supervisor.Supervisor, "_run_child", run_child)
+    monkeypatch.setattr(restarts, "RESTART_DELAY", 0.0)
+    with pytest.raises((DataError, ResourceError)):
+        asyncio.run(body())
+    return seen, str(said)
+
+
+@pytest.mark.parametrize(("failure", "is_silent"), [("not ready", True), ("NCCL error in: NCCLUtils.cpp", False)])
+def test_gpus_that_cannot_communicate_try_without_peer_to_peer_and_then_alone(monkeypatch, failure, is_silent):
+    monkeypatch.delenv("NCCL_P2P_DISABLE", raising=False)
+    seen, said = worlds_after(monkeypatch, failure, is_silent=is_silent)
+    assert seen == [True, False, None]
+    assert "NCCL_P2P_DISABLE=1" in said
+    assert "cuda:0 alone" in said
+    monkeypatch.setenv("NCCL_P2P_DISABLE", "1")
+    assert len(worlds_after(monkeypatch, failure, is_silent=is_silent)[0]) == 2
+
+
+def test_other_failures_do_not_cost_a_node_its_gpus(monkeypatch):
+    monkeypatch.delenv("NCCL_P2P_DISABLE", raising=False)
+    assert worlds_after(monkeypatch, "no such file", is_silent=False)[0] == [True]
+    assert set(worlds_after(monkeypatch, "hangs", is_silent=True, devices=("cpu", "cpu"))[0]) == {True}
+    seen, _ = worlds_after(monkeypatch, "hangs", is_silent=True, has_stepped=True)
+    assert (seen[:3], None in seen) == ([True, True, False], False)
+
+
 def test_machine_0_names_the_machines_that_never_come(head):
     async def body():
         async with open_world(replace(head, machines=4, timeout=0.2), RUN, ["cpu"]) as world:

@@ -47,6 +47,8 @@ def machine(monkeypatch, tmp_path):
     """Return a function that installs cards, and that returns what the doctor and the trainers make of a run."""
     monkeypatch.setattr(resources, "available_memory", lambda: 1000 * GB)
     monkeypatch.setattr(resources, "_check_disks", lambda *_: [])
+    monkeypatch.setattr(fitting, "time_device", lambda _: None)
+    monkeypatch.setattr(fitting, "is_unified", lambda _: False)
     monkeypatch.setattr(fitted, "cap_allocator", lambda *_: None)
     monkeypatch.setattr(fitted, "StageLearner", lambda *_, fit, **__: fit)
 
@@ -55,6 +57,7 @@ def machine(monkeypatch, tmp_path):
         left = {"cuda": int(free * GB) - fitting.CONTEXT, "mps": int(free * GB), "cpu": None}[kind]
         monkeypatch.setattr(fitting, "free_memory", lambda _: left)
         monkeypatch.setattr(fitting, "training_precision", lambda _: getattr(torch, precision))
+        monkeypatch.setattr(fitting, "half_precision", fitting.training_precision)
         survey = Survey(gpus=(Card(name, "Card", 80 * GB, int(free * GB), precision),) * gpus * (kind != "cpu"))
         options = NodeOptions("", device=name, device_memory=limit, encode=encode)
         chains, trained = manifest.stage_manifests or [manifest], []
@@ -79,7 +82,7 @@ def trainer_fit(chain, options, gpus):
         fd=-1, parameters=chain.state.parameters, frozen=rules.overlap > 0, model=dict(chain.model), data={},
         inner=dict(chain.inner), inner_steps=1, rounds=1, fragments=rules.fragments, device=options.device, threads=1,
         micro_batch=None, patience=1.0, coding=coding_of(chain, options.encode, options.device)[0],
-        options=DeviceOptions(memory=options.device_memory),
+        options=DeviceOptions(memory=options.device_memory, is_batch_variable=chain.batch > 0),
     )  # fmt: skip
     try:
         if stages.count == 1:
@@ -98,7 +101,15 @@ def planned(manifest, preset, precision, free, gpus=1):
     machines = (Machine(count=8, gpu=gpu, gpus=gpus, up=1e8, down=1e8),)
     job = prediction.Job(ModelShape.from_preset(preset), machines, 10**10, manifest.inner["optimizer"])
     rules = manifest.round
-    settings = prediction.Settings(BATCH, rules.inner_steps, manifest.codec.name, 1, rules.overlap, stages=stages)
+    settings = prediction.Settings(
+        manifest.inner["batch"],
+        rules.inner_steps,
+        manifest.codec.name,
+        1,
+        rules.overlap,
+        stages=stages,
+        nodes=rules.nodes,
+    )
     return prediction.predict(job, settings).needs[0].device
 
 
@@ -111,6 +122,14 @@ def test_doctor_plan_and_trainers_agree_on_every_card(machine, preset, optimizer
         assert planned(manifest, preset, precision, free, gpus) == fit
         seen.add(fit.fits)
     assert seen == {True, False}
+
+
+def test_they_agree_on_a_share_beyond_the_planned_batch(machine):
+    fixed = new_manifest(preset="150m", batch=1, codec="int8", digest=False, round={"nodes": 0})
+    shared = new_manifest(preset="150m", batch=1, codec="int8", digest=False, round={"nodes": 4})
+    less, more = (machine(manifest, "bfloat16", 24).device for manifest in (fixed, shared))
+    assert planned(shared, "150m", "bfloat16", 24) == more
+    assert more.memory.total > less.memory.total
 
 
 @pytest.mark.parametrize(("codec", "overlap"), [("int4", 2), ("float32", 0), ("lowrank", 0)])

@@ -36,6 +36,7 @@ def card(free=20, capability=(8, 6), name="card", arch="", fails=None):
 def machine(monkeypatch, tmp_path):
     """Return a function that installs cards, and that returns the set of those on which torch makes a context."""
     monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
     real_ones = torch.ones
@@ -211,3 +212,23 @@ def test_the_settings_follow_the_free_memory_of_the_card(machine):
     ]  # fmt: skip
     with pytest.raises(DoesNotFit, match=r"cuda:4, which has 5\.8 GB free"):
         fit_device(spec, InnerConfig(), torch.device("cuda:4"))
+
+
+def test_the_page_cache_counts_as_free_on_unified_memory(machine, monkeypatch):
+    """A DGX Spark has been reported with 41.5 GiB free for CUDA and 115.7 GiB available, after a large download."""
+    spark = card(44.6, (12, 1), "NVIDIA GB10")
+    spark.total_memory, spark.is_integrated = int(130.7 * GB), 1
+    opened = machine(spark, driver="")
+    monkeypatch.setattr(device, "available_memory", lambda: 124 * GB)
+    (gpu,) = describe_devices().gpus
+    assert (gpu.free, gpu.is_unified, opened) == (124 * GB, True, set())
+
+    def fitted(layers):
+        spec = spec_of(ModelConfig.from_table({"preset": "1b", "width": 4096, "ffn": 11008, "layers": layers}))
+        return fit_device(spec, InnerConfig(batch=64), torch.device("cuda:0"))
+
+    assert 44.6 * GB < fitted(24).memory.state < fitted(24).memory.total < 0.75 * 124 * GB
+    assert 0.75 * 124 * GB < fitted(58).memory.total <= fitted(58).capacity
+    spark.is_integrated = 0
+    with pytest.raises(DoesNotFit):
+        fitted(58)

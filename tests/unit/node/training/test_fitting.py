@@ -14,6 +14,7 @@ from atoll.node.models.config import InnerConfig
 from atoll.node.models.huggingface import hf_network
 from atoll.node.models.network import cross_entropy
 from atoll.node.training import loss_scale
+from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
 from atoll.node.training.optim8bit import Int8State
 from atoll.node.training.options import DeviceOptions
@@ -218,3 +219,20 @@ def test_a_failed_compilation_is_explained_and_training_goes_on(monkeypatch):
     assert ["without --compile" in words and "working triton" in words for words in learner.said] == [True]
     assert not learner.describe()["compiled"]
     assert train(learner) == train(make())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_tight", "largest"), [(False, 4), (True, 1)])
+def test_a_share_beyond_the_planned_batch_runs_compiled(monkeypatch, is_tight, largest):
+    runs, inner, spec = [], InnerConfig(optimizer="adamw", batch=1), spec_of(MODEL)
+    compile_with(monkeypatch, lambda graph, _: lambda *args: runs.append(1) or graph(*args))
+    fit = fit_device(spec, inner, CPU, is_batch_variable=True)
+    fit = replace(fit, capacity=fit.memory.total) if is_tight else fit
+    options = DeviceOptions(compile=True, is_batch_variable=True)
+    learner = Learner(MODEL, inner, 100, 1, TEXT, spec.initial(), device=CPU, patience=0, options=options, fit=fit)
+    for step in range(6):
+        learner.grow(step)
+        runs.clear()
+        learner.step(np.arange(4), 0, step)
+        assert len(runs) == MODEL.layers * 4 // learner.micro_batch
+    assert learner.micro_batch == largest

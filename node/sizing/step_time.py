@@ -1,0 +1,40 @@
+"""Estimates a step's duration on one device or sharded over several, from their measured speeds."""
+
+from __future__ import annotations
+
+from .device import Settings
+from .shape import ModelShape
+
+BLOCK_SECONDS = 0.001
+"""The time assumed for FSDP2's own work around one block in one pass. It dominates for a small model."""
+EFFICIENCY = 0.6
+"""The share of the speed of plain matrix products that training is assumed to reach. Less would favour sharding."""
+
+
+def step_seconds(shape: ModelShape, settings: Settings, batch: int, speed: float, link: float) -> float:
+    """Return the seconds of the passes and the traffic of one step.
+
+    The estimate leans towards one device: it assumes efficient passes, and lets no traffic overlap with them.
+
+    Args:
+        shape: The model.
+        settings: The settings of each device.
+        batch: The sequences of all devices together. One that gets fewer than the others waits for them.
+        speed: The operations per second of the slowest device in matrix products.
+        link: The bytes per second that a device receives from the others.
+    """
+    shards, sequences = settings.shards, -(-batch // settings.shards)
+    forward = 2 * (shape.total + shape.layers * shape.width * shape.context)
+    # The backward pass repeats those products for the inputs, and again for the weights that are trained.
+    operations = forward * (2 + settings.checkpointing) + 2 * shape.trained
+    seconds = sequences * shape.context * operations / (EFFICIENCY * speed)
+    if shards == 1:
+        return seconds
+    element = 4 if settings.precision == "float32" else 2
+    gathered = shape.trained if shape.frozen_dtype == "nf4" else shape.total  # Each device keeps a 4-bit base whole.
+    passes = -(-sequences // settings.micro_batch)
+    # A pass gathers the weights twice, and reduces the gradients in float32.
+    traffic = passes * (2 * element * gathered + 4 * shape.trained)
+    if settings.optimizer == "muon":  # A matrix travels to one device and back.
+        traffic += 8 * shape.trained // shards
+    return seconds + traffic * (shards - 1) / shards / link + passes * shape.layers * BLOCK_SECONDS
