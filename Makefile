@@ -88,6 +88,10 @@ test-slow: $(STAMP) ## run the slow tests: simulations, Hugging Face models, and
 test-long: $(STAMP) ## run the long variants, which CI runs only at night
 	$(call EACH_PART,'long and not quick')
 
+.PHONY: test-gpu
+test-gpu: $(STAMP) ## check this machine's GPU within ten minutes, and print a table for a bug report
+	$(BIN)/python -m tests.gpu $(ARGS)
+
 .PHONY: test-install
 test-install: wheel ## install from the wheel, a git URL and a zip archive, and check each installation
 	.ci/install_tests $(BIN)/python dist/*.whl

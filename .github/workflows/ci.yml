@@ -25,6 +25,9 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --init --privileged --shm-size 2g
+    env:
+      # pip prefers the CPU build of torch from this index. The simulated CUDA device works only with that build.
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     strategy:
       fail-fast: false
       matrix:
@@ -41,6 +44,10 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends iproute2 iptables
+      - name: Check that the tests of the simulated CUDA device will not be skipped
+        run: |
+          make install
+          .venv/bin/python -c 'from tests import cuda; raise SystemExit(cuda.why_unavailable() or None)'
       - run: .ci/run ${{ matrix.steps }}
       - uses: actions/upload-artifact@v4
         if: ${{ !cancelled() }}

@@ -20,10 +20,18 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 CAPABILITIES = {"bfloat16": (8, 0), "float16": (7, 5)}
 """The compute capability of a card that trains in each precision: an A100 and a T4."""
+REAL = "REAL_CUDA"
+"""The variable with which ``make test-gpu`` gives the nodes of a test the machine's own card."""
+
+
+def is_real() -> bool:
+    return REAL in os.environ
 
 
 def why_unavailable() -> str:
     """Return why the device cannot be simulated here, or an empty string."""
+    if is_real():
+        return ""
     if not sys.platform.startswith("linux"):
         return "the simulated CUDA device needs Linux"
     if (_torch_folder() / "lib/libc10_cuda.so").exists() or (_torch_folder() / "lib/libc10_hip.so").exists():
@@ -56,6 +64,8 @@ def install(precision: str = "bfloat16") -> None:
 
 def environment(precision: str) -> dict[str, str]:
     """Return the variables with which a Python process and its children get the device when they import torch."""
+    if is_real():
+        return {}
     guard()
     paths = [str(HERE / "startup"), *filter(None, [os.environ.get("PYTHONPATH")]), str(ROOT)]
     return {"PYTHONPATH": os.pathsep.join(paths), "SIMULATED_CUDA": precision}

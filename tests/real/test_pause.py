@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import time
+from pathlib import Path
 from unittest import mock
 
 import numpy as np
@@ -43,6 +44,11 @@ def command(here, *arguments):
     return json.loads(process.out.read_text())
 
 
+def open_gpus(pid):
+    """Return the files of a GPU's driver that a process has mapped, as every process with a context has."""
+    return re.findall(r"/dev/(?:nvidia|kfd|dxg)\S*", Path(f"/proc/{pid}/maps").read_text())
+
+
 def contributed(node, since, peer=None):
     commits = [one for one in node.all("commit", averaged=True) if one["t"] > since]
     return sum(one["contributors"].get(peer or node.peer, 0) for one in commits)
@@ -68,6 +74,7 @@ def test_a_paused_node_hands_in_its_work_and_comes_back(tmp_path, monkeypatch, d
         trainer, folder = node.trainer(), str(node.state)
         assert command(here, "pause", "--state", folder) == {"nodes": {folder: "paused"}}
         assert not os.path.exists(f"/proc/{trainer}")
+        assert not open_gpus(node.popen.pid), "the node itself holds memory on the card"
         left = node.wait_for("rest", step="left")
         last = [one for one in node.all("progress") if one["t"] < left["t"]][-1]
         assert last["tokens"] == 0, node.story()

@@ -44,6 +44,8 @@ def train(here, nodes, model, **settings):
     publish(list(Tables.of(manifest.model_dump()).model.pins().values()), here.folder / "run.files")
     swarm, started = Swarm(here, manifest), []
     for number, (precision, *more) in enumerate(nodes):
+        if cuda.is_real():  # It would choose its own.
+            more += ["--precision", precision]
         with on_card(precision):
             started.append(
                 swarm.start(f"node-{number}", "--device", "cpu" if precision == "float32" else "cuda", *more)

@@ -1,0 +1,137 @@
+"""The checks of ``make test-gpu`` that no other test makes. Each records a ``detail`` for the table."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+
+from atoll.node.islands.encoding import codecs_torch, selftest
+from atoll.node.islands.ranks.link import measure_link
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.runtime.checks import benchmark
+from atoll.node.runtime.checks.arrangement import link_finding
+from atoll.node.training import device, speed
+from atoll.node.training.fitting import has_8bit_state
+from atoll.node.training.learner import Learner
+from atoll.node.training.options import DeviceOptions
+from atoll.protocol.codecs import DENSER
+from tests import cuda
+from tests.support import tiny_models
+
+from ..real.harness import START, Swarm, disagreements, place, small_manifest, text_folder
+from ..unit.node.training.learners import make, pinned, train
+
+CUDA = torch.device("cuda:0")
+
+
+@pytest.fixture
+def note(record_property):
+    return lambda text: record_property("detail", text)
+
+
+def against_the_cpu(optimizer, **changes):
+    return selftest._like_the_cpu(CUDA, optimizer, **changes).partition("CPU, ")[2]
+
+
+@pytest.mark.parametrize("precision", ["float32", "float16", "bfloat16"])
+def test_loss(precision, note):
+    if precision == "bfloat16" and device.half_precision(CUDA) is not torch.bfloat16:
+        pytest.skip("the card has no bfloat16")
+    note(f"{precision}: {against_the_cpu('muon', precision=precision)}")
+
+
+def test_frugal_settings(note):
+    note(f"checkpointing and 8-bit Muon: {against_the_cpu('muon', checkpointing=True, optimizer_bits=8)}")
+    if has_8bit_state(InnerConfig(optimizer="adamw"), CUDA):
+        note(f"8-bit AdamW: {against_the_cpu('adamw', optimizer_bits=8)}")
+
+
+def test_precision(note):
+    (timing,) = device.time_cards([str(CUDA)]).values()
+    speeds = ", ".join(f"{name} {value / 1e12:.3g}" for name, value in sorted(timing.speeds.items()))
+    note(f"trains in {timing.precision}; TFLOP/s: {speeds}")
+    safe = [timing.speeds[device.dtype_name(dtype)] for dtype in (torch.float32, device.half_precision(CUDA))]
+    assert max(safe) < 1.2 * speed.CLEARLY_FASTER * timing.speeds[timing.precision]
+
+
+def test_encoders(note):
+    names = *codecs_torch.SUPPORTED, *DENSER
+    for name in names:
+        selftest._encodes(CUDA, name)
+    note(f"{len(names)} codecs give the reference bytes")
+
+
+@pytest.mark.parametrize(("optimizer", "checkpointing"), [("muon", False), ("adamw", True)])
+def test_memory(optimizer, checkpointing, note):
+    order = benchmark._Order(str(CUDA), "150m", 16, optimizer, checkpointing, DeviceOptions(), 1, 3.0)
+    torch.cuda.reset_peak_memory_stats(CUDA)
+    with contextlib.ExitStack() as stack:
+        if not cuda.is_real():  # The simulated card can hold such a model only as sizes, which take no time.
+            from ..cuda.card import card
+
+            card.replace(has_values=False)
+            stack.enter_context(mock.patch.object(device, "_fails", return_value=""))
+            stack.enter_context(mock.patch.object(Learner, "_uninterrupted", return_value=16))
+        found = benchmark._measure(order)
+    sizes = (found.tensors, found.predicted_tensors, found.memory, found.predicted_memory)
+    used = "tensors {:.2f} GB ({:.2f} calculated), all {:.2f} GB ({:.2f})".format(*(size / 1e9 for size in sizes))
+    note(f"150m, {optimizer}, {found.settings}: {used}")
+    if cuda.is_real():
+        note(f"{found.tokens_per_s:,.0f} tokens/s")
+    np.testing.assert_allclose(found.predicted_tensors, found.tensors, rtol=0.15)
+    assert found.memory < 1.1 * found.predicted_memory
+
+
+def test_qlora(tmp_path, monkeypatch, note):
+    pytest.importorskip("bitsandbytes")
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+    model = pinned(tiny_models.write_model(tmp_path / "model"), lora_rank=2, base_dtype="nf4")
+    here, there = make(model), make(model, device=CUDA if cuda.is_real() else torch.device("cpu"))
+    start = here.host.clone()
+    there.load()
+    losses, expected = np.array(train(there)), np.array(train(here))
+    there.store()
+    cosine = float(torch.cosine_similarity(here.host - start, there.host - start, dim=0))
+    note(f"on {there.device}: loss off by {np.abs(losses / expected - 1).max():.1e}, update cosine {cosine:.4f}")
+    np.testing.assert_allclose(losses, expected, rtol=0.03)
+    assert cosine > selftest.LEAST_AGREEMENT
+    assert {p.device for p in there.model.parameters() if p.dtype is torch.uint8} == {there.device}
+
+
+def test_out_of_memory(note):
+    # A real allocator works in blocks of 20 MB, so the activations must be much larger.
+    size = {"layers": 8, "context": 1024} if cuda.is_real() else {"layers": 1, "context": 128}
+    model = ModelConfig.from_table({"width": 128, "heads": 2, "kv_heads": 2, "ffn": 512} | size)
+    learner = selftest._learner(model, InnerConfig(batch=16), CUDA)
+    before = learner.micro_batch
+    torch.cuda.reset_peak_memory_stats(CUDA)
+    expected = selftest._step(learner, 0)
+    learner.load()
+    device.release_cache(CUDA)
+    held = torch.cuda.memory_reserved(CUDA)
+    limit = held + (torch.cuda.max_memory_allocated(CUDA) - held) / 2
+    torch.cuda.set_per_process_memory_fraction(limit / torch.cuda.get_device_properties(CUDA).total_memory, CUDA)
+    loss = selftest._step(learner, 0)
+    note(f"micro-batch {before} to {learner.micro_batch}, loss off by {abs(loss / expected - 1):.1e}")
+    assert learner.micro_batch < before
+    assert loss == pytest.approx(expected, rel=0.01)
+
+
+def test_two_ranks(tmp_path, note):
+    devices = ["cuda:0", "cuda:1"] if cuda.is_real() else ["cpu", "cpu"]
+    link = asyncio.run(measure_link(devices))
+    note(f"on {' and '.join(devices)}: {link_finding(link).message}")
+    assert link.speed
+    options = ["--device", "cuda", "--gpus", "2"] if cuda.is_real() else ["--processes", "2"]
+    manifest = small_manifest(text_folder(tmp_path / "text"), round={"quorum": 1, "silence": 10.0}, rounds=3)
+    with mock.patch.dict("os.environ", {"NCCL_P2P_DISABLE": "1"} if link.problem else {}), place(tmp_path) as here:
+        node = Swarm(here, manifest).start("node", *options)
+        assert node.ended(2 * START) == 0, node.story()
+        assert [trainer.get("ranks") for trainer in node.all("trainer")] == [2], node.story()
+        assert node.all("commit", took_part=True, averaged=True)
+        assert disagreements([node]) == []
