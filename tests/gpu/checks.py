@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 from unittest import mock
 
 import numpy as np
@@ -69,7 +70,10 @@ def test_encoders(note):
 @pytest.mark.parametrize(("optimizer", "checkpointing"), [("muon", False), ("adamw", True)])
 def test_memory(optimizer, checkpointing, note):
     order = benchmark._Order(str(CUDA), "150m", 16, optimizer, checkpointing, DeviceOptions(), 1, 3.0)
-    torch.cuda.reset_peak_memory_stats(CUDA)
+    if torch.cuda.is_initialized():  # The previous case must not count.
+        gc.collect()
+        device.release_cache(CUDA)
+        torch.cuda.reset_peak_memory_stats(CUDA)
     with contextlib.ExitStack() as stack:
         if not cuda.is_real():  # The simulated card can hold such a model only as sizes, which take no time.
             from ..cuda.card import card

@@ -254,8 +254,10 @@ def _used(device: torch.device, free_before: int) -> tuple[int | None, int]:
     """Return the peak bytes of this process's tensors if they are known, and of all its memory on the device."""
     import torch
 
+    from atoll.node.training.device import free_memory
+
     if device.type == "cuda":
-        libraries = free_before - torch.cuda.mem_get_info(device)[0] - torch.cuda.memory_reserved(device)
+        libraries = free_before - (free_memory(device) or 0) - torch.cuda.memory_allocated(device)
         return torch.cuda.max_memory_allocated(device), torch.cuda.max_memory_reserved(device) + max(libraries, 0)
     if device.type == "mps":
         return None, torch.mps.driver_allocated_memory()
