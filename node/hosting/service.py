@@ -34,6 +34,9 @@ GPU_VARIABLES = re.compile(
 """The further variables that a node's unit keeps. They choose and number the cards, and configure their libraries."""
 SECRET = re.compile("TOKEN|KEY|SECRET|PASSWORD")
 
+LOAD_DRIVER = "command -v nvidia-smi || exit 0; nvidia-smi -L; nvidia-modprobe -u -c 0 || modprobe nvidia-uvm"
+"""The shell command that loads NVIDIA's modules and creates their device files, on a machine that has the driver."""
+
 UNIT = """\
 # Written by `atoll host --service systemd`. The server's options are in host.json in its state folder.
 [Unit]
@@ -48,6 +51,8 @@ Type=exec
 User={user}
 Environment={environment}
 WorkingDirectory={directory}
+# NoNewPrivileges keeps CUDA from loading its module for the observer, so this does it as root.
+ExecStartPre=-+/bin/sh -c '{load_driver}'
 ExecStart={start}
 Restart=always
 RestartSec=10
@@ -170,7 +175,9 @@ def write_user_unit(run_id: str, words: list[str], state: Path | None = None) ->
 def write_unit(folder: HostFolder, run_id: str) -> Service:
     """Write a systemd unit that runs this installation of atoll as this user, in the current directory."""
     name, words = f"atoll-{run_id[:12]}", ["host", "--state", str(folder.path)]
-    text = _unit(UNIT, run_id, words, VARIABLES, folder=_quoted(folder.path), user=getpass.getuser())
+    text = _unit(
+        UNIT, run_id, words, VARIABLES, folder=_quoted(folder.path), user=getpass.getuser(), load_driver=LOAD_DRIVER
+    )
     file = folder.write(f"{name}.service", text)
     start = f"sudo cp {shlex.quote(str(file))} /etc/systemd/system/ && sudo systemctl enable --now {name}"
     return Service(file, start, f"sudo journalctl -f -u {name}")

@@ -11,7 +11,7 @@ import pytest
 import typer
 
 from atoll.__main__ import app
-from atoll.node.hosting.service import write_user_unit
+from atoll.node.hosting.service import LOAD_DRIVER, write_user_unit
 
 UNIT = Path(__file__).parents[2] / "docker" / "systemd" / "atoll-node.service"
 
@@ -45,6 +45,7 @@ def test_the_unit_sets_only_variables_that_the_node_reads():
 )
 def test_the_driver_is_loaded_outside_the_sandbox(tmp_path, programs, expected):
     (line,) = re.findall(r"^ExecStartPre=-\+(.*)", UNIT.read_text(), re.MULTILINE)
+    assert shlex.split(line)[-1] == LOAD_DRIVER, "the server's unit does the same"
     (calls := tmp_path / "calls").touch()
     for name in programs:
         (tmp_path / name).write_text(f'#!/bin/sh\necho {name} "$@" >>{calls}\n')
