@@ -23,19 +23,22 @@ from atoll.protocol.base.state_folder import folder_error
 from .folder import HostFolder
 
 VARIABLES = (
-    "PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "ATOLL_CACHE", "XDG_CACHE_HOME", "XDG_STATE_HOME",
+    "PATH", "PYTHONPATH", "ATOLL_CACHE", "XDG_CACHE_HOME", "XDG_STATE_HOME",
     "HF_HOME", "HF_ENDPOINT", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_XET_CACHE", "HF_HUB_OFFLINE",
 )  # fmt: skip
-"""What a unit keeps of the present environment. It is readable by everybody, so it gets no tokens."""
+"""What a unit keeps of the present environment. It is readable by everybody, so it gets no tokens. A server's unit
+runs a command as root, so it must not get the library path either."""
 GPU_VARIABLES = re.compile(
     r"(CUDA|CUBLAS|CUDNN|NVIDIA|HIP|HSA|ROCM|ROCR|MIOPEN|NCCL|RCCL|GLOO|PYTORCH|TORCH|TORCHINDUCTOR|TRITON|BNB)_\w+"
-    r"|GPU_DEVICE_ORDINAL"
+    r"|GPU_DEVICE_ORDINAL|LD_LIBRARY_PATH"
 )
 """The further variables that a node's unit keeps. They choose and number the cards, and configure their libraries."""
 SECRET = re.compile("TOKEN|KEY|SECRET|PASSWORD")
 
 LOAD_DRIVER = "command -v nvidia-smi || exit 0; nvidia-smi -L; nvidia-modprobe -u -c 0 || modprobe nvidia-uvm"
 """The shell command that loads NVIDIA's modules and creates their device files, on a machine that has the driver."""
+ROOT_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
+"""Where root looks for those programs. A user can write to the folders in their own PATH, which may lack modprobe."""
 
 UNIT = """\
 # Written by `atoll host --service systemd`. The server's options are in host.json in its state folder.
@@ -52,7 +55,7 @@ User={user}
 Environment={environment}
 WorkingDirectory={directory}
 # NoNewPrivileges keeps CUDA from loading its module for the observer, so this does it as root.
-ExecStartPre=-+/bin/sh -c '{load_driver}'
+ExecStartPre=-+/usr/bin/env -i PATH={root_path} /bin/sh -c '{load_driver}'
 ExecStart={start}
 Restart=always
 RestartSec=10
@@ -176,8 +179,9 @@ def write_unit(folder: HostFolder, run_id: str) -> Service:
     """Write a systemd unit that runs this installation of atoll as this user, in the current directory."""
     name, words = f"atoll-{run_id[:12]}", ["host", "--state", str(folder.path)]
     text = _unit(
-        UNIT, run_id, words, VARIABLES, folder=_quoted(folder.path), user=getpass.getuser(), load_driver=LOAD_DRIVER
-    )
+        UNIT, run_id, words, VARIABLES, folder=_quoted(folder.path), user=getpass.getuser(), load_driver=LOAD_DRIVER,
+        root_path=ROOT_PATH,
+    )  # fmt: skip
     file = folder.write(f"{name}.service", text)
     start = f"sudo cp {shlex.quote(str(file))} /etc/systemd/system/ && sudo systemctl enable --now {name}"
     return Service(file, start, f"sudo journalctl -f -u {name}")

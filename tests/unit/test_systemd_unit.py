@@ -11,7 +11,8 @@ import pytest
 import typer
 
 from atoll.__main__ import app
-from atoll.node.hosting.service import LOAD_DRIVER, write_user_unit
+from atoll.node.hosting.folder import HostFolder
+from atoll.node.hosting.service import LOAD_DRIVER, write_unit, write_user_unit
 
 UNIT = Path(__file__).parents[2] / "docker" / "systemd" / "atoll-node.service"
 
@@ -63,3 +64,16 @@ def test_a_user_unit_keeps_the_variables_of_the_gpu_but_no_secret(tmp_path, monk
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     text = write_user_unit("ab" * 32, []).file.read_text()
     assert sorted(re.findall(r'"(\w+)=given"', text)) == sorted(kept)
+
+
+def test_a_servers_unit_runs_none_of_the_users_programs_or_libraries_as_root(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
+    text = write_unit(HostFolder(tmp_path), "ab" * 32).file.read_text()
+    assert "LD_LIBRARY_PATH" not in text
+    (line,) = re.findall(r"^ExecStartPre=-\+(.*)", text, re.MULTILINE)
+    *shell, script = shlex.split(line)
+    assert script == LOAD_DRIVER
+    folders = subprocess.check_output([*shell, 'printf %s "$PATH"'], text=True).split(":")
+    assert str(tmp_path) not in folders
+    assert "/sbin" in folders, "modprobe is there"
