@@ -19,11 +19,12 @@ from atoll.node.data.samples import ArraySamples, Batch, Samples
 from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
+from atoll.node.models.spec import ModelSpec
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW, longest
 from atoll.node.sizing.device import Fit, device_memory
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
-from atoll.protocol.base.host_limits import cores
+from atoll.protocol.base.host_limits import available_memory, cores
 
 from .device import choose_device as choose_device
 from .device import unusable_gpu as unusable_gpu
@@ -111,7 +112,9 @@ class Learner(DeviceModel):
         self._at_once = MicroBatch(fit.settings.micro_batch, inner.batch, patience)
         if options.memory is not None or device.type == "mps" or not self._may_grow:
             self._at_once.cap()
-        self._largest_pass = math.inf if options.is_batch_variable else inner.batch
+        # A given micro-batch follows a death for lack of memory, which a larger pass in the warm-up would repeat.
+        largest = micro_batch or (ANY_SIZE if options.is_batch_variable else inner.batch)
+        self._compiled_size = self._size_to_compile(spec, fit, device, largest) if options.compile else ANY_SIZE
         self.tokens_per_step = inner.batch * model.context
         self._pace = longest(device.type, spec.total_parameters, model.context)
         """Seconds per sequence in the last step. Before the first step, it is an upper estimate."""
@@ -120,20 +123,21 @@ class Learner(DeviceModel):
         self.in_vain = 0
         """The number of consecutive steps that were skipped because their gradients were not finite."""
         super().__init__(spec, inner, host, device, fit, options, on_notice, apart)
-        if self.blocks.is_compiled and (largest := self._compiled_size()) < ANY_SIZE:
-            self._at_once.cap(largest)  # A larger pass would run uncompiled.
+        if self.blocks.is_compiled and self._compiled_size < ANY_SIZE:
+            self._at_once.cap(self._compiled_size)  # A larger pass would run uncompiled.
 
-    def _compiled_size(self) -> int:
+    def _size_to_compile(self, spec: ModelSpec, fit: Fit, device: torch.device, largest: int) -> int:
         """Return the largest pass to compile for. It exceeds the micro-batch if that may grow, and memory allows."""
-        shape = replace(ModelShape.from_spec(self._spec), is_packed=self.fit.settings.is_packed)
-        for size in range(int(min(ANY_SIZE, self._largest_pass, self._at_once.limit)), self.micro_batch, -1):
-            if device_memory(shape, replace(self.fit.settings, micro_batch=size)).total <= self.fit.capacity:
+        shape = replace(ModelShape.from_spec(spec), is_packed=fit.settings.is_packed)
+        room = min(fit.capacity, available_memory()) if device.type == "cpu" else fit.capacity
+        for size in range(int(min(ANY_SIZE, largest, self._at_once.limit)), self.micro_batch, -1):
+            if device_memory(shape, replace(fit.settings, micro_batch=size)).total <= room:
                 return size
         return min(self.micro_batch, ANY_SIZE)
 
     def _warm_up(self, context: int) -> None:
         """Compute and discard gradients. The second size makes torch compile for any batch, except a batch of one."""
-        for sequences in range(self._compiled_size(), 0, -1):
+        for sequences in range(self._compiled_size, 0, -1):
             tokens = torch.zeros(sequences, context + 1, dtype=torch.int64, device=self.device)
             for positions in self._trial_positions(sequences, context):
                 with self._autocast():

@@ -236,3 +236,15 @@ def test_a_share_beyond_the_planned_batch_runs_compiled(monkeypatch, is_tight, l
         learner.step(np.arange(4), 0, step)
         assert len(runs) == MODEL.layers * 4 // learner.micro_batch
     assert learner.micro_batch == largest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("batch", "micro_batch", "ram"), [(8, 1, 1 << 40), (1, None, 1000)], ids=["killed", "full"])
+def test_a_cpu_that_is_short_of_memory_compiles_no_larger_pass(monkeypatch, batch, micro_batch, ram):
+    sizes = set()
+    monkeypatch.setattr(torch, "compile", lambda block: lambda x, *rest: sizes.add(len(x)) or block(x, *rest))
+    monkeypatch.setattr("atoll.node.training.learner.available_memory", lambda: ram)
+    inner, weights = InnerConfig(optimizer="adamw", batch=batch), spec_of(MODEL).initial()
+    options = DeviceOptions(compile=True, is_batch_variable=True)
+    Learner(MODEL, inner, 100, 1, TEXT, weights, device=CPU, micro_batch=micro_batch, options=options)
+    assert sizes == {1}
