@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import math
 from pathlib import Path
 
 import torch
@@ -14,10 +15,13 @@ import torch
 from atoll.protocol.base.errors import StateError
 from atoll.protocol.base.state_folder import state_home
 
-SIZES = 128, 256, 512, 1024, 2048, 4096
+SIZES = 64, 128, 256, 512, 1024, 2048, 4096
 """The sides of the matrices. Three of the largest take 200 MB in float32."""
 LONG_ENOUGH = 0.005
 """The seconds of a pass from which the cost of starting its kernels no longer matters."""
+LEAST_GROWTH = 4
+"""How much longer a pass must take than that of the previous size, which has an eighth of the work. Otherwise its time
+is mostly spent waiting, as on a card that a game is using."""
 REPEATS = 5
 CLEARLY_FASTER = 1.25
 """How much faster another precision must be to replace the usual one, so that noise never decides."""
@@ -26,13 +30,15 @@ _fastest: dict[str, torch.dtype] = {}
 
 
 def product_speed(device: torch.device, dtype: torch.dtype) -> float:
-    """Return the operations per second in the three products of a linear layer's passes. This takes under a second."""
+    """Return the operations per second in the three products of a linear layer's passes. This takes about a second."""
+    previous = math.inf
     for size in SIZES:
         # Random values draw more power than constants, and so show the clock rate of real training.
         inputs, weights = torch.randn(2, size, size, device=device, dtype=dtype)
         seconds = min(_pass_seconds(inputs, weights) for _ in range(REPEATS))
-        if seconds >= LONG_ENOUGH:
+        if seconds >= max(LONG_ENOUGH, LEAST_GROWTH * previous):
             break
+        previous = seconds
     return 3 * 2 * size**3 / seconds
 
 

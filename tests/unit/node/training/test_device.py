@@ -11,7 +11,7 @@ import torch
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig
 from atoll.node.sizing.device import DoesNotFit
-from atoll.node.training import builds, device
+from atoll.node.training import builds, device, speed
 from atoll.node.training.device import choose_device, describe_devices, suitable_gpus, unusable_gpu
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import within_memory
@@ -232,3 +232,14 @@ def test_the_page_cache_counts_as_free_on_unified_memory(machine, monkeypatch):
     spark.is_integrated = 0
     with pytest.raises(DoesNotFit):
         fitted(58)
+
+
+def test_waiting_for_a_busy_card_does_not_decide_its_precision(monkeypatch):
+    def seconds(inputs, _):
+        """An RTX 3060 on which each pass waits for another program, a little less when float32 is timed."""
+        rate, waiting = (12e12, 0.004) if inputs.dtype is torch.float32 else (25e12, 0.006)
+        return waiting + 6 * len(inputs) ** 3 / rate
+
+    monkeypatch.setattr(speed, "_pass_seconds", seconds)
+    half, full = (speed.product_speed(torch.device("meta"), dtype) for dtype in (torch.bfloat16, torch.float32))
+    assert half > full
