@@ -28,11 +28,14 @@ from atoll.node.models.files import MissingFile
 from atoll.node.models.module_config import require_known_model
 from atoll.node.monitor.console import describe_announcement, human_bytes, is_outdated, several
 from atoll.node.monitor.run_client import RunClient
+from atoll.node.sizing.choice import Hardware
+from atoll.node.sizing.device import Precision
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base.errors import (
     AtollError,
     ManifestError,
     NetworkError,
+    ResourceError,
     StateError,
     TicketRefused,
     TransportError,
@@ -64,7 +67,7 @@ from .benchmark import Benchmark
 from .benchmark import benchmark as run_benchmark
 from .peer_files import FileCheck
 from .preflight import has_to_compile, prepare
-from .resources import Finding, Needs, assess_run, missing_gpu, nearest_existing
+from .resources import Finding, Needs, assess_run, hardware_of, missing_gpu, nearest_existing
 
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 REPORT = "report this output as a bug"
@@ -157,6 +160,10 @@ async def examine(
     else:
         for finding in check_devices(report.survey, options.device):
             report.add(finding)
+        if options.precision is not None:
+            report.add(finding := check_precision(report.survey, options.device, options.precision))
+            if finding.status == "error":  # The later checks would only repeat it.
+                options = replace(options, precision=None)
     if options.device == "auto" and (lost := missing_gpu(options.device, folder, report.survey)) is not None:
         report.add(lost)
     cards = report.survey.usable(options.device)
@@ -258,6 +265,18 @@ def check_devices(survey: Survey, device: str) -> list[Finding]:
         return [*findings, Finding("device", "ok", f"the node trains on the CPU (torch is built for {survey.build})")]
     message = f"this machine has no usable device {device} (torch is built for {survey.build})"
     return [*findings, Finding("device", "error", message, survey.fix or "use --device auto or cpu")]
+
+
+def check_precision(survey: Survey, device: str, precision: Precision) -> Finding:
+    """Return whether the device that ``--device`` selects can train in the precision of ``--precision``."""
+    card, name = Hardware(), "the CPU"
+    if gpus := survey.usable(device):
+        card, name = hardware_of(gpus[0]), f"{gpus[0].device} ({gpus[0].name})"
+    try:
+        card.forced_to(precision, name)
+    except ResourceError as error:
+        return Finding.of_error("precision", error)
+    return Finding("precision", "ok", f"with --precision, {name} trains in {precision}")
 
 
 def _check_folder(folder: Path, is_running: bool) -> Finding:
