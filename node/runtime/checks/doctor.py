@@ -28,11 +28,14 @@ from atoll.node.models.files import MissingFile
 from atoll.node.models.module_config import require_known_model
 from atoll.node.monitor.console import describe_announcement, human_bytes, is_outdated, several
 from atoll.node.monitor.run_client import RunClient
+from atoll.node.sizing.choice import Hardware
+from atoll.node.sizing.device import Precision
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base.errors import (
     AtollError,
     ManifestError,
     NetworkError,
+    ResourceError,
     StateError,
     TicketRefused,
     TransportError,
@@ -40,6 +43,7 @@ from atoll.protocol.base.errors import (
 from atoll.protocol.base.file_lock import LOCKS as LOCKS
 from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.host_limits import available_memory, cores
+from atoll.protocol.base.installation import how_to_update
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.libp2p.daemon.ports import reserve
@@ -58,11 +62,12 @@ from atoll.protocol.wire.identity import load_identity
 
 from ..options import NodeOptions
 from ..session import IDENTITY_FILE, MANIFEST_FILE, data_of
+from .arrangement import examine_cards
 from .benchmark import Benchmark
 from .benchmark import benchmark as run_benchmark
 from .peer_files import FileCheck
 from .preflight import has_to_compile, prepare
-from .resources import Finding, Needs, assess_run, missing_gpu, nearest_existing
+from .resources import Finding, Needs, assess_run, hardware_of, missing_gpu, nearest_existing
 
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 REPORT = "report this output as a bug"
@@ -155,6 +160,10 @@ async def examine(
     else:
         for finding in check_devices(report.survey, options.device):
             report.add(finding)
+        if options.precision is not None:
+            report.add(finding := check_precision(report.survey, options.device, options.precision))
+            if finding.status == "error":  # The later checks would only repeat it.
+                options = replace(options, precision=None)
     if options.device == "auto" and (lost := missing_gpu(options.device, folder, report.survey)) is not None:
         report.add(lost)
     cards = report.survey.usable(options.device)
@@ -169,19 +178,24 @@ async def examine(
             gpus, unsharded = gpus or options.world.processes, Finding.of_error("device", error)
     ports, is_box = _check_ports(options), False
     add_shared(ports)
+    may_use_cards = self_test and not is_running
     if options.address:
         can_listen = ports.status == "ok" and not is_running
         for file in () if is_running else (folder / IDENTITY_FILE, *folder.glob("tickets-*")):
             with contextlib.suppress(OSError):
                 shutil.copy(file, scratch)
         manifest = await _check_network(options, scratch, report, can_listen=can_listen)
+        arranged = await examine_cards(manifest, options, report.survey, report.add) if may_use_cards else ()
         if manifest is not None:
             is_box = manifest.has_boxes and options.world.machines == 1
             usual = 1 if options.encode == "device" and not is_box else max(alike, 1)
-            for finding in await aside(partial(_check_run, manifest, options, report, gpus or usual)):
+            own = replace(options, device=arranged[0]) if len(arranged) == 1 else options
+            for finding in await aside(partial(_check_run, manifest, own, report, gpus or len(arranged) or usual)):
                 is_waived = options.skip_check and finding.status == "error"
                 add_shared(replace(finding, status="warning") if is_waived else finding)
     else:
+        if may_use_cards:
+            await examine_cards(None, options, report.survey, report.add)
         free = shutil.disk_usage(nearest_existing(folder)).free
         report.add(Finding("memory", "ok", f"{human_bytes(available_memory())} of RAM are available"))
         report.add(Finding("disk", "ok", f"{human_bytes(free)} are free on the disk of {folder}"))
@@ -207,7 +221,7 @@ async def examine(
     if benchmark and is_running:
         report.add(Finding("benchmark", "skipped", "it would take memory from the running node"))
     elif benchmark:
-        chosen = DeviceOptions(options.compile, options.device_memory)
+        chosen = DeviceOptions(options.compile, options.device_memory, precision=options.precision)
         measure = partial(run_benchmark, options=chosen, threads=options.threads or None, on_wait=report.on_wait)
         report.benchmark = await aside(partial(measure, report.survey, options.device, preset))
 
@@ -251,6 +265,18 @@ def check_devices(survey: Survey, device: str) -> list[Finding]:
         return [*findings, Finding("device", "ok", f"the node trains on the CPU (torch is built for {survey.build})")]
     message = f"this machine has no usable device {device} (torch is built for {survey.build})"
     return [*findings, Finding("device", "error", message, survey.fix or "use --device auto or cpu")]
+
+
+def check_precision(survey: Survey, device: str, precision: Precision) -> Finding:
+    """Return whether the device that ``--device`` selects can train in the precision of ``--precision``."""
+    card, name = Hardware(), "the CPU"
+    if gpus := survey.usable(device):
+        card, name = hardware_of(gpus[0]), f"{gpus[0].device} ({gpus[0].name})"
+    try:
+        card.forced_to(precision, name)
+    except ResourceError as error:
+        return Finding.of_error("precision", error)
+    return Finding("precision", "ok", f"with --precision, {name} trains in {precision}")
 
 
 def _check_folder(folder: Path, is_running: bool) -> Finding:
@@ -336,7 +362,7 @@ def check_phases(log: PhaseLog) -> list[Finding]:
         fix = fixes.get(phase.state, "")
         findings.append(Finding("phase", "warning" if fix else "ok", message, fix))
     if (told := announcement_row(log)) is not None:
-        fix = "upgrade atoll" if is_outdated(atoll.__version__, told.min_version) else ""
+        fix = f"to upgrade atoll, {how_to_update()}" if is_outdated(atoll.__version__, told.min_version) else ""
         message = describe_announcement(msgspec.structs.asdict(told))
         findings.append(Finding("announcement", "warning" if fix else "ok", message, fix))
     return findings
