@@ -120,7 +120,7 @@ def show(
     paths = given.values["data.path"]
     table, seen = sharded_table(paths, val_data, given.values.get("data.text_field")) | given.data_fields(), {}
     with reporting():
-        if model and chat_template:
+        if (model or tokenizer) and chat_template:
             tokenizer = with_markers(given, given.model_table()).get("tokenizer")
         if model or tokenizer:
             survey, config, folder, context = checks.survey_for(table, model, tokenizer, context)

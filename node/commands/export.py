@@ -147,7 +147,8 @@ def _check_base(model: Any, inventory: Inventory) -> None:
 
 
 def _describe(record: dict[str, Any], output: Path | None, url: str | None) -> None:
-    from atoll.node.organiser.exports.model_card import loader_of, unit_of
+    from atoll.node.organiser.exports.model_card import loader_of, unit_of, usage_of
+    from atoll.node.organiser.exports.modelfile import MODELFILE
 
     places = " and ".join(str(place) for place in (output, url) if place is not None)
     typer.echo(f"wrote {places}: outer step {record['outer_step']}, {record['tokens']:,} {unit_of(record)}")
@@ -156,8 +157,12 @@ def _describe(record: dict[str, Any], output: Path | None, url: str | None) -> N
     if record["format"] == "safetensors":
         file = json_module.dumps(str(output / "model.safetensors"))
         typer.echo(f"load it with model.load_state_dict(safetensors.torch.load_file({file}))")
+    elif record["format"] == "peft":  # One line would leave the adapter with the stop tokens of its base.
+        typer.echo("\n    ".join(["load it with", *filter(None, usage_of(record, str(output)))]))
     else:
         typer.echo(f"load it with {'.'.join(loader_of(record))}.from_pretrained({json_module.dumps(str(output))})")
+    if MODELFILE in record["files"]:
+        typer.echo(f"for Ollama, it has a {MODELFILE}; see docs/reference/models.md")
 
 
 def _download(address: str, state: Path | None, timeout: float) -> Checkpoint:

@@ -94,6 +94,12 @@ def answer(
 
 def generation_settings(model: AnyModelConfig, tokenizer: Tokenizer, data: DataConfig) -> dict[str, Any]:
     """Return the base's generation configuration, extended to stop where the run's texts and turns end."""
+    settings = base_generation_settings(model)
+    return settings | {"eos_token_id": list(dict.fromkeys([*settings["eos_token_id"], *stop_tokens(tokenizer, data)]))}
+
+
+def base_generation_settings(model: AnyModelConfig) -> dict[str, Any]:
+    """Return the base's generation configuration, in which ``eos_token_id`` is a list."""
     settings: dict[str, Any] = {}
     if (pin := model.pins().get("config")) is not None:
         folder = folder_of(pin)
@@ -104,8 +110,8 @@ def generation_settings(model: AnyModelConfig, tokenizer: Tokenizer, data: DataC
             values = [*(outer.get("text_config") or {}).items(), *outer.items()]
             settings = {k: v for k, v in values if re.fullmatch("(bos|eos|pad)_token_id", k) and v is not None}
     own = settings.get("eos_token_id")
-    stops = [*(own if isinstance(own, list) else [own]), *stop_tokens(tokenizer, data)]
-    return settings | {"eos_token_id": list(dict.fromkeys(token for token in stops if isinstance(token, int)))}
+    stops = own if isinstance(own, list) else [own]
+    return settings | {"eos_token_id": [token for token in stops if isinstance(token, int)]}
 
 
 def _until(stops: Collection[int], limit: int, tokens: Generator[int, None, None]) -> list[int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import json
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Protocol
@@ -49,14 +50,26 @@ class ByteTokenizer:
         return bytes(tokens).decode("utf-8", "replace")
 
     def save(self, folder: Path) -> None:
+        from tokenizers import Regex, decoders, models, normalizers, pre_tokenizers
         from tokenizers import Tokenizer as Backend
-        from tokenizers import decoders, models
         from transformers import PreTrainedTokenizerFast
 
-        # A vocabulary without any character makes every character fall back to its bytes.
-        backend = Backend(models.BPE({f"<0x{byte:02X}>": byte for byte in range(256)}, [], byte_fallback=True))
-        backend.decoder = decoders.Sequence([decoders.ByteFallback(), decoders.Fuse()])
-        PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<0x00>").save_pretrained(folder)
+        # Characters that a vocabulary lacks fall back to their bytes. llama.cpp reads such a vocabulary as one of
+        # SentencePiece, and looks a space up as "▁", so that is the name of byte 32.
+        names = [f"<0x{byte:02X}>" for byte in range(256)]
+        names[ord(" ")] = "▁"
+        vocabulary = {name: byte for byte, name in enumerate(names)}
+        backend = Backend(models.BPE(vocabulary, [], byte_fallback=True, ignore_merges=True))
+        # A real "▁" is spelled with the names of its bytes. So is "<", so that no other text looks like a name.
+        spellings = {"<": "<0x3C>", "▁": "<0xE2><0x96><0x81>", " ": "▁"}
+        backend.normalizer = normalizers.Sequence([normalizers.Replace(*pair) for pair in spellings.items()])
+        backend.pre_tokenizer = pre_tokenizers.Split(Regex("<0x..>"), "isolated")
+        backend.decoder = decoders.Sequence([decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse()])
+        PreTrainedTokenizerFast(tokenizer_object=backend, eos_token=names[0]).save_pretrained(folder)
+        # llama.cpp adds both unless it is told not to, and transformers does not save these settings.
+        path = folder / "tokenizer_config.json"
+        settings = json.loads(path.read_bytes()) | {"add_bos_token": False, "add_prefix_space": False}
+        path.write_text(json.dumps(settings, indent=2) + "\n", "utf-8")
 
 
 class PretrainedTokenizer:

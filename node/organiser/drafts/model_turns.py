@@ -63,32 +63,40 @@ def new_run(given: RunSettings, model: Mapping[str, Any], **options: Any) -> Man
 def with_markers(given: RunSettings, model: Mapping[str, Any]) -> dict[str, Any]:
     """Return a ``[model]`` table whose tokenizer has a token for each marker of the chosen chat template."""
     table, chosen = dict(model), given.values.get("data.chat_template")
-    is_new = table.get("source") == "hf" and not table.keys() & {"init_from", "tokenizer_hash"}
+    is_builtin = "source" not in table
+    has_tokenizer = "tokenizer" in table if is_builtin else table["source"] == "hf"
+    is_new = has_tokenizer and not table.keys() & {"init_from", "tokenizer_hash"}
     if chosen is None or not is_new or not _may_train_rows(given, table):
         return table
     from atoll.node.models.huggingface.hf_loading import embedding_names
 
     data = pin_template(DataConfig(examples=True, chat_template=chosen))
-    pinned = table | {"tokenizer": table.get("tokenizer", table["name"])}
-    pinned |= {"tokenizer_revision": table["revision"]} if "revision" in table and "tokenizer" not in table else {}
-    pin_model_config(pinned)
+    pinned = dict(table)
+    if not is_builtin:
+        pinned.setdefault("tokenizer", table["name"])
+        pinned |= {"tokenizer_revision": table["revision"]} if "revision" in table and "tokenizer" not in table else {}
+        pin_model_config(pinned)
     pin_tokenizer(pinned)
     config = read_model_table(pinned)
-    assert isinstance(config, HFModelConfig)
     tokenizer = PretrainedTokenizer(source := files.folder_of(config.pins()["tokenizer"]))
-    # A model whose own template has a marker has learned it as several tokens.
-    known = _sample(tokenizer, None) + " ".join(tokenizer.backend.get_added_vocab())
+    known = " ".join(tokenizer.backend.get_added_vocab())
+    if not is_builtin:  # A model whose own template has a marker has learned it as several tokens.
+        known += _sample(tokenizer, None)
     markers = [one for one in dict.fromkeys(_MARKER.findall(_sample(tokenizer, data))) if one not in known]
     if not (markers and (source / "tokenizer.json").exists()):
         return table
-    base, folder = uncut(config).empty_base(), _with_tokens(source, tokenizer, markers)  # type: ignore[union-attr]
+    folder = _with_tokens(source, tokenizer, markers)
+    extended = {key: table[key] for key in table if key != "tokenizer_revision"} | {"tokenizer": str(folder)}
+    if is_builtin:  # Its embedding gets the size of its tokenizer.
+        return extended
+    assert isinstance(config, HFModelConfig)
+    base = uncut(config).empty_base()  # type: ignore[union-attr]
     rows = len(base.get_input_embeddings().weight)
     if tokenizer.size <= rows < (size := PretrainedTokenizer(folder).size):
         if any("per_layer" in name for name in embedding_names(base)):  # peft could not load such further rows.
             return table
-        table["added_rows"] = ",".join([str(tokenizer.end_of_text)] * (size - rows))
-    table.pop("tokenizer_revision", None)
-    return table | {"tokenizer": str(folder)}
+        extended["added_rows"] = ",".join([str(tokenizer.end_of_text)] * (size - rows))
+    return extended
 
 
 def _may_train_rows(given: RunSettings, model: Mapping[str, Any]) -> bool:

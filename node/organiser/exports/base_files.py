@@ -39,23 +39,52 @@ def keep_configuration(base: Path, folder: Path, dtype: str) -> None:
     write_json(folder / CONFIG, settings if "dtype" in settings else settings | {"torch_dtype": dtype})
 
 
-def copy_tokenizer(source: Path, folder: Path, tokenizer: PretrainedTokenizer, template: str | None) -> None:
-    """Copy the files of ``tokenizer`` from ``source``. ``template`` replaces its chat template."""
+def copy_tokenizer(source: Path, folder: Path, tokenizer: PretrainedTokenizer) -> None:
+    """Copy the files of ``tokenizer`` from ``source``."""
     for file in source.iterdir():
         if file.is_file() and file.name != CONFIG:
             shutil.copyfile(file, folder / file.name)
     path, kind = folder / TOKENIZER_CONFIG, type(tokenizer.backend)
-    settings = {"tokenizer_class": kind.__name__} | (read_settings(path, path.name) if path.exists() else {})
-    if template is not None:
-        (folder / "chat_template.jinja").write_text(template, "utf-8")
-        settings |= {"chat_template": template} if "chat_template" in settings else {}
-        tokenizer.backend.chat_template = template
-    write_json(path, settings)
+    write_json(path, {"tokenizer_class": kind.__name__} | _read_if_present(path))
     with contextlib.suppress(ConfigError):
         if type(PretrainedTokenizer(folder).backend) is kind:
             return
     # transformers overrules the class that some models name, such as Phi-4, but only beside their own config.json.
     tokenizer.save(folder)
+
+
+def set_template(folder: Path, template: str) -> None:
+    """Write a chat template where transformers looks for it, and where Ollama and older tools do."""
+    (folder / "chat_template.jinja").write_text(template, "utf-8")
+    update_json(folder / TOKENIZER_CONFIG, chat_template=template)
+
+
+def list_added_tokens(folder: Path, tokenizer: PretrainedTokenizer) -> None:
+    """List the tokens that a SentencePiece model lacks. Converters read that model instead of ``tokenizer.json``."""
+    if not (folder / "tokenizer.model").exists():
+        return
+    backend = tokenizer.backend
+    added = {number: token for number, token in backend.added_tokens_decoder.items() if number >= backend.vocab_size}
+    if added:
+        update_json(folder / "added_tokens.json", **{token.content: number for number, token in added.items()})
+        listed = {str(number): token.__getstate__() for number, token in backend.added_tokens_decoder.items()}
+        listed |= _read_if_present(folder / TOKENIZER_CONFIG).get("added_tokens_decoder", {})
+        update_json(folder / TOKENIZER_CONFIG, added_tokens_decoder=listed)
+
+
+def set_end_of_turn(folder: Path, tokenizer: PretrainedTokenizer, token: int, template: str) -> None:
+    """Make the token that ends a turn in ``template`` the model's EOS, the only stop that llama.cpp converts."""
+    name = tokenizer.backend.convert_ids_to_tokens(token)
+    update_json(folder / TOKENIZER_CONFIG, eos_token=name)
+    if (path := folder / "special_tokens_map.json").exists():
+        update_json(path, eos_token=name)
+    settings = read_settings(folder / CONFIG, CONFIG)
+    if "eos_token_id" in (settings.get("text_config") or {}):
+        settings["text_config"]["eos_token_id"] = token
+    write_json(folder / CONFIG, settings | {"eos_token_id": token})
+    if "eos_token" in template:  # The template must go on writing the token that was trained.
+        trained = json.dumps(tokenizer.backend.eos_token or "", ensure_ascii=False)
+        set_template(folder, "{% set eos_token = " + trained + " %}\n" + template)
 
 
 def add_older_forms(folder: Path) -> None:
@@ -75,6 +104,15 @@ def add_older_forms(folder: Path) -> None:
         if isinstance(settings.get("extra_special_tokens"), list):
             settings.setdefault("additional_special_tokens", settings.pop("extra_special_tokens"))
         write_json(path, settings)
+
+
+def _read_if_present(path: Path) -> dict[str, Any]:
+    return read_settings(path, path.name) if path.exists() else {}
+
+
+def update_json(path: Path, /, **values: Any) -> None:
+    """Set some values in a file of settings."""
+    write_json(path, _read_if_present(path) | values)
 
 
 def write_json(path: Path, settings: dict[str, Any]) -> None:

@@ -9,8 +9,10 @@ from typing import Any
 import atoll
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig
+from atoll.node.models.data_config import parse_weights
 from atoll.node.models.module_config import is_module
 from atoll.protocol.base.printable import printable
+from atoll.protocol.sync.file_list import SCHEME, split_paths
 
 
 def loader_of(record: Mapping[str, Any]) -> tuple[str, str]:
@@ -49,15 +51,17 @@ def model_card(config: AnyModelConfig, record: Mapping[str, Any], location: str)
         [f"# {_code(record['name'])}"],
         [f"Peers trained this model together with atoll {atoll.__version__}, which implements DiLoCo."],
         ["| | |", "| --- | --- |", *(f"| {key} | {value} |" for key, value in facts.items())],
+        _sources(record["data"]),
         ["## Use"],
-        ["```python", *_usage(record, location), "```"],
+        ["```python", *usage_of(record, location), "```"],
         ["## Contributors"],
         *_contributors(record),
     ]
     return "\n\n".join("\n".join(lines) for lines in paragraphs if lines) + "\n"
 
 
-def _usage(record: Mapping[str, Any], location: str) -> list[str]:
+def usage_of(record: Mapping[str, Any], location: str) -> list[str]:
+    """Return the lines of Python that load an export from ``location``."""
     if record["format"] == "safetensors":
         file = json.dumps(f"{location}/model.safetensors")
         return ["from safetensors.torch import load_file", "", f"model.load_state_dict(load_file({file}))"]
@@ -68,6 +72,26 @@ def _usage(record: Mapping[str, Any], location: str) -> list[str]:
         generation = f"GenerationConfig.from_pretrained({json.dumps(location)})"
         usage.append(f"model.get_base_model().generation_config = {generation}")
     return usage
+
+
+def _sources(data: Mapping[str, Any]) -> list[str]:
+    """Return a table of the data's sources, if it has several."""
+    paths, held_out = split_paths(data.get("path")), split_paths(data.get("val_path"))
+    if not _has_sources(data):
+        return []
+    uses = ["training"] * len(paths)
+    if "weights" in data:
+        weights = parse_weights(data["weights"])
+        uses = [f"{weight / sum(weights):.1%} of the sequences" for weight in weights]
+    rows = ["| Source | Use |", "| --- | --- |"]
+    for path, use in [*zip(paths, uses, strict=False), *((path, "validation") for path in held_out)]:
+        origin = "" if path.startswith(SCHEME) else " (the organiser's files)"
+        rows.append(f"| {_code(path)}{origin} | {use} |")
+    return rows
+
+
+def _has_sources(data: Mapping[str, Any]) -> bool:
+    return any(len(split_paths(data.get(key))) > 1 for key in ("path", "val_path"))
 
 
 def _contributors(record: Mapping[str, Any]) -> list[list[str]]:
@@ -102,5 +126,7 @@ def _describe_data(data: dict[str, Any]) -> str:
         return "not recorded in this checkpoint"
     if data.get("source") == "private":
         return "private files of each contributor"
-    hidden = ("unit", "chat_template", "positions")
+    hidden = ["unit", "chat_template", "positions"]
+    if _has_sources(data):
+        hidden += ["path", "val_path", "weights"]
     return ", ".join(_code(f"{key} = {value}") for key, value in data.items() if key not in hidden)

@@ -13,7 +13,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from atoll.node.data.tokens.tokenizer import PretrainedTokenizer, load_tokenizer
+from atoll.node.data.tokens.templates import stop_tokens, template_of
+from atoll.node.data.tokens.tokenizer import PretrainedTokenizer, Tokenizer, load_tokenizer
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, HFModelConfig, ModelConfig
 from atoll.node.models.export import Checkpoint
@@ -23,12 +24,23 @@ from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, LoraSpec
 from atoll.node.models.huggingface.pretrained import BASE_FOLDER, BaseCheck, PretrainedExport, Written
 from atoll.node.models.module import ModuleSpec
 from atoll.node.models.staged import StagedSpec
-from atoll.node.training.generate import GENERATION_CONFIG, generation_settings
+from atoll.node.training.generate import GENERATION_CONFIG, base_generation_settings, generation_settings
 from atoll.protocol.base.errors import ResourceError, UsageError
+from atoll.protocol.sync.file_list import SCHEME, SEPARATOR, split_paths
 
 from ..drafts.unused_settings import warn
-from .base_files import add_older_forms, copy_tokenizer, keep_configuration, write_json
+from .base_files import (
+    add_older_forms,
+    copy_tokenizer,
+    keep_configuration,
+    list_added_tokens,
+    set_end_of_turn,
+    set_template,
+    update_json,
+    write_json,
+)
 from .model_card import model_card
+from .modelfile import MODELFILE, modelfile
 
 RECORD_FILE = "atoll.json"
 """The facts of the model card as JSON. It also marks a folder as an export that ``--force`` may replace."""
@@ -168,8 +180,11 @@ def _write_settings(checkpoint: Checkpoint, temporary: Path, final: Path, is_ada
     if is_adapter and lora is not None and lora.config.revision is None:
         # The base is not on the Hub, and the organiser's folder may not exist on this machine.
         folders.append(shutil.copytree(lora.weights_folder(), temporary / BASE_FOLDER))
-        _update_json(temporary / ADAPTER_CONFIG, base_model_name_or_path=str(final / BASE_FOLDER))
-    _write_text_settings(checkpoint, folders)
+        update_json(temporary / ADAPTER_CONFIG, base_model_name_or_path=str(final / BASE_FOLDER))
+    tokenizer = load_tokenizer(spec_of(config).tokenizer_folder())
+    _write_text_settings(checkpoint, tokenizer, folders)
+    if not is_adapter:
+        _write_for_converters(checkpoint, tokenizer, temporary)
     is_on_hub = isinstance(config, HFModelConfig) and config.revision is not None and not config.from_scratch
     return Written("peft" if is_adapter else "transformers", base=str(config.to_table()["name"]) if is_on_hub else None)
 
@@ -191,16 +206,20 @@ def _write_record(
     return record
 
 
-def _write_text_settings(checkpoint: Checkpoint, folders: Sequence[Path]) -> None:
+def _write_text_settings(checkpoint: Checkpoint, tokenizer: Tokenizer, folders: Sequence[Path]) -> None:
     """Write the tokenizer with the run's chat template, the generation configuration and the processor."""
     config, data = checkpoint.model, checkpoint.data
-    tokenizer, pins = load_tokenizer(spec_of(config).tokenizer_folder()), config.pins()
+    pins = config.pins()
     generation = generation_settings(config, tokenizer, data)
     processor = folder_of(pins["processor"]) if "processor" in pins else None
     has_own_template = data.chat_template is not None or config.tokenizer != config.to_table().get("name")
     for folder in folders:
         if isinstance(tokenizer, PretrainedTokenizer):
-            copy_tokenizer(folder_of(pins["tokenizer"]), folder, tokenizer, data.chat_template)
+            copy_tokenizer(folder_of(pins["tokenizer"]), folder, tokenizer)
+            template = data.chat_template or tokenizer.backend.chat_template
+            if has_own_template and isinstance(template, str):
+                set_template(folder, template)
+                list_added_tokens(folder, tokenizer)
         else:
             tokenizer.save(folder)
         write_json(folder / GENERATION_CONFIG, generation)
@@ -209,7 +228,21 @@ def _write_text_settings(checkpoint: Checkpoint, folders: Sequence[Path]) -> Non
             if file.name != "chat_template.json" or not has_own_template:
                 shutil.copyfile(file, folder / file.name)
         if isinstance(config, ModelConfig):
-            _update_json(folder / "config.json", eos_token_id=tokenizer.end_of_text)
+            update_json(folder / "config.json", eos_token_id=tokenizer.end_of_text)
+
+
+def _write_for_converters(checkpoint: Checkpoint, tokenizer: Tokenizer, folder: Path) -> None:
+    """Write what llama.cpp and Ollama need to chat as transformers does."""
+    data = checkpoint.data
+    (folder / MODELFILE).write_text(modelfile(tokenizer, data), "utf-8")
+    if not isinstance(tokenizer, PretrainedTokenizer) or (template := template_of(tokenizer, data)) is None:
+        return
+    stop = stop_tokens(tokenizer, data)[0]
+    # Only a run with examples has a packing. Plain text teaches nothing about the tokenizer's own template.
+    has_examples = "packing" in checkpoint.provenance.data
+    is_learned = has_examples and stop not in base_generation_settings(checkpoint.model)["eos_token_id"]
+    if stop != tokenizer.end_of_text and (is_learned or data.chat_template is not None):
+        set_end_of_turn(folder, tokenizer, stop, template)
 
 
 def _has_towers(folder: Path) -> bool:
@@ -234,13 +267,13 @@ def _remove_earlier_export(folder: Path) -> None:
             path.unlink()
 
 
-def _update_json(path: Path, **values: Any) -> None:
-    write_json(path, json.loads(path.read_bytes()) | values)
-
-
 def _without_folders(table: dict[str, Any]) -> dict[str, Any]:
-    """Shorten the organiser's absolute paths to their last part, because exports get published."""
-    return {
-        k: "|".join(Path(part).name for part in v.split("|")) if str(v).startswith("/") and k != "chat_template" else v
-        for k, v in table.items()
-    }
+    """Shorten the organiser's paths to their last part, because exports get published."""
+    public = dict(table)
+    for key in table.keys() & {"path", "val_path", "init_from"}:
+        parts = split_paths(str(table[key]))
+        public[key] = SEPARATOR.join(part if part.startswith(SCHEME) else Path(part).name for part in parts)
+    for key in table.keys() & {"name", "tokenizer"}:
+        if str(table[key]).startswith(("/", "~", ".")):  # Anything else is a name on the Hub.
+            public[key] = Path(table[key]).name
+    return public

@@ -14,6 +14,7 @@ import pytest
 import torch
 
 from atoll.__main__ import run
+from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.catalog import spec_of
 from atoll.node.organiser.exports.model_export import export_model
 from tests.support import tiny_models
@@ -76,6 +77,33 @@ def test_an_adapter_has_the_tokenizer_that_transformers_chose_for_its_base(tmp_p
     export_model(checkpoint(config, spec_of(config).initial(), data=data), tmp_path / "out")
     before, after = map(AutoTokenizer.from_pretrained, (base, tmp_path / "out"))
     assert (after.encode("the reef"), after.chat_template) == (before.encode("the reef"), TEMPLATE)
+
+
+def test_the_byte_tokenizer_gives_the_bytes_of_any_text(tmp_path):
+    from transformers import AutoTokenizer
+
+    ByteTokenizer().save(tmp_path)
+    tokenizer, text = AutoTokenizer.from_pretrained(tmp_path), " a  ▁b <0x41> <\n\té🦙 <0xE2>"
+    assert tokenizer.encode(text) == list(text.encode())
+    assert tokenizer.decode(list(text.encode())) == text
+
+
+def test_the_card_lists_each_source_and_no_local_path(tmp_path):
+    config, paths = pinned(), "hf://org/web|/home/me/clients/acme|clients/notes.txt"
+    data = {"source": "files", "path": paths, "val_path": "~/clients/held", "weights": "6,3,1"}
+    export_model(checkpoint(config, spec_of(config).initial(), data=data), tmp_path / "out")
+    card = (tmp_path / "out/README.md").read_text()
+    assert "| `hf://org/web` | 60.0% of" in card
+    assert "| `acme` (the organiser's files) | 30.0% of" in card
+    assert "clients" not in card + (tmp_path / "out/atoll.json").read_text()
+
+
+def test_a_template_that_ollama_cannot_have_is_named(llama, tmp_path, capsys):
+    numbered = "{% for m in messages %}{{ loop.index }} {{ m.content }}!{% endfor %}"
+    config, data = pinned(llama), {"examples": True, "chat_template": numbered}
+    export_model(checkpoint(config, spec_of(config).initial(), data=data), tmp_path / "out")
+    assert "cannot be translated for Ollama" in capsys.readouterr().err
+    assert (tmp_path / "out/Modelfile").read_text() == "FROM .\n"
 
 
 @pytest.mark.long

@@ -130,6 +130,29 @@ def test_missing_markers_become_tokens_and_every_export_computes_the_same(option
     torch.testing.assert_close(network.loss(tokens), whole)
 
 
+def test_a_built_in_model_gets_rows_for_the_markers(new, tmp_path):
+    tables, _ = new(preset="demo", tokenizer=str(tiny_models.write_tokenizer(tmp_path / "own")), chat_template=TEMPLATE)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(spec_of(tables.model).tokenizer_folder())
+    assert (tokenizer.encode("<|turn|><|done|>"), tables.model.vocab) == ([TURN, DONE], DONE + 1)
+
+
+@pytest.mark.parametrize(
+    ("data", "stop"),
+    [({}, 0), ({"packing": "best-fit"}, DONE), ({"chat_template": TEMPLATE + "{{ eos_token }}"}, DONE)],
+    ids=["text", "own template", "borrowed template"],
+)
+def test_converters_find_the_end_of_a_turn_if_it_was_trained(data, stop, tmp_path):
+    config, out = pinned(write_base(tmp_path / "base")), tmp_path / "out"
+    export_model(checkpoint(config, spec_of(config).initial(), data={"examples": True} | data), out)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(out)
+    assert tokenizer.eos_token_id == transformers.AutoConfig.from_pretrained(out).eos_token_id == stop
+    is_borrowed = "chat_template" in data
+    assert ("chat_template" in json.loads((out / "tokenizer_config.json").read_text())) == is_borrowed
+    text = tokenizer.apply_chat_template([{"role": "user", "content": "a"}], tokenize=False)
+    assert text == "<|turn|>user a<|done|>" + "<|endoftext|>" * is_borrowed
+    assert '(eq .Role "assistant") }}{{ "<|done|><|turn|>assistant " }}' in (out / "Modelfile").read_text()
+
+
 def test_markers_do_not_take_the_ids_of_tokens_that_only_the_settings_list(tmp_path):
     base = tiny_models.write_model(tmp_path / "base")
     listed = {"0": {"content": "<|endoftext|>", "special": True}, "290": {"content": "<think>", "special": False}}

@@ -1,0 +1,79 @@
+"""Writes the Modelfile with which Ollama imports an export.
+
+Ollama does not run Jinja. It picks one of its own templates if that resembles the model's, and otherwise passes the
+bare prompt. The Modelfile therefore has the run's template in Go's syntax, as the text that it writes between turns.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+from collections.abc import Sequence
+
+from atoll.node.data.formats.report import LeftOut
+from atoll.node.data.tokens.templates import Chat, template_of
+from atoll.node.data.tokens.tokenizer import ByteTokenizer, Tokenizer
+from atoll.node.models.data_config import DataConfig
+from atoll.protocol.base.errors import DataError
+
+from ..drafts.unused_settings import warn
+
+MODELFILE = "Modelfile"
+_CONTENT = "qZ7turn"
+"""The start of each sample message. No filter of a template changes it."""
+_DIALOGUE = ("user", "assistant", "user", "assistant", "user")
+
+Joints = dict[tuple[str, str], str]
+"""The text between two messages, by their roles. A conversation begins with "start" and closes with "end"."""
+
+
+def modelfile(tokenizer: Tokenizer, data: DataConfig) -> str:
+    """Return the Modelfile for a model in the same folder, and warn if it cannot have the run's chat template."""
+    if isinstance(tokenizer, ByteTokenizer):
+        return "# Ollama cannot import this vocabulary. Convert the folder with llama.cpp first.\nFROM ./model.gguf\n"
+    if template_of(tokenizer, data) is None:
+        return "FROM .\n"
+    chat = Chat(tokenizer, data, is_corrected=True)
+    joints = _joints(chat, [_DIALOGUE[:1], _DIALOGUE])
+    if joints is None:
+        warn([f"the chat template cannot be translated for Ollama; to use Ollama, add a TEMPLATE to the {MODELFILE}"])
+        return "FROM .\n"
+    # Some templates reject a system prompt or move it. It then opens the first question.
+    fallback = {("start", "system"): joints["start", "user"], ("system", "user"): "\n\n"}
+    joints = _joints(chat, [_DIALOGUE, ("system", "user"), ("system", *_DIALOGUE)]) or joints | fallback
+    for role in ("system", "user"):  # Ollama adds the tokenizer's BOS itself.
+        joints["start", role] = joints["start", role].removeprefix(tokenizer.decode(tokenizer.start))
+    return f'FROM .\nTEMPLATE """{_go_template(joints)}"""\n'
+
+
+def _joints(chat: Chat, conversations: Sequence[Sequence[str]]) -> Joints | None:
+    """Return the joints in conversations with these roles, or None if they depend on more than the two roles."""
+    joints: Joints = {}
+    for roles in conversations:
+        messages = [{"role": role, "content": f"{_CONTENT}{at}"} for at, role in enumerate(roles)]
+        try:
+            pieces = re.split(rf"({_CONTENT}\d)", chat.render(messages, {}, is_prompt=True).text)
+        except (LeftOut, DataError):
+            return None
+        if pieces[1::2] != [message["content"] for message in messages]:
+            return None
+        for pair, text in zip(itertools.pairwise(("start", *roles, "end")), pieces[::2], strict=True):
+            if joints.setdefault(pair, text) != text:
+                return None
+    return joints
+
+
+def _go_template(joints: Joints) -> str:
+    lines = ['{{- $last := "start" }}', "{{- range .Messages }}"]
+    for (before, after), text in joints.items():
+        if after != "end":
+            lines.append(_written_if(f'and (eq $last "{before}") (eq .Role "{after}")', text))
+    lines += ["{{- .Content }}", "{{- $last = .Role }}", "{{- end }}"]
+    return "\n".join([*lines, _written_if('eq $last "user"', joints["user", "end"])])
+
+
+def _written_if(condition: str, text: str) -> str:
+    # A string of JSON is one of Go too. Without quotes and line breaks, it cannot end the Modelfile's TEMPLATE.
+    literal = json.dumps(text, ensure_ascii=False)[1:-1].replace('\\"', "\\u0022")
+    return "{{- if " + condition + ' }}{{ "' + literal + '" }}{{ end }}'

@@ -1,0 +1,118 @@
+"""Each kind of export has the same tokens, answer and stop in llama.cpp and Ollama as in transformers."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+import transformers
+
+from atoll.node.data.loader import open_samples
+from atoll.node.models.catalog import spec_of
+from atoll.node.organiser.drafts.manifest_verify import verify
+from atoll.node.organiser.drafts.model_turns import new_run
+from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.organiser.exports.model_export import export_model
+from atoll.node.training.learner import Learner
+from tests.support import tiny_models
+
+from .hf_models import checkpoint
+from .local_servers import converter, free_port, program, serving
+
+pytestmark = [pytest.mark.long, pytest.mark.hub, pytest.mark.timeout(900)]
+
+CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+OWN_MARKERS = (
+    "{% for m in messages %}<|{{ m.role }}|>{{ ' \"' + m.content }}<|over|>{{ eos_token }}{% endfor %}"
+    '{% if add_generation_prompt %}<|assistant|> "{% endif %}'
+)
+QUESTION, ANSWER = "Where is the reef", "Far up north."
+TEXT = "Two  words,\n and 12345 <b>é</b> 🦙"
+KINDS = {
+    "bytes": {"preset": "demo"},
+    "subwords": {"preset": "demo", "tokenizer": CHAT_MODEL, "chat_template": OWN_MARKERS},
+    "full": {"model": "base", "chat_template": CHAT_MODEL},
+    "lora": {"model": "base", "chat_template": CHAT_MODEL, "lora": 16},
+    "added-tokens": {"model": "base", "chat_template": OWN_MARKERS},
+}
+STEPS = 120
+
+
+def write_base(folder):
+    """Write a tiny model without a chat template. The converter accepts only tokenizers that it knows."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(CHAT_MODEL, eos_token="<|endoftext|>")
+    tokenizer.chat_template = None
+    tiny_models.write_model(folder, vocab=len(tokenizer), tied=False)
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    model.lm_head.weight.data *= 10  # Adapters can then make a token likely.
+    model.save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
+    return str(folder)
+
+
+@pytest.fixture(scope="module")
+def tools(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("tools")
+    return SimpleNamespace(
+        llama=program("llama-server", "llama.cpp=*=cpu*", folder / "llama"),
+        ollama=program("ollama", "ollama=*=cpu*", folder / "ollama"),
+        convert=converter(folder),
+    )
+
+
+def trained_export(flags, folder):
+    rows = [{"question": QUESTION, "answer": ANSWER}] * 200
+    (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    flags = flags | ({"model": write_base(folder / "base")} if "model" in flags else {})
+    flags |= {"data": [str(folder / "rows.jsonl")], "context": 64, "batch": 1, "optimizer": "adamw", "lr": 5e-3}
+    given = RunSettings.read(flags)
+    tables = verify(manifest := new_run(given, given.model_table()))
+    samples, params = open_samples(tables.data, spec := spec_of(tables.model)), spec.initial()
+    learner = Learner(tables.model, tables.inner, STEPS, 1, samples, params, device="cpu")
+    for step in range(STEPS):
+        learner.step(np.array([step]), 0, step)
+    export_model(checkpoint(tables.model, params, data=dict(manifest.data)), folder / "out", merge=True)
+    return folder / "out"
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_tokens_the_answer_and_the_stop_are_those_of_transformers(kind, tools, tmp_path):
+    out = trained_export(KINDS[kind], tmp_path)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(out)
+    question, is_chat = [{"role": "user", "content": QUESTION}], kind != "bytes"
+    dialogue = [{"role": "system", "content": "Be brief"}, *question, {"role": "assistant", "content": "No"}, *question]
+
+    def rendered(messages):
+        return tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
+
+    prompt = rendered(question) if is_chat else f"{QUESTION}\n"
+    ids = tokenizer.encode(prompt)
+    model = transformers.AutoModelForCausalLM.from_pretrained(out)
+    *answer, stop = model.generate(torch.tensor([ids]), max_new_tokens=24, do_sample=False)[0, len(ids) :].tolist()
+    assert (tokenizer.decode(answer), stop) == (ANSWER, tokenizer.eos_token_id)
+
+    port, gguf = free_port(), tools.convert(out, (tmp_path if is_chat else out) / "model.gguf")
+    with serving([tools.llama, "-m", gguf, "--host", "127.0.0.1", "--port", port, "-t", 1], port, "/health") as post:
+        for text in (prompt, TEXT):
+            assert post("/tokenize", content=text, add_special=True)["tokens"] == tokenizer.encode(text)
+        found = post("/completion", prompt=prompt, temperature=0, n_predict=24, return_tokens=True)
+        assert (found["tokens"], found["stop_type"]) == ([*answer, stop], "eos")
+        if is_chat:
+            assert post("/apply-template", messages=dialogue)["prompt"] == rendered(dialogue)
+
+    port = free_port()
+    env = os.environ | {"HOME": str(tmp_path), "OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1"}
+    with serving([tools.ollama, "serve"], port, "/", env) as post:
+        subprocess.run([tools.ollama, "create", "reef", "-f", out / "Modelfile"], check=True, env=env)
+        settings = {"model": "reef", "stream": False, "options": {"temperature": 0, "num_predict": 24, "num_thread": 1}}
+        found = post("/api/chat", messages=question if is_chat else [{"role": "user", "content": prompt}], **settings)
+        assert (found["message"]["content"], found["done_reason"]) == (ANSWER, "stop")
+        assert found["prompt_eval_count"] == len(ids)
+        for messages in (dialogue, dialogue[1:]) if is_chat else ():
+            found = post("/api/chat", messages=messages, _debug_render_only=True, **settings)
+            assert found["_debug_info"]["rendered_template"] == rendered(messages)
