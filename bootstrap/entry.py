@@ -13,6 +13,7 @@ import json
 import os
 import shlex
 import sys
+import time
 from collections.abc import Awaitable, Callable, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -144,6 +145,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
     is_first_data = phases.newest.manifest.data == first.data
     is_waiting = first.access.steerable and first.data.get("source") not in (*LOCAL_SOURCES, "private")
     shared: list[SharedRange] = []
+    verified_since = time.time_ns()
     if paths is not None and is_first_data and not is_waiting:
         try:
             shared = await aside(lambda: shared_data(first, run.files, paths, _say))
@@ -199,11 +201,10 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             await stack.enter_async_context(CreditKeeper(gossip, signer, run.folder, is_archive=True))
         await stack.enter_async_context(ProofKeeper(gossip, signer, run.folder, is_bootstrap=True))
         files = FileServer(transport, partial(phases.admits, passes=transport.passes))
-        for piece in shared:
-            files.add(*piece)
         if run.files is not None:
             files.add_folder(run.files)
-        later = PhaseFiles(transport, files, run.folder, run.files, paths, _say)
+        later = PhaseFiles(transport, files, run.folder, run.files, paths, _say, warn)
+        await later.watch.add(shared, first.data, verified_since)
         roles = Roles(gossip, signer, run.folder, run.files, options.archive, later, log, book, warn)
         later.served |= {first.data.get("files")} if shared else set()
         if first.access.steerable:
@@ -238,6 +239,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         watching = watch.running(
             transport, signer, run.manifest, run.folder, monitor_events(log, _say), str(own),
             is_data_shared=options.share_data is not None, phases=phases, restorable=roles.restorable,
+            has_changed_data=lambda: later.watch.has_changed(phases.newest.manifest.data),
         )  # fmt: skip
         await stack.enter_async_context(watching)
         if _only_here(transport.addresses()) and not _only_here(list(options.listen)):
@@ -257,7 +259,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
                 f"this peer's address was {was} until now; start it with --listen, --announce and --peer as then, or "
                 "publish the new one",
             )
-        duties: list[Awaitable[object]] = [serving, _progress(transport, log), stop.wait()]
+        duties: list[Awaitable[object]] = [serving, _progress(transport, log), later.watch.run(), stop.wait()]
         duties += [_follow_address(gossip, own, address, options, log), _report_lost(transport, phases, own, log)]
         if options.relay_rate is not None:
             from .relay import Relay

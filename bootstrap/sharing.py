@@ -25,6 +25,8 @@ from atoll.protocol.sync.files import FileServer, fetch_file
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.transport import PeerId, Transport
 
+from .data_watch import DataWatch
+
 __all__ = ["REPORT_EVERY", "PhaseFiles", "SharedRange", "missing_files", "shared_data", "unshared_data"]
 
 REPORT_EVERY = 5.0
@@ -101,6 +103,7 @@ class PhaseFiles:
         paths: Where the operator keeps data. If it is empty, the paths that the owner signed are searched. With None,
             only the lists of files are served.
         say: Prints a line of progress.
+        warn: Tells the organiser that a data file has changed. By default, ``say`` does.
     """
 
     def __init__(
@@ -111,6 +114,7 @@ class PhaseFiles:
         pinned: Path | None,
         paths: Sequence[Path] | None,
         say: Callable[[str], None],
+        warn: Callable[[str], None] | None = None,
     ) -> None:
         self._transport = transport
         self._server = server
@@ -118,6 +122,8 @@ class PhaseFiles:
         self._pinned = pinned
         self._paths = paths
         self._say = say
+        self.watch = DataWatch(transport, server, warn or say)
+        """Serves the data that is in the operator's own files. The caller runs it."""
         self.served: set[object] = set()
         """The ``data.files`` of the tables whose data is served."""
 
@@ -144,12 +150,12 @@ class PhaseFiles:
         """Serve the data of a table that the owner has signed, and return whether all of it is on this machine."""
         if (paths := self._paths) is not None and data.get("files") not in self.served:
             try:
-                for piece in await aside(lambda: self._locate(data, paths)):
-                    self._server.add(*piece)
+                began = time.time_ns()
+                await self.watch.add(await aside(lambda: self._locate(data, paths)), data, began)
             except (DataError, OSError):
                 return False
             self.served.add(data.get("files"))
-        return data.get("files") in self.served
+        return data.get("files") in self.served and not self.watch.has_changed(data)
 
     def _list(self, data: Table) -> bytes:
         is_first = self._pinned is not None and (self._pinned / Path(str(data.get("files"))).name).is_file()

@@ -17,7 +17,7 @@ from atoll.node.organiser.drafts.summaries import summary as summary
 from atoll.node.organiser.drafts.summaries import totals
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.base.printable import harmless, printable
+from atoll.protocol.base.printable import printable, readable
 from atoll.protocol.base.units import human_bytes
 
 from .options.arguments import data_option, print_json
@@ -105,6 +105,7 @@ def show(
       atoll data show reviews.csv --text-field review --json
     """
     arguments = dict(locals()) | {"data": paths}
+    from atoll.node.data.mixture import Epoch
     from atoll.node.data.pinning import sharded_table, survey_of
     from atoll.node.data.tokens.tokenizer import load_tokenizer
     from atoll.node.models.data_config import DataConfig
@@ -131,6 +132,10 @@ def show(
         else:
             survey, folder, context = survey_of(config := DataConfig.from_table(table), None), None, 1
     epoch = checks.epoch_tokens(config, folder, context, survey.index) or 0
+    if seen:
+        seen["epoch_tokens"] = int(epoch)
+    elif isinstance(epoch, Epoch):
+        epoch.trained_shares = None  # Only a tokenizer shows what is trained.
     if json:
         rest = {"warnings": checks.survey_warnings(survey), "sources": checks.source_uses(epoch, epoch)}
         print_json(_as_json(survey) | seen | rest)
@@ -149,9 +154,9 @@ def show(
     if config.weights:
         typer.echo("\n".join(["shares, and epochs until a source is used up:", *checks.source_lines(epoch, epoch)]))
     if seen:
-        print_view(seen)
+        print_view(seen, is_mixture=bool(config.weights))
     elif survey.first is not None:
-        typer.echo(f"first document:\n{harmless(survey.first[:1000])}{'…' * (len(survey.first) > 1000)}")
+        typer.echo(f"first document:\n{readable(survey.first[:1000])}{'…' * (len(survey.first) > 1000)}")
     return 0
 
 

@@ -14,14 +14,14 @@ from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.packing import NO_LOSS, Packed
 from atoll.node.data.tokens.tokenizer import ByteTokenizer, Tokenizer
 from atoll.node.models.data_config import DataConfig
-from atoll.protocol.base.printable import harmless
+from atoll.protocol.base.printable import readable
 
 OPEN, CLOSE = "⟦", "⟧"
 """The marks around trained tokens, which also show without colour."""
 
 
 def view(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, count: int) -> dict[str, Any]:
-    """Return the JSON fields that describe one epoch of the data and the first ``count`` examples of each source."""
+    """Return the JSON fields that describe all of the data once, and the first ``count`` examples of each source."""
     index, tally = survey.index, survey.tally or Tally()
     schedule = schedule_for(config, index, context, is_bytes=isinstance(tokenizer, ByteTokenizer))
     units = sum(source.units for source in schedule.sources)
@@ -64,18 +64,23 @@ def _example(packed: Packed, tokenizer: Tokenizer) -> dict[str, Any]:
     return {"ids": ids, "trained": mask, "spans": spans}
 
 
-def print_view(found: dict[str, Any]) -> None:
-    """Print the result of :func:`view`."""
+def print_view(found: dict[str, Any], *, is_mixture: bool = False) -> None:
+    """Print the result of :func:`view`, with the ``epoch_tokens`` that budgets count."""
     for number, example in enumerate(found["examples"], 1):
         counts = f"{len(example['ids']):,} tokens, {sum(example['trained']):,} of them {OPEN}trained{CLOSE}"
         typer.echo(f"\nexample {number}: {counts}")
         for span in example["spans"]:
-            text = harmless(span["text"])
+            text = readable(span["text"])
             typer.echo(typer.style(OPEN + text + CLOSE, fg="green") if span["trained"] else text, nl=False)
         typer.echo()
     about = "about " * found["is_estimated"]
     how = {"best-fit": ", packed by best fit", "single": ", one example each"}.get(found["packing"], "")
-    typer.echo(f"\none epoch: {about}{found['sequences']:,} sequences at a context of {found['context']:,}{how}")
+    sequences = f"{about}{found['sequences']:,} sequences at a context of {found['context']:,}{how}"
+    epoch = f"{about}{found['epoch_tokens']:,} tokens with prompts and padding"
+    if is_mixture:
+        typer.echo(f"\none epoch: {epoch}, until a source is used up\nevery source once: {sequences}")
+    else:
+        typer.echo(f"\none epoch: {sequences}\nin a budget: {epoch}")
     if found["trained_tokens"] is None:
         typer.echo("the examples of this Hub data set are not counted; name one of its files to see their numbers")
         return

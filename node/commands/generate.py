@@ -10,7 +10,7 @@ import typer
 
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.base.printable import harmless, repair_text
+from atoll.protocol.base.printable import readable, repair_text
 
 from .options.arguments import DeviceOption, print_json
 
@@ -65,5 +65,5 @@ def generate(
         print_json({"checkpoint": str(checkpoint), "prompt": prompt, "text": text})
     else:
         # A model can produce any byte, so keep escape sequences away from the terminal.
-        typer.echo(harmless(text) if sys.stdout.isatty() else text)
+        typer.echo(readable(text) if sys.stdout.isatty() else text)
     return 0

@@ -72,6 +72,7 @@ def _count(
         validation = [part for part in shards.schedule.validation if part.shard in sizes]
         for number in chosen:
             shard, counts = index.shards[number], []
+            before = total.trained
             for part in (Part(number, at) for at in range(shard.parts)):
                 if not shard.is_validation or part in validation:
                     tally = shards.count(part)
@@ -83,7 +84,9 @@ def _count(
                 on_progress(done + sizes[number] * (part.number + 1) // shard.parts, size)
             done += sizes[number]
             if not shard.is_validation:
-                counted[number] = msgspec.structs.replace(shard, sequences=tuple(counts))
+                counted[number] = msgspec.structs.replace(
+                    shard, sequences=tuple(counts), trained=_recorded(total.trained - before, config)
+                )
             shutil.rmtree(cache.shards)
             cache.shards.mkdir()
     own.tally = total
@@ -115,8 +118,14 @@ def _estimate(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context:
             shard = index.shards[number]
             # The schedule rounds each part down, and takes the validation tokens from some.
             tokens = int(per_byte * size) + 2 * context * shard.parts
-            index.shards[number] = msgspec.structs.replace(shard, tokens=tokens)
+            trained = tally.trained * parts * size // (len(numbers) * sizes[first])
+            index.shards[number] = msgspec.structs.replace(shard, tokens=tokens, trained=_recorded(trained, config))
         survey.report.note(f"only a sample of {tally.examples:,} examples was read, so all numbers are estimates")
+
+
+def _recorded(trained: int, config: DataConfig) -> int | None:
+    """Return ``Shard.trained``. The index of an older run must keep its hash."""
+    return trained if config.weights and config.has_third_reader else None
 
 
 def first_documents(

@@ -1,12 +1,13 @@
-"""Names what a manifest without ``examples`` or ``reader`` trains wrongly. Such a run keeps its tokens."""
+"""Names what a manifest without ``examples`` or the newest ``reader`` trains wrongly. Such a run keeps its tokens."""
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 from collections.abc import Iterable, Iterator
 
-from atoll.node.models.data_config import DataConfig
+from atoll.node.models.data_config import NEWEST_READER, DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import split_paths
@@ -31,7 +32,7 @@ CUT = (
     "its end-of-turn token"
 )
 JOINED = "prompts and answers are joined with a newline as plain text, and the prompts are trained too"
-MISREAD = "rows of {} are misread, as happens to NaN, empty or masked answers, Python's spelling and other formats"
+MISREAD = "rows of {} are misread, as happens to NaN, empty, masked or nested answers, choices and other formats"
 TEMPLATE = "the chat template drops reasoning or rows with tools, or the header that it appends is trained"
 NO_BOS = "documents lack the BOS token that the tokenizer puts before a text"
 
@@ -49,7 +50,7 @@ def find_faults(
     """
     sources = list(itertools.islice((source for source in sources if source.is_first), MAX_FILES))
     if config.examples:
-        found = (_first_reader(config, tokenizer, source) for source in sources if not config.reader)
+        found = (_first_reader(config, tokenizer, source) for source in sources if not config.has_third_reader)
         return [fault for fault in found if fault][:1]
     keys = list(dict.fromkeys(column for column in (*columns, config.text_field) if column))
     faults: list[str] = []
@@ -68,6 +69,9 @@ def find_faults(
 
 def held_out_faults(config: DataConfig, index: Index) -> list[str]:
     """Return a sentence if the run trains on files that a new run would hold out."""
+    has_card = any(os.path.isfile(os.path.join(path, "README.md")) for path in split_paths(config.path))
+    if config.reader and (config.weights or not has_card):  # The second reader differs only in how it reads cards.
+        return []
     held_out = list(itertools.compress(index.members(), (shard.is_validation for shard in index.shards)))
     trained = {file.name for file in index.files} - {member.file.name for shard in held_out for member in shard}
     files = [Candidate(file.name, file.size) for file in index.files]
@@ -81,16 +85,16 @@ def held_out_faults(config: DataConfig, index: Index) -> list[str]:
 
 
 def _first_reader(config: DataConfig, tokenizer: Tokenizer | None, source: Source) -> str | None:
-    """Return how the first rows of a file differ from what a run with ``reader = 2`` makes of them."""
-    if format_of(source.name) in ("text", "tokens"):
+    """Return how the first rows of a file differ from what a new run makes of them."""
+    if format_of(source.name) in ("text", "tokens") or (config.weights and "|" in (config.columns or "")):
         return None
-    both = (config, config.model_copy(update={"reader": 2}))
+    both = (config, config.model_copy(update={"reader": NEWEST_READER}))
     try:
         old, new = ([*itertools.islice(Reader(c).read(source, find_columns(source, c)), COMPARED_ROWS)] for c in both)
         if old != new:
             return MISREAD.format(printable(source.name))
         chats = [chunk for chunk in old if chunk.example and chunk.example.messages][:RENDERED_ROWS]
-        if tokenizer is None or template_of(tokenizer, config) is None:
+        if config.reader or tokenizer is None or template_of(tokenizer, config) is None:
             return None
         before, after = ([tokens.tolist() for tokens, _ in Encoder(tokenizer, c).encode(chats)] for c in both)
     except DataError as error:

@@ -18,7 +18,8 @@ from atoll.protocol.sync.file_list import SCHEME as SCHEME
 from atoll.protocol.sync.file_list import Piece, hash_range, split_paths
 
 from .formats.columns import NAMES
-from .formats.documents import check_features, format_of
+from .formats.documents import check_features, format_of, needs_rows
+from .formats.report import Report
 from .formats.rows import column_key
 from .formats.streams import compression_of
 from .index import Index, IndexedFile, Shard, group, shard_size
@@ -102,7 +103,7 @@ def survey_hub(config: DataConfig, tokenizer: Tokenizer | None, adjust: Adjust =
     if validation and not any(file.split == "validation" for file in selection.files):
         raise DataError(f"{config.val_path} has no data files; correct --val-data")
     _check_listing(config.model_copy(update={"revision": info.sha}), selection.files, is_gated=bool(info.gated))
-    columns = _check_card(name, info.card_data, config)
+    has_answers = _check_card(name, info.card_data, config)
     files = [IndexedFile(file.name, [Piece(file.size, file.digest)]) for file in selection.files]
     size = shard_size(sum(file.size for file in files))
     train_files = sum(file.split == "train" for file in selection.files)
@@ -114,9 +115,9 @@ def survey_hub(config: DataConfig, tokenizer: Tokenizer | None, adjust: Adjust =
         stored = sum(member.piece.size for member in members)
         parts = 2 * stored // size if stored > 2 * size else 1
         shards.append(Shard(len(members), max(int(tokens), 2), parts, is_validation))
-    answers = {name for role in ("messages", "output", "chosen") for name in NAMES[role]}
-    likely = list(range(len(shards))) if config.columns or (answers & columns and not config.text_field) else []
-    return Survey(selection, Index(1, files, shards), revision=info.sha, example_shards=likely)
+    likely = list(range(len(shards))) if config.columns or (has_answers and not config.text_field) else []
+    report = Report(notes=selection.notes)
+    return Survey(selection, Index(1, files, shards), revision=info.sha, report=report, example_shards=likely)
 
 
 def _check_listing(config: DataConfig, files: Sequence[Candidate], *, is_gated: bool) -> None:
@@ -139,15 +140,16 @@ def _folder_to_list(path: str) -> str:
     return "/".join(components[:stop])
 
 
-def _check_card(name: str, card: Any, config: DataConfig) -> set[str]:
-    """Return the columns that the data set's card lists, or raise :class:`DataError` if they cannot be used."""
+def _check_card(name: str, card: Any, config: DataConfig) -> bool:
+    """Return whether the data set's card lists answers, or raise :class:`DataError` if its columns cannot be used."""
     try:
         features = card["dataset_info"]["features"]
         columns = {column_key(feature["name"]) for feature in features}
     except (KeyError, TypeError):
-        return set()
+        return False
     check_features(name, features, config)
-    return columns
+    answers = {name for role in ("messages", "output", "chosen") for name in NAMES[role]}
+    return bool(answers & columns) or needs_rows(features, config)
 
 
 def _tokens_per_byte(name: str, tokenizer: Tokenizer | None) -> float:

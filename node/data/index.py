@@ -44,6 +44,8 @@ class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of training sequences in each part, if the shard holds examples and these were counted."""
     source: int = 0
     """The position of its source in ``Index.sources``."""
+    trained: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] | None = None
+    """In a mixture with ``reader = 3``, the trained tokens of a shard with examples. It is only used in messages."""
 
 
 class Member(NamedTuple):

@@ -102,6 +102,8 @@ class Epoch(int):
     """The tokens of a mixture until its first source is used up. ``sources`` has each one's name, share and tokens."""
 
     sources: list[tuple[str, float, int]]
+    trained_shares: list[float] | None = None
+    """Each source's share of the tokens that count towards the loss, if that is known."""
 
 
 class Mixture:
@@ -112,6 +114,8 @@ class Mixture:
         self.sources = [Schedule(index, context, seed, val_tokens, number) for number in range(len(index.sources))]
         if sum(source.units > 0 for source in self.sources) != len(self.weights):
             raise DataError('data.weights does not suit the data; write files = "auto" in [data], and sign again')
+        self._shards = index.shards
+        self._has_trained_counts = config.has_third_reader and index.context in (None, context)
         self._owner = [shard.source for shard in index.shards]
         self._positions = [*_read_positions(config.positions).values(), *[Position()] * len(self.weights)]
         self._active = [number for number, weight in enumerate(self.weights) if weight]
@@ -129,7 +133,16 @@ class Mixture:
         sources = [(name, weight / sum(self.weights), one.units * self.context) for name, weight, one in found]
         epoch = Epoch(round(min(tokens / share for _, share, tokens in sources if share)))
         epoch.sources = sources
+        trained = [weight * self._trained_part(number) for number, weight in enumerate(self.weights)]
+        if self._has_trained_counts and any(trained):
+            epoch.trained_shares = [part / sum(trained) for part in trained]
         return epoch
+
+    def _trained_part(self, source: int) -> float:
+        """Return how much of a source's sequences is trained: all of plain text, but no prompt and no padding."""
+        shards = [shard for shard in self._shards if shard.source == source and not shard.is_validation]
+        trained = sum(shard.tokens if shard.trained is None else shard.trained for shard in shards)
+        return min(trained / (self.sources[source].units * self.context), 1.0)
 
     def window(self, budget: int) -> int:
         """Return ``data.epoch_units`` for a run of ``budget`` units. They end with the first epoch of any source."""

@@ -246,7 +246,7 @@ def recipe_of(config: DataConfig, tokenizer: Path | None, context: int) -> bytes
 
 
 def old_faults(config: DataConfig, tokenizer: Tokenizer, index: Index | None, sources: Sequence[Source]) -> list[str]:
-    """Return a warning for each way in which a manifest without ``examples`` or ``reader`` trains on the wrong tokens.
+    """Return a warning for each way in which a manifest with an older way of reading trains on the wrong tokens.
 
     Args:
         config: The run's data.
@@ -254,7 +254,7 @@ def old_faults(config: DataConfig, tokenizer: Tokenizer, index: Index | None, so
         index: The index of the data, if it is known.
         sources: Files of the data that are on this machine.
     """
-    if config.reader:
+    if config.has_third_reader:
         return []
     files = index.files if index is not None else []
     found = find_faults(config, tokenizer, [file.column for file in files], sources)

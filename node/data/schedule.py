@@ -17,6 +17,8 @@ from numpy.typing import NDArray
 from .index import Index
 from .units import permute
 
+MANY_EPOCHS = 4
+"""Up to this many epochs, repeated data is almost as good as new data (arXiv:2305.16264)."""
 MIXED = 4
 """Parts whose sequences are shuffled together."""
 VALIDATION_PARTS = 4

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -14,7 +14,7 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import portable_name, walk
 
-from .formats.card import card_splits, read_card
+from .formats.card import Configuration, card_splits, configurations, read_card
 from .formats.documents import NoTextColumn, find_columns, format_of
 from .formats.saved import leftovers
 from .formats.streams import Source, detect_encoding, head_of, plain_name
@@ -28,6 +28,7 @@ _MORE_SPLITS: dict[str, Split] = SPLITS | {"evaluation": "validation", "holdout"
 """The words of ``data.reader = 2``, which also finds them in names such as testset and TestData."""
 _BY_PRIORITY: tuple[Split, ...] = ("test", "validation", "train")
 MAX_FILES = 200_000
+_UNLISTED = "the card does not list it for training or validation"
 
 _JUNK = re.compile(r"(^|/)(thumbs\.db|ehthumbs\.db|desktop\.ini|icon\r|~\$[^/]*|(__macosx|__pycache__)/.*)$|~$", re.I)
 _ABOUT = re.compile(r"(readme([._-][a-z]{2})?|licen[cs]e|copying|citation)(\.(md|txt|rst|cff|html))?")
@@ -76,6 +77,8 @@ class Selection:
 
     files: list[Candidate] = field(default_factory=list)
     skipped: dict[str, str] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    """What the user should know about how the card was read."""
 
 
 Adjust = Callable[[list[Candidate]], list[Candidate]]
@@ -145,7 +148,10 @@ def select(
         stale = leftovers({file.name: file.path for file in candidates})
         skip(lambda file: None if file.is_named or file.name not in stale else _by_name(file) or stale[file.name])
     skip(_unusable)
-    unsplit = assign_splits(result.files, card) if config.reader else {}
+    if config.has_third_reader:
+        unsplit = assign_splits(result.files, card, result.notes)
+    else:
+        unsplit = _second_reader_splits(result.files, card) if config.reader else {}
     skip(lambda file: unsplit.get(file.name))
     _assign_splits(result.files)
     skip(lambda file: "test split" if file.split == "test" else None)
@@ -245,8 +251,47 @@ def check_all_used(selection: Selection, candidates: Sequence[Candidate], paths:
             )
 
 
-def assign_splits(files: Sequence[Candidate], card: object = None) -> dict[str, str]:
+def assign_splits(files: Sequence[Candidate], card: object = None, notes: list[str] | None = None) -> dict[str, str]:
     """Set each file's split as ``load_dataset`` finds it, and return why the files that are in no split are skipped."""
+    skipped: dict[str, str] = {}
+    notes = [] if notes is None else notes
+    for root in sorted({file.root for file in files}):
+        own = {file.within: file for file in files if file.root == root and not file.is_named and not file.split}
+        is_local = any(file.path for file in own.values())
+        found = configurations(read_card(Path(root, "README.md"), ["configs"]) if is_local else card, list(own))
+        if len(found) > 1:
+            names = printable(", ".join(one.name for one in found), 120)
+            notes.append(f"the card has no default among {names}, so all are used; to choose one, name its folder")
+        uses: dict[str, set[Split]] = {}
+        for name, split in (pair for configuration in found for pair in _uses(configuration, own)):
+            uses.setdefault(name, set()).add(split)
+        for name, file in own.items() if found else ():
+            file.split = next((one for one in reversed(_BY_PRIORITY) if one in uses.get(name, ())), None)
+            if file.split is None:
+                skipped[file.name] = _UNLISTED
+        if twice := [name for name in uses if "train" in uses[name] and len(uses[name]) > 1]:
+            notes.append(f"the card also lists {printable(twice[0], 120)} as held out, but it is trained on")
+    return skipped | _splits_by_name([file for file in files if file.split is None and file.name not in skipped])
+
+
+def _uses(configuration: Configuration, files: Mapping[str, Candidate]) -> Iterator[tuple[str, Split]]:
+    """Yield the files of a card's configuration, once for each of their uses."""
+    inner = {name: Candidate(path, files[name].size) for name, path in configuration.unsplit.items()}
+    skipped = _splits_by_name(list(inner.values()))
+    yield from ((name, file.split) for name, file in inner.items() if file.split and file.name not in skipped)
+    splits = configuration.splits
+    meanings = {name: next((split for split, _ in _split_words(name, True)), None) for name in splits}
+    # Beside "train", a split such as "train_extra" is not loaded. Without any such name, "corpus" is the training data.
+    trained = [name for name in splits if meanings[name] == "train"] or [n for n in splits if meanings[n] is None]
+    for name in ["train"] if "train" in splits else trained:
+        yield from ((file, "train") for file in splits[name])
+    for name, meaning in meanings.items():
+        if meaning is not None and meaning != "train":
+            yield from ((file, meaning) for file in splits[name])
+
+
+def _second_reader_splits(files: Sequence[Candidate], card: object) -> dict[str, str]:
+    """Like :func:`assign_splits`, with the reading of cards that runs with ``data.reader = 2`` depend on."""
     skipped: dict[str, str] = {}
     for root in {file.root for file in files}:
         own = {file.within: file for file in files if file.root == root and not file.is_named and not file.split}
@@ -257,16 +302,20 @@ def assign_splits(files: Sequence[Candidate], card: object = None) -> dict[str, 
         for name, file in own.items() if listed else ():
             file.split = next((one for one in _BY_PRIORITY if one in words.get(name, ())), None)
             if name not in listed or (has_train and not file.split and any(listed[name])):
-                skipped[file.name] = "the card does not list it for training or validation"
-    rest = [file for file in files if file.split is None and file.name not in skipped]
-    _assign_splits(rest, is_wide=True)
+                skipped[file.name] = _UNLISTED
+    return skipped | _splits_by_name([file for file in files if file.split is None and file.name not in skipped])
+
+
+def _splits_by_name(files: Sequence[Candidate]) -> dict[str, str]:
+    """Set each file's split by its name, and return why those that are in no split are skipped."""
+    _assign_splits(files, is_wide=True)
     # A table that is named for training excludes the other tables of its data set, and a text those of its folder.
-    rest = [file for file in rest if file.split == "train" and not file.is_named and not _is_script(file)]
+    rest = [file for file in files if file.split == "train" and not file.is_named and not _is_script(file)]
     kinds = {f.name: (f.root, Path(f.name).parent if format_of(f.name) == "text" else None) for f in rest}
     alone = {name: [is_alone or not kinds[name][1] for _, is_alone in _split_words(name, True)] for name in kinds}
     named = {kinds[name]: name for name in kinds if any(alone[name])}
     others = (name for name in kinds if not alone[name] and kinds[name] in named)
-    return skipped | {name: f"in no split, while {named[kinds[name]]} is for training" for name in others}
+    return {name: f"in no split, while {named[kinds[name]]} is for training" for name in others}
 
 
 def _assign_splits(files: Sequence[Candidate], *, is_wide: bool = False) -> None:

@@ -121,7 +121,7 @@ def survey_local(
     documents = dict.fromkeys((file.name for file in files), 0)
     train_files = sum(file.split == "train" for file in selection.files)
     overlap = overlap or (Overlap() if train_files < len(files) else None)
-    survey = Survey(selection, Index(1, files, []), documents, overlap=overlap)
+    survey = Survey(selection, Index(1, files, []), documents, report=Report(notes=selection.notes), overlap=overlap)
 
     def read(members: list[Member]) -> Iterator[Chunk]:
         nonlocal done

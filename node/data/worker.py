@@ -110,10 +110,9 @@ def _open(setup: Setup, warnings: list[str]) -> ShardReader:
             warnings.extend(old_faults(config, tokenizer, index, [source]))
             shards.on_source = lambda source: None
 
-    warnings += old_faults(config, tokenizer, index, list(map(Source, (f.name for f in index.files), paths or ())))
-    if (
-        paths is None and not warnings and not config.reader
-    ):  # The rest shows only in the files, which are not here yet.
+    local = [file.name for file in index.files if file.origin is None]
+    warnings += old_faults(config, tokenizer, index, list(map(Source, local, paths or ())))
+    if paths is None and not warnings and not config.has_third_reader:  # The rest shows only in the files.
         shards.on_source = check_first
     return shards
 

@@ -17,9 +17,11 @@ SHARDED = ("files", "hub", "private")
 """The sources that are read shard by shard. They need protocol version 2."""
 COLUMN_ROLES = (
     "text", "messages", "prompt", "completion", "instruction", "input", "output", "reasoning", "system", "history",
-    "tools", "chosen", "rejected", "label", "input_ids", "segments",
+    "tools", "chosen", "rejected", "label", "input_ids", "segments", "choices", "index", "number",
 )  # fmt: skip
 """What a column can be used as."""
+NEWEST_READER = 3
+"""The ``data.reader`` of a new run."""
 MAX_TEMPLATE = 1 << 15
 """Characters in the longest chat template that a manifest can hold."""
 MAX_SOURCES = 64
@@ -97,8 +99,8 @@ class DataConfig(Table):
     overlong: Literal["truncate", "drop"] | None = None
     """What happens to an example that is longer than the context: ``truncate`` (the default) or ``drop``."""
 
-    reader: int | None = Field(default=None, ge=2, le=2)
-    """With 2, splits follow the data set's card, and more writers, formats and chat templates are read correctly."""
+    reader: int | None = Field(default=None, ge=2, le=NEWEST_READER)
+    """2 reads cards, and more writers and chat templates. 3 adds choices, nested answers and exact card patterns."""
     weights: str | None = None
     """The share of the tokens for each source in ``path``, as in 55,20,25. By default the paths are one data set."""
     positions: str | None = Field(default=None, pattern=rf"^{_POSITION}(\|{_POSITION})*$")
@@ -128,9 +130,11 @@ class DataConfig(Table):
             raise ValueError('source = "hub" takes only hf://OWNER/NAME; with local paths, write source = "files"')
         for name in ("weights", "positions"):
             if getattr(self, name) is not None and (not self.reader or self.source == "private"):
-                raise ValueError(f"{name} needs files or Hub data, reader = 2 and protocol = 5; set them, or remove it")
+                raise ValueError(f"{name} needs files or Hub data, a reader and protocol 5; set them, or remove it")
         for number in range(most := 1 if self.weights is None else len(parse_weights(self.weights)) + 1):
-            parse_columns(self.of_source(number).columns or "text=")
+            roles = parse_columns(self.of_source(number).columns or "text=")
+            if roles.keys() & {"choices", "index", "number"} and not self.has_third_reader:
+                raise ValueError("the roles choices, index and number need reader = 3 and protocol = 6")
         if self.weights and (self.columns or "").count("|") >= most:
             raise ValueError("columns has too many entries; give one for each source, and one for the validation data")
         if self.columns is not None and self.text_field is not None:
@@ -141,6 +145,11 @@ class DataConfig(Table):
     def is_sharded(self) -> bool:
         """Whether the data is read shard by shard instead of being held in memory."""
         return self.source in SHARDED
+
+    @property
+    def has_third_reader(self) -> bool:
+        """Whether choices and nested answers are read, and a card's patterns mean what they do to ``load_dataset``."""
+        return (self.reader or 0) >= 3
 
     def of_source(self, number: int) -> DataConfig:
         """Return the settings with which a source is read. With weights, | separates the ``columns`` of each."""

@@ -102,7 +102,6 @@ class HFStage(Stage):
         span, self._balancing = config.spans[self.index], config.router_aux_loss_coef or 0.0
         self.matrices = {n: (len(p),) for n, p in self.named.items() if p.dim() == 2 and n not in self.embeddings}
         avoid_quadratic_attention()
-        autocast_experts()
         if config.lora_rank is None:
             model = _with_buffers(_untied(base.empty_base(), self.named))
         else:  # peft sees all layers, so that it chooses the same adapters as for the whole model.
@@ -112,6 +111,7 @@ class HFStage(Stage):
             model.set_submodule(name, _Absent())
         if not self.is_first and hasattr(model.model, "embedding_multiplier"):  # Granite scales any input.
             model.model.embedding_multiplier = 1.0
+        autocast_experts(model)
         self.model, self._settings = moved(model, flat.device), model.config.to_dict()
         self._has_routers = bool(spec.experts) and any(parameter.dim() == 3 for parameter in model.parameters())
         self._options = {"use_cache": False} | ({"output_router_logits": False} if spec.experts else {})

@@ -9,6 +9,7 @@ from typing import Any
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
 from atoll.node.organiser.drafts.data_checks import broken_rows, epoch_tokens, survey_for, survey_warnings
 from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
+from atoll.node.organiser.drafts.model_turns import with_markers
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.settings import read_value
 from atoll.node.sizing.shape import ModelShape
@@ -72,7 +73,10 @@ def with_data(given: RunSettings, model: ModelShape) -> tuple[ModelShape, int | 
     """Return the shape for the given data, the tokens of an epoch, and warnings about what is lost of the data."""
     choice = given.model
     table = given.data_table(is_bytes=not (choice.model or choice.tokenizer))
-    survey, data, folder, context = survey_for(table, choice.model, choice.tokenizer, model.context)
+    tokenizer = choice.tokenizer
+    if (choice.model or tokenizer) and "chat_template" in table:  # The run would have tokens for its markers.
+        tokenizer = with_markers(given, given.model_table()).get("tokenizer")
+    survey, data, folder, context = survey_for(table, choice.model, tokenizer, model.context)
     lost = [] if survey is None else [*broken_rows(survey), *survey_warnings(survey)]
     has_examples = survey is None or survey.tally is None or survey.tally.has_examples
     model = replace(model, is_packed=has_examples and data.packing == "best-fit")

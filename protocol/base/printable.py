@@ -2,6 +2,13 @@
 
 from __future__ import annotations
 
+import unicodedata
+
+_JOINERS = "\u200c\u200d"
+"""They shape emoji, Persian and Indic scripts."""
+_TAGS = range(0xE0020, 0xE0080)
+"""They spell the region of a flag, such as Scotland's."""
+
 
 def harmless(text: str, keep: str = "\n\t") -> str:
     """Replace unprintable characters, such as control codes and bidirectional overrides, with U+FFFD.
@@ -11,6 +18,18 @@ def harmless(text: str, keep: str = "\n\t") -> str:
     if text.isprintable():
         return text
     return "".join(character if character.isprintable() or character in keep else "\ufffd" for character in text)
+
+
+def readable(text: str) -> str:
+    """Like :func:`harmless`, for a document. It keeps all kinds of spaces, joined emoji, and characters that are newer
+    than Python. What is invisible or would control the terminal is written as an escape, so that it is not taken for
+    damage."""
+    shown, is_flag = [], False
+    for character in text:
+        is_flag = character == "\U0001f3f4" or (is_flag and ord(character) in _TAGS)
+        is_text = character in f"\n\t{_JOINERS}" or unicodedata.category(character) in ("Zs", "Cn")
+        shown.append(character if character.isprintable() or is_text or is_flag else ascii(character)[1:-1])
+    return "".join(shown)
 
 
 def printable(text: str, longest: int = 2000) -> str:

@@ -23,7 +23,7 @@ FILES_PROTOCOL = 2
 """The version that introduced pinned model files, sharded data and a user's own module."""
 MERGING_PROTOCOL = 3
 """The version that introduced robust merging and group scaling."""
-NEWEST_PROTOCOL = 5
+NEWEST_PROTOCOL = 6
 """The highest protocol version that this package speaks. An older node exits with a version error when it meets it."""
 
 
@@ -89,6 +89,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(5, "model", "added_rows", is_any_value=True),
     Feature(5, "model", "dequantize", is_any_value=True),
     Feature(5, "data", "reader", is_any_value=True),
+    Feature(6, "data", "reader", above=2),
 )
 
 

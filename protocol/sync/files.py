@@ -92,9 +92,10 @@ class FileServer:
         """Serve ``size`` bytes of ``path`` from ``offset`` (by default the whole file) under ``digest``."""
         self._files[digest] = _Range(path, offset, size)
 
-    def discard(self, digest: str) -> None:
-        """Stop serving a file. Transfers that have begun continue."""
-        self._files.pop(digest, None)
+    def discard(self, digest: str, path: Path | None = None) -> None:
+        """Stop serving a file, or only if it comes from ``path``. Transfers that have begun continue."""
+        if digest in self._files and path in (None, self._files[digest].path):
+            del self._files[digest]
 
     def add_folder(self, folder: Path) -> None:
         """Serve the files in ``folder`` that are named by their digest. A missing folder is treated as empty."""

@@ -382,6 +382,8 @@ class Board:
             return "This server shows the run once the organiser has signed it."
         if self._halt is not None:
             return "The run is paused until its organiser resumes it."
+        if self.run.has_changed_data:
+            return "The server's data files have changed, so nodes cannot get them. The organiser must restore them."
         if self._problems:
             return f"Waiting for nodes: {'; '.join(self._problems)}."
         if len(live) < self.run.quorum:

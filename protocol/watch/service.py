@@ -97,6 +97,7 @@ class Watch:
         self, transport: Transport, signer: Signer, manifest: Manifest, folder: Path, log: Events, address: str, *,
         feed: Feed | None = None, is_data_shared: bool = False, phases: PhaseLog | None = None,
         restorable: Callable[[], Awaitable[list[tuple[int, int]]]] | None = None,
+        has_changed_data: Callable[[], bool] = lambda: False,
     ) -> AsyncIterator[None]:  # fmt: skip
         """Monitor the run for the duration of the block. A failure of the monitoring only causes a warning.
 
@@ -113,6 +114,7 @@ class Watch:
             is_data_shared: Whether nodes receive the run's data from peers, and so join without ``--data``.
             phases: The run's transitions and announcements, which the caller keeps up to date.
             restorable: Returns the ranges of outer steps that the peer's archive can restore.
+            has_changed_data: Returns whether the peer has stopped serving data files because they have changed.
         """
         options, run = self._options, RunAddress.parse(address)
         options.recruiting.check(manifest)
@@ -135,7 +137,7 @@ class Watch:
                 if peers := [text for text in joined.peers if ticket.names(peer_of(text)) or peer_of(text) in granters]:
                     joined, state = RunAddress(run.run_id, peers, invited.invitation), ticket_state(admission, ticket)
             info = describe_run(poller.manifest, joined.with_secret(), is_data_shared, shown, state)
-            return msgspec.structs.replace(info, is_shut_out=admission.is_shut_out)
+            return msgspec.structs.replace(info, is_shut_out=admission.is_shut_out, has_changed_data=has_changed_data())
 
         async def look_around() -> None:
             told: dict[PeerId, list[LieRow]] = {}

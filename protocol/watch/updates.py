@@ -46,6 +46,8 @@ class RunInfo(msgspec.Struct, frozen=True):
     """Whether this is a server that the run's peers do not answer, because the owner has not signed it."""
     planned: int = 0
     """The nodes that a run with allowances is planned for, or 0."""
+    has_changed_data: bool = False
+    """Whether this server has stopped serving data files because they differ from the signed ones."""
 
 
 class Settings(msgspec.Struct, frozen=True):

@@ -6,14 +6,15 @@ import contextlib
 import fnmatch
 import posixpath
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from atoll.protocol.base.errors import DataError
 
 
-def read_card(path: Path) -> Any:
-    """Return the metadata of a README that lists data files, or else None. Raises :class:`DataError`."""
+def read_card(path: Path, keys: Sequence[str] = ("data_files",)) -> Any:
+    """Return the metadata of a README that has one of ``keys``, or else None. Raises :class:`DataError`."""
     if not path.is_file():
         return None
     from huggingface_hub import DatasetCard
@@ -21,14 +22,17 @@ def read_card(path: Path) -> Any:
     try:
         with path.open(encoding="utf-8-sig", errors="replace") as file:
             text = file.read(1 << 22).lstrip()
-        is_card = text.startswith("---") and "data_files" in text.partition("\n---")[0]
+        is_card = text.startswith("---") and any(key in text.partition("\n---")[0] for key in keys)
         return DatasetCard(text, ignore_metadata_errors=True).data if is_card else None
     except Exception as error:  # The YAML parser has its own types.
         raise DataError(f"the card {path} cannot be read ({type(error).__name__}); correct or remove it") from None
 
 
 def card_splits(card: Any, names: Sequence[str]) -> dict[str, list[str]]:
-    """Return the splits of each listed file, "" for none: in the default configuration, or else in all."""
+    """Return the splits of each listed file, "" for none: in the default configuration, or else in all.
+
+    This is how ``data.reader = 2`` reads a card. Its runs depend on it for their files, so it must not change.
+    """
     with contextlib.suppress(KeyError, TypeError, AttributeError):
         configs = list(card["configs"])
         default = [one for one in configs if one.get("default") or one.get("config_name") == "default"]
@@ -41,6 +45,62 @@ def card_splits(card: Any, names: Sequence[str]) -> dict[str, list[str]]:
             if found:
                 return found
     return {}
+
+
+@dataclass
+class Configuration:
+    """The files that a configuration of a card gives ``load_dataset``."""
+
+    name: str
+    splits: dict[str, list[str]] = field(default_factory=dict)
+    """The files of each split that ``data_files`` names."""
+    unsplit: dict[str, str] = field(default_factory=dict)
+    """Without ``data_files``, the path of each file in ``data_dir``. These paths decide the splits."""
+
+
+def configurations(card: Any, names: Sequence[str]) -> list[Configuration]:
+    """Return the default configuration if it has one of these files, and otherwise all that have one."""
+    with contextlib.suppress(KeyError, TypeError, AttributeError):
+        configs = list(card["configs"])
+        default = [one for one in configs if one.get("default") or one.get("config_name") == "default"]
+        for chosen in (default, configs):
+            resolved = [_resolved(config, names) for config in chosen]
+            if found := [one for one in resolved if one.unsplit or any(one.splits.values())]:
+                return found
+    return []
+
+
+def _resolved(config: Any, names: Sequence[str]) -> Configuration:
+    found = Configuration(str(config.get("config_name", "default")))
+    if not config.get("data_files"):
+        folder = posixpath.normpath(config.get("data_dir") or "") + "/"
+        found.unsplit = {name: name.removeprefix(folder) for name in names if folder == "./" or name.startswith(folder)}
+        return found
+    for split, pattern in _patterns(config):
+        parts = pattern.split("/")
+        special = _special_folders(parts)
+        paths = ((name, name.split("/")) for name in names)
+        matched = [name for name, path in paths if _matches(path, parts) and _special_folders(path) == special]
+        found.splits.setdefault(split or "train", []).extend(matched)
+    return found
+
+
+def _special_folders(path: Sequence[str]) -> int:
+    """Count folders such as __MACOSX, which a pattern only enters if it names them."""
+    return sum(part.startswith("__") for part in path[:-1])
+
+
+def _matches(path: Sequence[str], pattern: Sequence[str]) -> bool:
+    """Return whether a path matches a pattern, in which a part ``**`` stands for any number of folders."""
+    reached = {0}  # The numbers of the path's leading parts that the pattern can have matched so far.
+    for at, part in enumerate(pattern, 1):
+        if part == "**":
+            reached = set(range(min(reached) + (at == len(pattern)), len(path) + 1))
+        else:
+            reached = {count + 1 for count in reached if count < len(path) and fnmatch.fnmatchcase(path[count], part)}
+        if not reached:
+            return False
+    return len(path) in reached
 
 
 def _patterns(config: Any) -> Iterator[tuple[str, str]]:

@@ -35,11 +35,11 @@ NAMES = {
 """The usual names of the columns with each role."""
 KNOWN = tuple(dict.fromkeys((*(name for names in NAMES.values() for name in names), "input_ids", "segments")))
 QUESTIONS = ("messages", "prompt", "instruction")
-ANSWERS = ("completion", "output", "chosen")
+ANSWERS = ("completion", "output", "chosen", "index", "number")
 _WHOLE = ("text", "input_ids", "segments")
 _NEEDS_LAYOUT = ("choices", "options", "reflection", "corrected", "critiques", "explanation", "unanswerable_question")
 """Columns that belong in the prompt or the answer, in a wording that the data does not give."""
-_ABOUT_ROW = re.compile(
+ABOUT_ROW = re.compile(
     r"(.*[ _])?(id|uuid|idx|index|key|ur[li]|link|source|path|file|(file)?name|lang|language|date|time|timestamp"
     r"|created|updated|author|license|hash|split|domain|category|meta|metadata)"
 )
@@ -88,10 +88,15 @@ def choose_columns(name: str, values: Values, config: DataConfig) -> str:
                 "with 0, or --columns label= to train on all rows"
             )
     except ValueError as error:
-        problem, _, remedy = str(error).partition("; ")
-        columns = printable(", ".join(list(values)[:20]), 400) or "none"
-        raise NoTextColumn(f"{name} {printable(problem)} (its columns: {columns}); {remedy}") from None
+        raise refusal(name, values, str(error)) from None
     return ",".join(f"{role}={key}" for role, key in roles.items())
+
+
+def refusal(name: str, values: Values, message: str) -> NoTextColumn:
+    """Return the error for the table ``name``. ``message`` is its problem and the remedy, with "; " between them."""
+    problem, _, remedy = message.partition("; ")
+    columns = printable(", ".join(list(values)[:20]), 400) or "none"
+    return NoTextColumn(f"{name} {printable(problem)} (its columns: {columns}); {printable(remedy)}")
 
 
 def _by_field(values: Values, field: str) -> dict[str, str]:
@@ -125,7 +130,7 @@ def _by_roles(values: Values, columns: str | None) -> dict[str, str]:
     if not is_pair and not (len(main) == 1 and main[0] in (*_WHOLE, "messages", "chosen")):
         raise ValueError(
             f"cannot be read with the roles {' and '.join(main)}; give --columns text, messages or chosen alone, or "
-            f"one of {', '.join(QUESTIONS)} with one of {', '.join(ANSWERS)}"
+            f"one of {', '.join(QUESTIONS)} with one of {', '.join(ANSWERS[:3])}"
         )
     return {role: key for role, key in roles.items() if key or role not in (*_WHOLE, *QUESTIONS, *ANSWERS)}
 
@@ -195,7 +200,7 @@ def _text_column(values: Values) -> str:
             "has prompts without answers, which are for reinforcement learning; name the column of the answers with "
             "--columns prompt=prompt,completion=NAME, or train on the prompts with --text-field prompt"
         )
-    others = [key for key in texts if key in prose or not _ABOUT_ROW.fullmatch(key)]
+    others = [key for key in texts if key in prose or not ABOUT_ROW.fullmatch(key)]
     others = [key for key in others if not all(_is_number(value) for value in values[key]) or key.isdigit()]
     if len({*others, *answers}) != 1 or len(prose) != 1:
         raise ValueError(f"has no text column that stands out; {_HOW}")

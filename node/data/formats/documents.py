@@ -22,11 +22,13 @@ from atoll.node.models.data_config import DataConfig, parse_columns
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 
+from .answers import as_instruction, choose_with_answers, may_hide_answers
 from .columns import KNOWN, cells_of, choose_columns, is_examples, looks_like_prose
 from .columns import NoTextColumn as NoTextColumn
 from .conversations import is_empty, is_turns
 from .examples import Example, example_of
 from .literals import count_spelled
+from .nested import unnested
 from .report import LeftOut, Report, Unsupported
 from .rows import BROKEN, Rows, arrow_rows, column_key, csv_rows, json_rows
 from .shapes import has_one_turn_each, normalised, rows_of
@@ -142,9 +144,9 @@ def find_columns(source: Source, config: DataConfig) -> str:
             f"{name} has one turn of a conversation in each row; group the turns of each conversation into a list in "
             "a column named messages, or train on them as plain text with --text-field"
         )
-    column = choose_columns(name, values, config)
+    column = (choose_with_answers if config.has_third_reader else choose_columns)(name, values, config)
     if is_examples(column):
-        reasons = [_why_unsupported(row, parse_columns(column)) for row in rows]
+        reasons = [_why_unsupported(row, parse_columns(column), config) for row in rows]
         if all(reasons):
             raise NoTextColumn(f"{name} cannot be used: {printable(reasons[0])}")
     return column
@@ -170,9 +172,19 @@ def check_features(name: str, features: Any, config: DataConfig) -> None:
     if not config.examples:
         choose_column(f"the data set {name}", values, config.text_field)
         return
+    if needs_rows(features, config):
+        return
     is_open = ["word"] in values.values() and not (config.text_field or config.columns or values.keys() & KNOWN)
     if not is_open and not any(values.get(key) is text for key in TEXT_COLUMNS[:3]):  # That may be turns in JSON.
         choose_columns(f"the data set {name}", values, config)
+
+
+def needs_rows(features: Any, config: DataConfig) -> bool:
+    """Return whether the features in a card leave open where the answers are."""
+    is_nested = {column_key(feature["name"]): "dtype" not in feature for feature in features}
+    if not config.has_third_reader or config.text_field:
+        return False
+    return "." in (config.columns or "") or may_hide_answers(is_nested, [key for key in is_nested if is_nested[key]])
 
 
 def _sample(source: Source, rows: Rows) -> list[Any]:
@@ -185,12 +197,21 @@ def _sample(source: Source, rows: Rows) -> list[Any]:
     return sample
 
 
-def _why_unsupported(cells: dict[str, Any], roles: dict[str, str]) -> str:
-    try:
-        example_of(cells, roles, Report())
-    except LeftOut as reason:
-        return str(reason) if isinstance(reason, Unsupported) else ""
-    return ""
+def _why_unsupported(cells: dict[str, Any], roles: dict[str, str], config: DataConfig) -> str:
+    first = next(_examples_in(cells, roles, config, Report()))
+    return str(first) if isinstance(first, Unsupported) else ""
+
+
+def _examples_in(
+    cells: dict[str, Any], roles: dict[str, str], config: DataConfig, report: Report
+) -> Iterator[Example | LeftOut]:
+    """Yield each example of a row, or the reason why it is left out."""
+    for row in unnested(cells, list(roles.values())) if config.has_third_reader else [cells]:
+        try:
+            plain = as_instruction(row, roles, report) if config.has_third_reader else (row, roles)
+            yield example_of(*plain, report)
+        except LeftOut as reason:
+            yield reason
 
 
 def _wanted(config: DataConfig) -> list[str]:
@@ -327,11 +348,12 @@ class Reader:
     def _examples(self, source: Source, roles: dict[str, str], config: DataConfig) -> Iterator[Chunk]:
         for row in _normalised(_table_rows(source, config), config, self.report):
             if isinstance(row, dict) or (isinstance(row, list) and is_turns(row)):
-                try:
-                    cells = cells_of(row) if isinstance(row, dict) else {"messages": row}
-                    yield Chunk(example=example_of(cells, roles, self.report))
-                except LeftOut as reason:
-                    self.report.drop(str(reason))
+                cells = cells_of(row) if isinstance(row, dict) else {"messages": row}
+                for found in _examples_in(cells, roles, config, self.report):
+                    if isinstance(found, LeftOut):
+                        self.report.drop(str(found))
+                    else:
+                        yield Chunk(example=found)
             else:
                 self.broken += 1
 

@@ -276,7 +276,16 @@ class Chat:
                 mask[span.start : span.stop] = [is_trained] * len(span)
         for name in rendered.unused:
             report.ignore(name)
+        for turn in messages:
+            for marker in self._markers.findall(f"{turn['content']} {turn.get('reasoning_content', '')}"):
+                report.count(f"a message contains {marker}, which is read as that special token and not as text")
         return ids, mask
+
+    @functools.cached_property
+    def _markers(self) -> re.Pattern[str]:
+        """Matches the tokens that give a conversation its structure."""
+        tokens = sorted(self._special.union(self.stop_tokens))
+        return re.compile("|".join(map(re.escape, self._tokenizer.backend.convert_ids_to_tokens(tokens))))
 
     def _tokens(self, text: str) -> _Tokens:
         if not self._tokenizer.backend.is_fast:

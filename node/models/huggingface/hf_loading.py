@@ -22,6 +22,7 @@ from ..layer_files import EMBEDDING, HEAD, Span, layer_of
 from .multimodal import is_multimodal
 from .token_rows import CHANGES
 
+TESTED_TRANSFORMERS = "5.27.1"
 DEQUANTIZED = ("fp8", "mxfp8", "mxfp4")
 """The methods of quantization that transformers undoes while it loads a model, without a further package."""
 
@@ -93,7 +94,8 @@ def load_pretrained(
         if dequantize is not False and (stored := stored_quantization(folder)):
             check_dequantizable(stored, is_four_bit=four_bit_on is not None)
             config.quantization_config = stored | {"dequantize": True}
-            _allow_partial_blocks()
+            if stored["quant_method"] != "mxfp4":
+                _allow_partial_blocks()
         if four_bit_on is not None:
             if importlib.util.find_spec("bitsandbytes") is None:
                 raise ResourceError(f"this run's base model is in 4 bits; run `{pip_install('bitsandbytes')}` to join")
@@ -187,13 +189,26 @@ def check_dequantizable(stored: dict[str, Any], *, is_four_bit: bool) -> None:
         )
 
 
+def unsuitable_transformers(task: str) -> ResourceError:
+    """Return the error for a release of transformers that lacks a private function which atoll corrects."""
+    import transformers
+
+    return ResourceError(
+        f"atoll cannot {task} with transformers {transformers.__version__}; upgrade atoll, or run "
+        f"`{pip_install(f'transformers=={TESTED_TRANSFORMERS}')}`"
+    )
+
+
 @functools.cache
 def _allow_partial_blocks() -> None:
     """transformers takes the size of a block from the number of scales. That fails for DeepSeek-V3, whose last block
     of some matrices is smaller, so such a matrix is padded first."""
-    from transformers.integrations.finegrained_fp8 import Fp8Dequantize
+    try:
+        from transformers.integrations.finegrained_fp8 import Fp8Dequantize
 
-    original = Fp8Dequantize._dequantize_one
+        original = Fp8Dequantize._dequantize_one
+    except (ImportError, AttributeError):
+        raise unsuitable_transformers("read weights in FP8") from None
 
     def padded(self: Any, values: torch.Tensor, scales: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
         block = self.hf_quantizer.quantization_config.weight_block_size

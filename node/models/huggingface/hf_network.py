@@ -29,6 +29,7 @@ from .hf_loading import empty_model as empty_model
 from .hf_loading import load_pretrained as load_pretrained
 from .hf_loading import max_context as max_context
 from .hf_loading import trained_parameters as trained_parameters
+from .hf_loading import unsuitable_transformers
 from .hf_loading import write_random_weights as write_random_weights
 from .token_rows import CHANGES
 
@@ -57,7 +58,7 @@ class HFNetwork(nn.Module):
         super().__init__()
         self._balancing = balancing if has_balancing_loss(model) else None
         avoid_quadratic_attention()
-        autocast_experts()
+        autocast_experts(model)
         self.named = views_of(tensors, flat)
         self.embeddings = embeddings
         self.matrices = {name: (len(p),) for name, p in self.named.items() if p.dim() == 2 and name not in embeddings}
@@ -216,12 +217,22 @@ def avoid_quadratic_attention() -> None:
         vars(sdpa_attention)["use_gqa_in_sdpa"] = keeps_groups
 
 
-@functools.cache
-def autocast_experts() -> None:
+def autocast_experts(model: Any) -> None:
     """Make the experts of a mixture compute in the precision of autocast, which ``grouped_mm`` ignores."""
-    from transformers.integrations import moe
+    has_experts = any("expert" in name and parameter.dim() == 3 for name, parameter in model.named_parameters())
+    if not _round_grouped_products() and has_experts:
+        raise unsuitable_transformers("train a mixture of experts")
 
-    original = moe._grouped_mm
+
+@functools.cache
+def _round_grouped_products() -> bool:
+    """Return whether this release of transformers has the function that needs it."""
+    try:
+        from transformers.integrations import moe
+
+        original = moe._grouped_mm
+    except (ImportError, AttributeError):
+        return False
 
     def rounded(values: Tensor, weight: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         kind, is_aligned = weight.device.type, weight.shape[-1] % 8 == weight.shape[-2] % 8 == 0  # To 16 bytes.
@@ -230,3 +241,4 @@ def autocast_experts() -> None:
         return original(values, weight, *args, **kwargs)
 
     moe._grouped_mm = rounded
+    return True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,6 +14,7 @@ from atoll.node.data.formats.streams import Source
 from atoll.node.data.index import Index
 from atoll.node.data.mixture import Epoch, Mixture
 from atoll.node.data.pinning import old_faults, read_pinned, survey_of
+from atoll.node.data.schedule import MANY_EPOCHS as MANY_EPOCHS
 from atoll.node.data.selection import local_candidates
 from atoll.node.data.shards import schedule_for
 from atoll.node.data.survey import Survey
@@ -31,8 +33,6 @@ from atoll.protocol.sync.file_list import split_paths
 from .manifest_defaults import Tables, with_packing
 from .model_pins import DEFAULT_CONTEXT, pin_model, pin_model_config
 
-MANY_EPOCHS = 4
-"""Up to this many epochs, repeated data is almost as good as new data (arXiv:2305.16264)."""
 SAMPLE_BYTES, SAMPLES = 4096, 64
 """How much of a text in memory is tokenised to estimate its tokens."""
 
@@ -104,14 +104,23 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
 
 def source_uses(tokens: float, epoch: int | None) -> list[dict[str, Any]]:
     """Return the JSON fields of each weighted source in a run of ``tokens``. Its own ``tokens`` are one epoch of it."""
-    sources = epoch.sources if isinstance(epoch, Epoch) else []
-    return [{"name": n, "share": s, "tokens": size, "epochs": tokens * s / size} for n, s, size in sources]
+    if not isinstance(epoch, Epoch):
+        return []
+    return [
+        {"name": name, "share": share, "tokens": size, "epochs": tokens * share / size, "trained_share": trained}
+        for (name, share, size), trained in itertools.zip_longest(epoch.sources, epoch.trained_shares or ())
+    ]
 
 
 def source_lines(tokens: float, epoch: int | None) -> list[str]:
     """Return :func:`source_uses` as text."""
-    line = "{name}: {share:.1%}, {epochs:,.2f} epochs"
-    return ["  " + printable(line.format(**one)) for one in source_uses(tokens, epoch)]
+    lines = []
+    for use in source_uses(tokens, epoch):
+        line = "{name}: {share:.1%}, {epochs:,.2f} epochs"
+        if use["trained_share"] is not None:
+            line += ", {trained_share:.1%} of the trained tokens"
+        lines.append("  " + printable(line.format(**use)))
+    return lines
 
 
 def describe_epochs(tokens: float, epoch: int, condition: str = "") -> tuple[list[str], list[str]]:
@@ -149,7 +158,7 @@ def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:
             f"the examples were counted for a context of {index.context}, so the epochs at {context} are only "
             'estimated; write files = "auto" in [data], and sign again'
         ]
-    if data.reader or is_module(manifest.model) or (data.examples and not data.is_sharded):
+    if data.has_third_reader or is_module(manifest.model) or (data.examples and not data.is_sharded):
         return []
     tokenizer = load_tokenizer(spec_of(tables.model).tokenizer_folder())
     sources = _sources(data, index) if index and data.source == "files" else []

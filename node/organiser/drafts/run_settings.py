@@ -13,6 +13,7 @@ from typing import Any
 
 from atoll.node.data.pinning import absolute, as_list, data_table
 from atoll.node.data.sources import split_weights
+from atoll.node.models.data_config import NEWEST_READER
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
 from atoll.protocol.codecs.sparse import NEW_DENSITY
@@ -221,7 +222,9 @@ class RunSettings:
             cause = self._spelled(keys[0])
             raise UsageError(f"{cause} needs protocol {EXAMPLES_PROTOCOL}; leave out that or --protocol {limit}")
         is_whole = fields.pop("examples", limit >= EXAMPLES_PROTOCOL)
-        has_reader = fields.pop("reader", is_whole and limit >= READER_PROTOCOL)
-        if "weights" in fields and not has_reader:
+        reader = fields.pop("reader", is_whole and limit >= READER_PROTOCOL)
+        if reader is True:  # Any reader will do, so it is the newest that the protocol has.
+            reader = NEWEST_READER if limit >= lowest_version({"data": {"reader": NEWEST_READER}}) else 2
+        if "weights" in fields and not reader:
             raise UsageError(f"weights need protocol {READER_PROTOCOL}, data.examples and data.reader; leave them out")
-        return fields | ({"examples": True} if is_whole else {}) | ({"reader": 2} if has_reader else {})
+        return fields | ({"examples": True} if is_whole else {}) | ({"reader": reader} if reader else {})

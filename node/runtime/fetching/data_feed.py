@@ -14,7 +14,7 @@ from atoll.node.data.cache import DEFAULT_LIMIT, FOLDER, RESERVE, ShardCache
 from atoll.node.data.index import Index
 from atoll.node.data.pinning import read_pinned
 from atoll.node.data.prefetch import Speed, parts_ahead
-from atoll.node.data.schedule import MIXED, Part
+from atoll.node.data.schedule import MANY_EPOCHS, MIXED, Part
 from atoll.node.data.shards import schedule_of
 from atoll.node.data.worker import Reply
 from atoll.node.models.faults import model_faults
@@ -126,7 +126,7 @@ class DataFeed:
         """The bytes and the parts per second that are prepared."""
         self._held = self._used = 0
         self._has_data_since: float | None = None
-        self._has_warned_of_estimate = False
+        self._has_warned_of_estimate = self._has_warned_of_repeats = False
         self._has_trained = session.store.seen.height > 0
         self._cursor: int | None = None
         with contextlib.suppress(OSError, ValueError):
@@ -161,6 +161,12 @@ class DataFeed:
         if self._cursor is None and self._has_trained:
             self._warn(f"{self._cache.cursor} is missing, so training starts at the beginning of your data again")
         self._cursor = start + count
+        if self._cursor > MANY_EPOCHS * self._schedule.units and not self._has_warned_of_repeats:
+            self._has_warned_of_repeats = True
+            self._warn(
+                f"this node has passed over your data more than {MANY_EPOCHS} times, and beyond that a model mostly "
+                "memorises it; give more data with --data, or stop the node"
+            )
         with contextlib.suppress(OSError):  # At worst, a restart repeats some of the data.
             self._cache.cursor.write_text(str(self._cursor))
         return [(start, count)]

@@ -16,7 +16,7 @@ from atoll.protocol.base.errors import NetworkError, ResourceError, TransportErr
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.sync.data_pieces import hasher_of
-from atoll.protocol.sync.files import FileServer, fetch_file
+from atoll.protocol.sync.files import FileServer, fetch_file, who_serves
 from atoll.protocol.wire.identity import Ed25519Signer
 
 OWNER, OTHER = (Ed25519Signer.from_seed(bytes([seed]) * 32) for seed in (1, 2))
@@ -53,7 +53,7 @@ class Scene:
             self.shelves[name] = PhaseFiles(transport, server, self.root / name, None, paths, print)
             await self.shelves[name].start(OTHER, FIRST)
             await server.start()
-            await asyncio.Event().wait()
+            await self.shelves[name].watch.run()
 
         host.run(program)
         await asyncio.sleep(1)
@@ -89,6 +89,31 @@ def no_threads(monkeypatch):
         return work()
 
     monkeypatch.setattr("atoll.bootstrap.sharing.aside", aside)
+
+
+@pytest.mark.parametrize("source", ["files", "text"])
+def test_a_changed_file_is_not_served_until_it_is_restored(tmp_path, source, capsys):
+    scene = Scene(tmp_path, source)
+    file, (digest, content) = scene.data / "a.txt", next(iter(scene.pieces.items()))
+
+    async def after_writing(text, peer):
+        file.with_suffix(".new").write_bytes(text)
+        file.with_suffix(".new").replace(file)
+        await asyncio.sleep(10)
+        is_offered = bool(await scene.visit(lambda transport: who_serves(transport, [peer], digest)))
+        assert scene.shelves["boot"].watch.has_changed(scene.next.data) != is_offered
+        assert not scene.shelves["boot"].watch.has_changed({"files": "those of a later phase"})
+        return is_offered, capsys.readouterr().out.count("the data has changed")
+
+    async def main():
+        peer = await scene.serve("boot", [scene.data])
+        await scene.upload(peer)
+        assert await after_writing(CONTENT, peer) == (True, 0)
+        assert await after_writing(b"?" + CONTENT[1:], peer) == (False, 1)
+        assert await after_writing(CONTENT, peer) == (True, 0)
+        assert await scene.fetch(peer, digest) == content
+
+    scene.network.run(main())
 
 
 @pytest.mark.parametrize("source", ["files", "text"])

@@ -51,3 +51,10 @@ def test_a_signed_run_shares_only_its_pinned_files(corpus, tmp_path, capsys):
     assert missing_files(served.manifest, served.files) is None
     shutil.rmtree(served.files)
     assert "run.files is missing" in missing_files(served.manifest, served.files)
+
+
+def test_spaces_and_emoji_are_shown_and_controls_are_escaped(tmp_path, capsys):
+    text = "10\u00a0km \U0001f469\u200d\U0001f680 \u3000می\u200cروم"
+    (tmp_path / "a.txt").write_text(f"{text} \x1b[2J\u202e", "utf-8")
+    assert run(["data", "show", str(tmp_path)]) == 0
+    assert f"{text} \\x1b[2J\\u202e" in capsys.readouterr().out

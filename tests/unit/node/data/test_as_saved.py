@@ -16,7 +16,7 @@ from atoll.protocol.base.errors import DataError
 from .chats import PROMPT, bot, call, chunks_of, config, encode, make_tokenizer, result, shown, system, template, user
 from .inputs import jsonl, put
 
-NEW = config(reader=2)
+NEW = config(reader=3)
 TIDE = {"name": "tide", "description": "d", "parameters": {"type": "object"}}
 TOOLS = [{"type": "function", "function": TIDE}]
 TEXTS = ["It's \"six\",\n\\ [ü] {'a': 1}", "nine", "[1, 2]"]
@@ -203,10 +203,11 @@ configs:
         ("README a1 a2 b/train c", "a1 a2", ""),
     ],
 )
-def test_splits(tmp_path, tokenizer, names, trained, held):
+@pytest.mark.parametrize("reader", [2, 3])
+def test_splits(tmp_path, tokenizer, names, trained, held, reader):
     files = {f"{name}.jsonl": jsonl([{"text": f"the text of {name}"}]) for name in names.split() if name != "README"}
     path = str(put(tmp_path, files | ({"README.md": CARD} if "README" in names else {})))
-    survey = survey_of(config(reader=2, path=path), None)
+    survey = survey_of(config(reader=reader, path=path), None)
     for split, expected in (("train", trained), ("validation", held)):
         assert [file.name[:-6] for file in survey.selection.files if file.split == split] == expected.split()
     old = survey_of(config(path=path), None)

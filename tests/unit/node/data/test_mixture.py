@@ -2,7 +2,9 @@
 
 import json
 import random
+import re
 from collections import Counter
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -28,6 +30,7 @@ from atoll.protocol.wire.identity import load_identity
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transition import Base, seal
 from tests.support.mock_hub import COMMIT, NAME
+from tests.support.tiny_models import write_tokenizer
 
 from .data_hub import hub  # noqa: F401
 from .inputs import jsonl, put
@@ -86,7 +89,7 @@ def test_the_parts_that_are_prepared_are_those_that_are_read():
 
 def test_text_and_examples_are_mixed_by_their_weights(capsys):
     manifest = signed(*mixed("x:0.5", "y:0.3", "chats.jsonl:0.2"), "--epochs", "1")
-    assert (manifest.protocol, manifest.data["weights"]) == (5, "0.5,0.3,0.2")
+    assert (manifest.protocol, manifest.data["weights"]) == (6, "0.5,0.3,0.2")
     assert "chats.jsonl: 20.0%, 1" in capsys.readouterr().out
     samples = samples_of(manifest)
     batch = samples.batch(np.arange(100))
@@ -222,3 +225,27 @@ def test_every_source_continues_across_changes(tmp_path):
     assert sum(name == "y" for name, _, _ in used) > 0.95 * units
     with pytest.raises(AtollError, match="2 sources"):
         changed(log, 0, "data.weights=1,2,3")
+
+
+@pytest.mark.long
+def test_every_command_states_the_trained_share_and_the_same_epoch(capsys):
+    sources = ("chats.jsonl:70", "y:30")
+    assert run(["manifest", "new", "-H", "2", *mixed(*sources)]) == 0
+    assert run(["manifest", "sign", "run.toml", "--key", "key"]) == 0
+    signing, manifest = "".join(capsys.readouterr()), Manifest.load("run.toml")
+    batch = samples_of(manifest).batch(np.arange(100))
+    is_chat = (batch.tokens == ord("Q")).any(axis=1)
+    assert run(["plan", *mixed(*sources), "--preset", "demo", "--up", "1Gbit", "--json"]) == 0
+    share = json.loads(capsys.readouterr().out)["sources"][0]["trained_share"]
+    assert share == pytest.approx(batch.mask[is_chat].sum() / batch.mask.sum(), abs=0.01)
+    assert f"{share:.1%} of the trained tokens" in signing
+
+    words = ["--tokenizer", str(write_tokenizer(Path("tokenizer"))), "--context", "64"]
+    words += ["--chat-template", "{% for m in messages %}<|{{ m.role }}|>{{ m.content }}<|over|>{% endfor %}"]
+    assert run(["data", "show", *sources, *words]) == 0
+    shown = capsys.readouterr().out
+    assert run(["plan", *mixed(*sources), "--preset", "demo", "--up", "1Gbit", *words]) == 0
+    planned = capsys.readouterr().out
+    assert re.search(r"one epoch: \D*([\d,]+)", shown)[1] == re.search(r"of ([\d,]+) tokens each", planned)[1]
+    pattern = r"[\d.]+% of the trained tokens"
+    assert re.findall(pattern, shown) == re.findall(pattern, planned) != []

@@ -28,8 +28,8 @@ pytestmark = [pytest.mark.long, pytest.mark.hub, pytest.mark.timeout(900)]
 
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 OWN_MARKERS = (
-    "{% for m in messages %}<|{{ m.role }}|>{{ ' \"' + m.content }}<|over|>{{ eos_token }}{% endfor %}"
-    '{% if add_generation_prompt %}<|assistant|> "{% endif %}'
+    '{% for m in messages %}<|{{ m.role }}|>"{{ m.content }}<|over|>{{ eos_token }}{% endfor %}'
+    '{% if add_generation_prompt %}<|assistant|>"{% endif %}'
 )
 QUESTION, ANSWER = "Where is the reef", "Far up north."
 TEXT = "Two  words,\n and 12345 <b>é</b> 🦙"

@@ -14,6 +14,7 @@ from atoll.node.data.pinning import pin_sharded, read_pinned, sharded_table
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.config import DataConfig
 from atoll.node.runtime.fetching import data_sharing, download_progress
+from atoll.node.runtime.fetching.data_feed import open_feed
 from atoll.node.runtime.fetching.data_sharing import SharedData
 from atoll.node.runtime.session import Session
 from atoll.protocol.base.errors import DataError, NetworkError
@@ -49,6 +50,25 @@ def small_shards(monkeypatch):
 )
 def test_new_runs_with_many_shards_have_allotments(tmp_path, options, is_allotted):
     assert bool(signed(tmp_path, *options).data.get("epoch_units")) == is_allotted
+
+
+@pytest.mark.slow
+def test_a_node_is_warned_once_when_it_repeats_its_private_data_too_often(tmp_path):
+    assert run(["manifest", "new", "-o", str(tmp_path / "run.toml"), "--data", "private", "-H", "2"]) == 0
+    assert run(["manifest", "sign", str(tmp_path / "run.toml"), "--key", str(tmp_path / "key")]) == 0
+    node = FedNode("a", tmp_path / "a", Manifest.load(tmp_path / "run.toml"), speed=1)
+    node.session.data = node.session.data.model_copy(update={"path": str(put(tmp_path / "own", {"a.txt": TEXT * 9}))})
+
+    async def warnings_after_epochs():
+        async with open_feed(node.session, [], None) as feed:
+            for _ in range(6):
+                feed.assign([(0, feed._schedule.units)])
+                yield sum("more than 4 times" in event.get("message", "") for event in node.events)
+
+    async def main():
+        return [count async for count in warnings_after_epochs()]
+
+    assert asyncio.run(main()) == [0, 0, 0, 0, 1, 1]
 
 
 def test_a_small_data_set_has_adjacent_leases(tmp_path):

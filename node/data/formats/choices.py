@@ -1,0 +1,122 @@
+"""Reads multiple-choice questions (``data.reader = 3``).
+
+The choices follow the question on lines such as "B. The green one", and the answer is the right one of these lines.
+"""
+
+from __future__ import annotations
+
+import re
+import string
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from .columns import Values
+from .conversations import is_empty
+from .nested import structured
+from .report import LeftOut
+
+LISTS = ("choices", "options", "endings", "candidates", "answer_choices")
+"""The usual names of a column with all choices."""
+KEYS = (
+    "answer", "gold", "answerkey", "answer_key", "answer_idx", "answer_index", "correct", "correct_answer",
+    "correct_option", "cop", "label", "target", "output",
+)  # fmt: skip
+"""The usual names of the column that says which choice is right."""
+FIRST_POSITION = {"index": 0, "number": 1}
+"""The roles of an answer that is a position, each with the position of the first choice."""
+_SERIES = re.compile(r"(|op|opt|option|choice|sol|ending|ans|answer)[ _]?([a-j]|\d)")
+
+Choices = list[tuple[str, str]]
+"""The label and the text of each choice."""
+
+
+def choice_columns(values: Values) -> list[str]:
+    """Return the column that lists the choices, or the columns that hold one each, such as A, B, C and D."""
+    for key in LISTS:
+        if key in values and not all(map(is_empty, values[key])):
+            return [key]
+    if "answers" in values and values.keys() & {*KEYS} - {"answer"}:
+        return ["answers"]
+    series: dict[str, dict[str, str]] = {}
+    for key in values:
+        if (match := _SERIES.fullmatch(key)) and not key.isdigit():
+            series.setdefault(match[1], {})[match[2]] = key
+    for keys in series.values():
+        marks = "".join(sorted(keys))
+        if len(marks) > 1 and any(order.startswith(marks) for order in ("abcdefghij", "0123456789", "123456789")):
+            return [keys[mark] for mark in marks]
+    return []
+
+
+def choices_of(cells: Sequence[Any]) -> Choices:
+    """Return the choices in one cell, or in a cell each. Raises :class:`LeftOut`."""
+    value = structured(cells[0]) if len(cells) == 1 else dict(zip(string.ascii_uppercase, cells, strict=False))
+    pairs: list[tuple[Any, Any]] = []
+    match value:
+        case {"label": list(labels), "text": list(texts)} if len(labels) == len(texts):
+            pairs = list(zip(labels, texts, strict=True))
+        case dict() if all(len(str(key)) == 1 for key in value):
+            pairs = [(label, text) for label, text in value.items() if not is_empty(text)]
+        case list() if all(isinstance(item, dict) for item in value):
+            pairs = [(item.get("label", item.get("key")), item.get("text", item.get("value"))) for item in value]
+        case list() if len(value) <= len(string.ascii_uppercase):
+            pairs = _without_letters(list(zip(string.ascii_uppercase, value, strict=False)))
+    if len(pairs) < 2 or not all(isinstance(part, str | int | float) for pair in pairs for part in pair):
+        raise LeftOut("its choices are not a list of 2 to 26 texts")
+    return [(str(label), str(text)) for label, text in pairs]
+
+
+def _without_letters(pairs: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
+    """Remove the letters from texts that all start with their own, as "(A) red" and "B)green" do."""
+    matches = [re.fullmatch(rf"(?is)\(?{label} ?[.):] ?(.+)", str(text)) for label, text in pairs]
+    bare = [(label, match[1]) for (label, _), match in zip(pairs, matches, strict=True) if match]
+    return bare if len(bare) == len(pairs) else pairs
+
+
+def _answer_in(cell: Any) -> str:
+    value = structured(cell)
+    value = value[0] if isinstance(value, list) and len(value) == 1 else cell
+    return "" if value is None else str(value).strip()
+
+
+def right_choice(choices: Choices, cell: Any, role: str) -> int | None:
+    """Return the position of the choice that a cell with this role names, or None if it names none."""
+    answer = _answer_in(cell)
+    if role in FIRST_POSITION:
+        match = re.fullmatch(r"(\d{1,2})(\.0)?", answer)
+        position = int(match[1]) - FIRST_POSITION[role] if match else -1
+        return position if 0 <= position < len(choices) else None
+    labels, texts = [label.lower() for label, _ in choices], [text.strip() for _, text in choices]
+    label = answer.strip("().").lower()
+    by_label = labels.index(label) if label in labels else None
+    by_text = texts.index(answer) if answer in texts else None
+    return by_text if by_label is None else by_label
+
+
+def answer_roles(rows: Sequence[tuple[Choices, Any]]) -> list[str]:
+    """Return the roles with which the most of these answers name a choice. Several mean that the rows leave it open."""
+    found = {
+        role: [right_choice(choices, cell, role) for choices, cell in rows] for role in ("output", *FIRST_POSITION)
+    }
+    counts = {role: sum(position is not None for position in positions) for role, positions in found.items()}
+    roles: list[str] = []
+    for role, count in counts.items():
+        if count == max(counts.values()) > 0 and all(found[role] != found[other] for other in roles):
+            roles.append(role)
+    return roles
+
+
+def written_out(cells: Mapping[str, Any], roles: Mapping[str, str], role: str) -> tuple[str, str]:
+    """Return the lines of a row's choices, and its answer, whose column has ``role``. Raises :class:`LeftOut`."""
+    choices = choices_of([cells.get(key) for key in columns_of(roles)])
+    lines, cell = [f"{label}. {text}" for label, text in choices], cells.get(roles[role])
+    if (position := right_choice(choices, cell, role)) is not None:
+        return "\n".join(lines), lines[position]
+    if role == "output" and isinstance(cell, str) and len(cell.split()) > 3:  # It explains the answer.
+        return "\n".join(lines), cell
+    raise LeftOut(f"the column {roles[role]} names none of the choices")
+
+
+def columns_of(roles: Mapping[str, str]) -> list[str]:
+    """Return the columns that have the role ``choices``."""
+    return [key.strip() for key in roles.get("choices", "").split(",") if key.strip()]
