@@ -75,6 +75,7 @@ def test_the_first_versions():
         Feature(5, "model", "added_rows", is_any_value=True),
         Feature(5, "model", "dequantize", is_any_value=True),
         Feature(5, "data", "reader", is_any_value=True),
+        Feature(6, "data", "reader", above=2),
     ]
     assert sorted(FEATURES, key=str) == sorted(expected, key=str)
 
@@ -129,6 +130,8 @@ def tables_using(feature):
         "density": {"name": "sparse", "density": 256},
         "banned": {"banned": [Ed25519Signer.from_seed(bytes(32)).peer_id]},
     }
+    if feature.key == "reader" and feature.above:
+        return {"data": {"reader": feature.above + 1}}
     if feature.key == "nodes":
         return {"round": {"nodes": 2}, "inner": {"batch": 1}}
     is_boolean = OPTIONAL.get((feature.section, feature.key)) is False
