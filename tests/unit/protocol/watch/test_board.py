@@ -58,6 +58,11 @@ def test_the_view_says_what_the_next_round_waits_for(board, peers, words):
     assert words in board.view()["next_round"]
 
 
+def test_the_view_blames_changed_data_and_not_missing_nodes(board):
+    board.apply(Update([], run=replace(RUN, has_changed_data=True)))
+    assert "data files have changed" in board.view()["next_round"]
+
+
 def test_a_heavier_fork_takes_back_credit_and_a_lighter_one_is_ignored(board):
     def credits():
         return {row["peer"]: row["tokens"] for row in board.view()["leaderboard"]}
