@@ -116,12 +116,17 @@ def _with_choices(name: str, outer: Values, values: Values) -> dict[str, str] | 
                 rows.append((choices.choices_of(cells), answer))
         roles = choices.answer_roles(rows)
         if len(roles) == 1:
-            return {"instruction": str(question), "choices": ",".join(columns), roles[0]: key}
+            found = {"instruction": str(question), "choices": ",".join(columns), roles[0]: key}
+            if "premise" in outer and not outer.keys() & _PASSAGES:  # COPA's question is only "cause" or "effect".
+                found["input"] = "premise"
+            return found
         if roles:
             start += f",{roles[0]}={key}"
             break
     else:
         start += f",output={keys[0] if keys else 'NAME'}"
+    if passage := _passage(outer, {}):
+        start += f",{_spelled(passage)}"
     raise refusal(
         name,
         outer,
@@ -170,11 +175,15 @@ def _refuse_hidden_answers(name: str, values: Values, text: str | None) -> None:
     inner = [key for key in others if key.startswith(f"{found[0]}.") and any(map(_holds_text, values[key]))]
     usual = [key for key in inner if key.rpartition(".")[2] in ("text", "value", *NAMES["output"])]
     answer, asked = (usual or inner or found)[0], question or text or "NAME"
+    roles = {"instruction": asked, "output": answer}
+    if "body" in values and question is not None:  # Elsewhere this is the name of a whole text.
+        roles["input"] = "body"
+    roles |= _passage(values, roles)
     raise refusal(
         name,
         values,
         f"seems to have answers in {answer}, which would not be trained; write --columns "
-        f"instruction={asked},output={answer}, or train on one column alone with --text-field {text or asked}",
+        f"{_spelled(roles)}, or train on one column alone with --text-field {text or asked}",
     )
 
 
@@ -202,9 +211,9 @@ def as_instruction(
         roles["output"] = roles.pop(role)
         cells = {key: cell for key, cell in cells.items() if key not in columns} | {roles["output"]: answer}
         # As an input, a passage would follow the choices.
-        passage = roles.get("input", next((key for key in NAMES["input"] if key in cells), ""))
+        passage = roles.get("input", next((key for key in NAMES["input"] if key in cells), None))
         parts = [question, listed]
-        if passage != roles["instruction"] and isinstance(cells.get(passage), str):
+        if passage and passage != roles["instruction"] and isinstance(cells.get(passage), str):
             parts.insert(0, cells.pop(passage))
         cells[roles["instruction"]] = "\n".join(filter(None, parts))
     elif (key := roles.get("output", roles.get("completion"))) is not None:

@@ -90,6 +90,9 @@ def right_choice(choices: Choices, cell: Any, role: str) -> int | None:
     label = answer.strip("().").lower()
     by_label = labels.index(label) if label in labels else None
     by_text = texts.index(answer) if answer in texts else None
+    # Among "the", "a" and "an", the answer "a" is the second text, and not the label A.
+    if by_text is not None and all(answer != label for label, _ in choices):
+        return by_text
     return by_text if by_label is None else by_label
 
 

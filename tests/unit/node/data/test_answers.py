@@ -30,6 +30,9 @@ SHAPES = {
     "columns": ([{"question": Q, "A": "red", "B": "green", "answer": a} for a in "AB"], BOTH),
     "series": ([{"goal": Q, "sol1": "red", "sol2": "green", "label": n} for n in (0, 1)], BOTH),
     "passage": ([{"passage": STORY, "question": Q, "options": LIGHTS, "label": 0}], [(f"{STORY}\n{ASKED}", "A. red")]),
+    "premise": ([{"premise": STORY, "question": Q, "options": LIGHTS, "label": 0}], [(f"{STORY}\n{ASKED}", "A. red")]),
+    "row numbers": ([{"": "7", "question": Q, "A": "red", "B": "green", "answer": a} for a in "AB"], BOTH),
+    "article": ([{"question": Q, "options": ["the", "a"], "answer": "a"}], [(f"{Q}\nA. the\nB. a", "B. a")]),
     "instances": (
         [{"instruction": Q, "instances": [{"input": "", "output": "red"}, {"input": "At night", "output": "green"}]}],
         [(Q, "red"), (f"{Q}\nAt night", "green")],
@@ -72,6 +75,9 @@ def test_common_shapes(shape, suffix, tmp_path):
         ({"question": Q, "answers": [{"text": STORY, "score": 3}]}, (Q, STORY)),
         ({"question": Q, "answer": {"aliases": LIGHTS, "value": "green"}}, (Q, "green")),
         ({"query": Q, "gold": "green"}, (Q, "green")),
+        ({"question": Q, "passage": STORY, "label": "green"}, (f"{Q}\n{STORY}", "green")),
+        ({"body": STORY, "question": Q, "answer": 2}, (f"{Q}\n{STORY}", "2")),
+        ({"passage": STORY, "query": Q, "choices": LIGHTS, "gold": 1}, (f"{STORY}\n{ASKED}", "B. green")),
         ({"query": Q, "responses": LIGHTS}, (Q, "red")),
         ({"task": Q, "steps": [{"said": STORY}]}, (Q, STORY)),
     ],
@@ -89,6 +95,12 @@ def test_other_shapes_are_refused_with_the_columns_that_read_them(row, expected,
 )
 def test_text_with_other_columns_stays_text(more, tmp_path):
     assert read(write(tmp_path / "rows.jsonl", [{"text": STORY} | more]))[0] == [STORY]
+
+
+@pytest.mark.parametrize("columns", [None, "input="])
+def test_unnamed_row_numbers_are_not_an_input(columns, tmp_path):
+    source = write(tmp_path / "rows.csv", [{"": "7", "question": Q, "answer": "green"}])
+    assert read(source, columns=columns)[0] == [(Q, "green")]
 
 
 def test_an_answer_that_names_no_choice_is_counted(tmp_path):
