@@ -148,7 +148,7 @@ def _check_base(model: Any, inventory: Inventory) -> None:
 
 def _describe(record: dict[str, Any], output: Path | None, url: str | None) -> None:
     from atoll.node.organiser.exports.model_card import loader_of, unit_of, usage_of
-    from atoll.node.organiser.exports.modelfile import MODELFILE
+    from atoll.node.organiser.exports.modelfile import GGUF_FILE, MODELFILE
 
     places = " and ".join(str(place) for place in (output, url) if place is not None)
     typer.echo(f"wrote {places}: outer step {record['outer_step']}, {record['tokens']:,} {unit_of(record)}")
@@ -162,7 +162,7 @@ def _describe(record: dict[str, Any], output: Path | None, url: str | None) -> N
     else:
         typer.echo(f"load it with {'.'.join(loader_of(record))}.from_pretrained({json_module.dumps(str(output))})")
     if MODELFILE in record["files"]:
-        typer.echo(f"for Ollama, it has a {MODELFILE}; see docs/reference/models.md")
+        typer.echo(f"for Ollama, convert it to {output / GGUF_FILE} and use its {MODELFILE}; see docs/operate.md")
 
 
 def _download(address: str, state: Path | None, timeout: float) -> Checkpoint:

@@ -40,7 +40,7 @@ from .base_files import (
     write_json,
 )
 from .model_card import model_card
-from .modelfile import MODELFILE, modelfile
+from .modelfile import GGUF_FILE, MODELFILE, modelfile
 
 RECORD_FILE = "atoll.json"
 """The facts of the model card as JSON. It also marks a folder as an export that ``--force`` may replace."""
@@ -135,6 +135,8 @@ def export_model(
                 os.replace(Path(temporary, name), folder / name)
     except OSError as error:
         raise ResourceError(f"cannot write {folder}: {error.strerror or error}; name another folder with -o") from None
+    if os.path.exists(converted := folder / GGUF_FILE):
+        warn([f"{converted} still has the earlier weights; convert the folder again for llama.cpp and Ollama"])
     return record
 
 

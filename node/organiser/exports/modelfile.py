@@ -2,6 +2,9 @@
 
 Ollama does not run Jinja. It picks one of its own templates if that resembles the model's, and otherwise passes the
 bare prompt. The Modelfile therefore has the run's template in Go's syntax, as the text that it writes between turns.
+
+The Modelfile names the file that llama.cpp's converter writes. Ollama can import the folder itself, but it then splits
+the text of most tokenizers by a default rule, without an error, so the model sees other tokens than in training.
 """
 
 from __future__ import annotations
@@ -20,6 +23,11 @@ from atoll.protocol.base.errors import DataError
 from ..drafts.unused_settings import warn
 
 MODELFILE = "Modelfile"
+GGUF_FILE = "model.gguf"
+_SOURCE = (
+    f"# Write {GGUF_FILE} with llama.cpp's convert_hf_to_gguf.py first. Ollama's own import can change the tokens.\n"
+    f"FROM ./{GGUF_FILE}\n"
+)
 _CONTENT = "qZ7turn"
 """The start of each sample message. No filter of a template changes it."""
 _DIALOGUE = ("user", "assistant", "user", "assistant", "user")
@@ -30,21 +38,19 @@ Joints = dict[tuple[str, str], str]
 
 def modelfile(tokenizer: Tokenizer, data: DataConfig) -> str:
     """Return the Modelfile for a model in the same folder, and warn if it cannot have the run's chat template."""
-    if isinstance(tokenizer, ByteTokenizer):
-        return "# Ollama cannot import this vocabulary. Convert the folder with llama.cpp first.\nFROM ./model.gguf\n"
-    if template_of(tokenizer, data) is None:
-        return "FROM .\n"
+    if isinstance(tokenizer, ByteTokenizer) or template_of(tokenizer, data) is None:
+        return _SOURCE
     chat = Chat(tokenizer, data, is_corrected=True)
     joints = _joints(chat, [_DIALOGUE[:1], _DIALOGUE])
     if joints is None:
         warn([f"the chat template cannot be translated for Ollama; to use Ollama, add a TEMPLATE to the {MODELFILE}"])
-        return "FROM .\n"
+        return _SOURCE
     # Some templates reject a system prompt or move it. It then opens the first question.
     fallback = {("start", "system"): joints["start", "user"], ("system", "user"): "\n\n"}
     joints = _joints(chat, [_DIALOGUE, ("system", "user"), ("system", *_DIALOGUE)]) or joints | fallback
     for role in ("system", "user"):  # Ollama adds the tokenizer's BOS itself.
         joints["start", role] = joints["start", role].removeprefix(tokenizer.decode(tokenizer.start))
-    return f'FROM .\nTEMPLATE """{_go_template(joints)}"""\n'
+    return f'{_SOURCE}TEMPLATE """{_go_template(joints)}"""\n'
 
 
 def _joints(chat: Chat, conversations: Sequence[Sequence[str]]) -> Joints | None:

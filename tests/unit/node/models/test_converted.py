@@ -33,6 +33,8 @@ OWN_MARKERS = (
 )
 QUESTION, ANSWER = "Where is the reef", "Far up north."
 TEXT = "Two  words,\n and 12345 <b>é</b> 🦙"
+PUNCTUATED = "It's (maybe) far, isn't it?"
+"""Ollama's own import of a folder splits this into more tokens."""
 KINDS = {
     "bytes": {"preset": "demo"},
     "subwords": {"preset": "demo", "tokenizer": CHAT_MODEL, "chat_template": OWN_MARKERS},
@@ -96,7 +98,7 @@ def test_the_tokens_the_answer_and_the_stop_are_those_of_transformers(kind, tool
     *answer, stop = model.generate(torch.tensor([ids]), max_new_tokens=24, do_sample=False)[0, len(ids) :].tolist()
     assert (tokenizer.decode(answer), stop) == (ANSWER, tokenizer.eos_token_id)
 
-    port, gguf = free_port(), tools.convert(out, (tmp_path if is_chat else out) / "model.gguf")
+    port, gguf = free_port(), tools.convert(out, out / "model.gguf")
     with serving([tools.llama, "-m", gguf, "--host", "127.0.0.1", "--port", port, "-t", 1], port, "/health") as post:
         for text in (prompt, TEXT):
             assert post("/tokenize", content=text, add_special=True)["tokens"] == tokenizer.encode(text)
@@ -113,6 +115,8 @@ def test_the_tokens_the_answer_and_the_stop_are_those_of_transformers(kind, tool
         found = post("/api/chat", messages=question if is_chat else [{"role": "user", "content": prompt}], **settings)
         assert (found["message"]["content"], found["done_reason"]) == (ANSWER, "stop")
         assert found["prompt_eval_count"] == len(ids)
+        found = post("/api/generate", prompt=PUNCTUATED, raw=True, **settings)
+        assert found["prompt_eval_count"] == len(tokenizer.encode(PUNCTUATED))
         for messages in (dialogue, dialogue[1:]) if is_chat else ():
             found = post("/api/chat", messages=messages, _debug_render_only=True, **settings)
             assert found["_debug_info"]["rendered_template"] == rendered(messages)

@@ -103,7 +103,19 @@ def test_a_template_that_ollama_cannot_have_is_named(llama, tmp_path, capsys):
     config, data = pinned(llama), {"examples": True, "chat_template": numbered}
     export_model(checkpoint(config, spec_of(config).initial(), data=data), tmp_path / "out")
     assert "cannot be translated for Ollama" in capsys.readouterr().err
-    assert (tmp_path / "out/Modelfile").read_text() == "FROM .\n"
+    assert (tmp_path / "out/Modelfile").read_text().splitlines()[1:] == ["FROM ./model.gguf"]
+
+
+def test_ollama_gets_the_converted_file_and_an_outdated_one_is_named(llama, tmp_path, capsys):
+    config, out = pinned(llama), tmp_path / "out"
+    data = {"examples": True, "chat_template": "{% for m in messages %}{{ m.role }}: {{ m.content }}{% endfor %}"}
+    weights = checkpoint(config, spec_of(config).initial(), data=data)
+    export_model(weights, out)
+    assert "\nFROM ./model.gguf\nTEMPLATE " in (out / "Modelfile").read_text()
+    assert "earlier weights" not in capsys.readouterr().err
+    (out / "model.gguf").touch()
+    export_model(weights, out, force=True)
+    assert "model.gguf still has the earlier weights" in capsys.readouterr().err
 
 
 @pytest.mark.long
