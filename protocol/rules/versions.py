@@ -89,6 +89,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(5, "model", "added_rows", is_any_value=True),
     Feature(5, "model", "dequantize", is_any_value=True),
     Feature(5, "data", "reader", is_any_value=True),
+    Feature(6, "data", "reader", above=2),
 )
 
 

@@ -77,6 +77,7 @@ def test_the_first_versions():
         Feature(5, "model", "dequantize", is_any_value=True),
         Feature(5, "data", "reader", is_any_value=True),
         Feature(6, "budget", "by", "tokens"),
+        Feature(6, "data", "reader", above=2),
     ]
     assert sorted(FEATURES, key=str) == sorted(expected, key=str)
 
@@ -134,6 +135,8 @@ def tables_using(feature):
     if feature.section == "budget":
         rules = {"nodes": 2, "by": "tokens", "every": 6400, "grace": 0.0}
         return {"round": rules, "inner": {"batch": 1}, "budget": {"by": "tokens"}}
+    if feature.key == "reader" and feature.above:
+        return {"data": {"reader": feature.above + 1}}
     if feature.key == "nodes":
         return {"round": {"nodes": 2}, "inner": {"batch": 1}}
     is_boolean = OPTIONAL.get((feature.section, feature.key)) is False
