@@ -26,6 +26,7 @@ from atoll.options import (
 )
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
+from atoll.protocol.base.thread_limit import require_threads
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 from atoll.protocol.watch.options import WatchOptions
 
@@ -158,6 +159,7 @@ def node(
         return 0
     from atoll.node.runtime.daemon import run_node
 
+    require_threads()
     return run_to_end(run_node(options), service=True)
 
 

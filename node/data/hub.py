@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+import functools
 import hashlib
 import re
 from collections.abc import Sequence
@@ -84,10 +85,14 @@ def survey_hub(config: DataConfig, tokenizer: Tokenizer | None, adjust: Adjust =
     with hub_errors(name, "data set", DataError):
         api = HfApi()
         info = retried(lambda: api.dataset_info(name, revision=config.revision or revision, timeout=30))
+
+        def list_folder(folder: str) -> list[Any]:
+            return list(
+                api.list_repo_tree(name, folder or None, recursive=True, revision=info.sha, repo_type="dataset")
+            )
+
         for folder in sorted({_folder_to_list(place.path) for place in train + validation}):
-            for entry in api.list_repo_tree(
-                name, folder or None, recursive=True, revision=info.sha, repo_type="dataset"
-            ):
+            for entry in retried(functools.partial(list_folder, folder)):
                 is_validation = any(place.holds(entry.path) for place in validation)
                 is_wanted = is_validation or any(place.holds(entry.path) for place in train)
                 if isinstance(entry, RepoFile) and is_wanted and "/." not in f"/{entry.path}":
@@ -162,7 +167,7 @@ def check_access(config: DataConfig, name: str) -> None:
     from huggingface_hub import get_hf_file_metadata
 
     with hub_errors(repository_of(config).repository, "data set", DataError):
-        get_hf_file_metadata(_url(config, name), retry_on_errors=True)
+        retried(lambda: get_hf_file_metadata(_url(config, name), retry_on_errors=True))
 
 
 def check_sources(config: DataConfig, index: Index) -> None:

@@ -21,12 +21,16 @@ from atoll.protocol.base.errors import AtollError, ConfigError, DiskFull, Networ
 from atoll.protocol.base.installation import hf
 from atoll.protocol.base.state_folder import state_home
 
+from .proxy import accept_socks, proxies, proxy_error
+
 REPOSITORY = r"^[A-Za-z0-9][\w.-]{0,95}(/[A-Za-z0-9][\w.-]{0,95})?$"
 """The form of a repository name."""
 REVISION = r"^[0-9a-f]{40}$"
 """The form of a commit hash."""
 RETRY_DELAYS: tuple[float, ...] = (1, 2, 4, 8, 16, 32, 60)
 """The seconds before each further attempt at a request, unless the Hub asks for others."""
+RATE_WINDOW = 300
+"""The seconds in which the Hub counts requests. No single wait is longer."""
 
 T = TypeVar("T")
 
@@ -77,6 +81,7 @@ def hub_errors(
     from huggingface_hub import constants, errors
 
     login = f"log in with {hf('auth login')} or set HF_TOKEN"
+    accept_socks()
     try:
         yield
     except errors.GatedRepoError:
@@ -90,10 +95,14 @@ def hub_errors(
     except errors.HfHubHTTPError as error:
         status = error.response.status_code
         remedy = "wait a few minutes and try again" if status >= 429 else f"check the name, or {login}"
+        if status == 429:
+            remedy = f"it limits the requests of each address, so {remedy}, or {login} for a higher limit"
         raise NetworkError(f"{constants.ENDPOINT} answered HTTP {status} for the {kind} {name}; {remedy}") from None
     except AtollError:
         raise
     except Exception as error:
+        if (explained := proxy_error(error)) is not None:
+            raise explained from None
         if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFull(f"the disk is too full to download the {kind} {name}; free space or set HF_HOME") from None
         if isinstance(error, OSError) and error.errno in (errno.EACCES, errno.EROFS):
@@ -103,8 +112,9 @@ def hub_errors(
             raise
         reason = str(error.__cause__ or error).strip().partition("\n")[0]
         place = f"{'to' if verb == 'upload' else 'from'} {constants.ENDPOINT}"
+        suspect = f"the proxy in {' and '.join(sorted(proxies()))}" if proxies() else "the network"
         raise NetworkError(
-            f"cannot {verb} the {kind} {name} {place} ({reason}); check the network, or set HF_ENDPOINT to a mirror"
+            f"cannot {verb} the {kind} {name} {place} ({reason}); check {suspect}, or set HF_ENDPOINT to a mirror"
         ) from None
 
 
@@ -112,18 +122,35 @@ def retried(request: Callable[[], T]) -> T:
     """Return the result of a request to the Hub, which is repeated with backoff after an answer 429 or 5xx."""
     from huggingface_hub import errors, logging
 
-    for delay in RETRY_DELAYS:
+    waited = 0.0
+    for attempt, delay in enumerate(RETRY_DELAYS, 1):
         try:
             return request()
         except (errors.HfHubHTTPError, errors.LocalEntryNotFoundError) as error:
             response = getattr(error, "response", None) or getattr(error.__cause__, "response", None)
             if response is None or (response.status_code < 500 and response.status_code != 429):
                 raise
-            asked = response.headers.get("Retry-After", "")
-            wait = min(int(asked), 300) if re.fullmatch("[0-9]{1,9}", asked) else delay * random.uniform(1, 1.5)
+            wait = _asked_wait(response.status_code, response.headers)
+            if wait is None:
+                wait = delay * random.uniform(1, 1.5)
+                if response.status_code == 429 and attempt == len(RETRY_DELAYS):
+                    wait = max(wait, RATE_WINDOW + 1 - waited)  # The last attempt falls into a new window.
+            waited += wait
             logging.get_logger().warning(f"The Hub answered HTTP {response.status_code}. Retrying in {wait:.0f} s.")
             time.sleep(wait)
     return request()
+
+
+def _asked_wait(status: int, headers: Mapping[str, str]) -> float | None:
+    """Return the seconds that an answer asks to wait, in ``Retry-After`` or as in ``RateLimit: "api";r=0;t=55``."""
+    from huggingface_hub.utils import parse_ratelimit_headers
+
+    if re.fullmatch("[0-9]{1,9}", asked := headers.get("Retry-After", "")):
+        return min(int(asked), RATE_WINDOW)
+    limit = parse_ratelimit_headers(headers)
+    if status != 429 or limit is None:  # Every answer has this header, also one that reports another fault.
+        return None
+    return min(limit.reset_in_seconds, RATE_WINDOW) + 1.0
 
 
 def list_files(repository: str, revision: str | None = None, kind: str = "model") -> Snapshot:

@@ -26,6 +26,7 @@ import msgspec
 
 from .errors import AtollError, error_named
 from .process_limits import PR_SET_PDEATHSIG, prctl
+from .thread_limit import small_pools, thread_shortage
 
 STDERR_TAIL = 4000
 """The number of bytes at the end of a process's standard error that are kept for messages."""
@@ -79,7 +80,17 @@ def exit_text(code: int | None, words: str) -> str:
     """Return the rest of a sentence about a process that has ended with ``code`` and ``words`` on standard error."""
     how = f"was ended by {signal.Signals(-code).name}" if code is not None and code < 0 else f"ended with code {code}"
     hint = ", as happens when the machine runs out of memory" if code == -signal.SIGKILL else ""
+    if (shortage := thread_shortage(words)) is not None:
+        return f"{how}: {shortage}"
     return how + hint + (f"; its last output was: {words.splitlines()[-1]}" if words else "")
+
+
+def file_tail(path: Path, start: int = 0) -> str:
+    """Return the end of what a process has written to its log after the offset ``start``."""
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        file.seek(max(path.stat().st_size - STDERR_TAIL, start))
+        return _text(file.read(STDERR_TAIL))
+    return ""
 
 
 def kill(process: asyncio.subprocess.Process) -> None:
@@ -131,6 +142,8 @@ class ChildProcess:
     ) -> None:
         self.process, self.reader, self.writer = process, reader, writer
         self._ended = asyncio.gather(process.wait(), tail(process.stderr))
+        self._log: tuple[Path, int] | None = None
+        """The file that receives the output, and its size when the child was started."""
 
     @classmethod
     async def start(
@@ -154,6 +167,7 @@ class ChildProcess:
             reader, writer = await asyncio.open_unix_connection(sock=ours, limit=MAX_LINE)
             try:
                 with log.open("ab") if log is not None else contextlib.nullcontext() as output:
+                    start = output.tell() if output is not None else 0
                     process = await asyncio.create_subprocess_exec(
                         *command(module),
                         stdin=theirs.fileno(),
@@ -166,7 +180,10 @@ class ChildProcess:
             except BaseException:
                 writer.close()
                 raise
-        return cls(process, reader, writer)
+        child = cls(process, reader, writer)
+        if log is not None:
+            child._log = log, start
+        return child
 
     def send(self, message: object, *, is_binary: bool = False) -> None:
         """Queue a message. It is dropped if the child has ended."""
@@ -194,9 +211,9 @@ class ChildProcess:
         kill(self.process)
 
     async def wait(self) -> tuple[int, str]:
-        """Wait for the child's end, and return its exit code and the end of its standard error."""
+        """Wait for the child's end, and return its exit code and the end of its standard error or log."""
         code, words = await asyncio.shield(self._ended)
-        return code, words
+        return code, words if self._log is None else file_tail(*self._log)
 
     async def close(self) -> tuple[int, str]:
         """Kill the child if it still runs, close the channel, and return the result of :meth:`wait`."""
@@ -222,6 +239,7 @@ class BlockingChild:
                 stderr=self._stderr,
                 pass_fds=pass_fds,
                 start_new_session=True,
+                env=os.environ | small_pools(),
             )
 
     def wait(self, seconds: float) -> tuple[int | None, str]:

@@ -1,4 +1,4 @@
-"""The CPU and memory limits that control groups (cgroups) put on this process, in a container or a service.
+"""The CPU, memory and task limits that control groups (cgroups) put on this process, in a container or a service.
 
 ``docker run --cpus 2 --memory 2g`` does not change the processor count or the free memory that the system reports. A
 process that starts one thread per reported processor is throttled most of the time, and a process that allocates the
@@ -49,6 +49,14 @@ def free_memory() -> float:
                 files = sum(int(stat.get(f"{prefix}{kind}_file", 0)) for kind in ("active", "inactive"))
                 least = min(least, max(int(limit) - int(now) + files, 0))
     return least
+
+
+def group_tasks() -> Iterator[tuple[int, int]]:
+    """Yield each limit on the number of threads and processes, and how many of them exist."""
+    for folder in _folders("pids"):
+        most, used = ("".join(_words(folder / name)) for name in ("pids.max", "pids.current"))
+        if most.isdecimal() and used.isdecimal():
+            yield int(most), int(used)
 
 
 def available_memory() -> float:

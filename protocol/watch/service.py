@@ -215,10 +215,10 @@ class Watch:
 
         async def run_once() -> str | None:
             try:
-                code = await self._run_process(settings, output, log)
+                code, words = await self._run_process(settings, output, log)
                 if self._process is None:
                     return None
-                cause = f"{exit_text(code, '')}; its output is in {output}"
+                cause = f"{exit_text(code, words)} (all of its output is in {output})"
             except OSError as error:
                 cause = f"could not start: {error}"
             self._process = None
@@ -226,7 +226,7 @@ class Watch:
 
         await keep_running(run_once, RESTART_AFTER, lambda message: log("warning", source=SOURCE, message=message))
 
-    async def _run_process(self, settings: Settings, output: Path, log: Events) -> int:
+    async def _run_process(self, settings: Settings, output: Path, log: Events) -> tuple[int, str]:
         listener = () if settings.listener is None else (settings.listener,)
         process = self._process = await ChildProcess.start(
             "atoll.protocol.watch.process", pass_fds=listener, log=output
@@ -235,7 +235,7 @@ class Watch:
             self._send(settings)
             while (notice := await process.receive(Notice)) is not None:
                 log(notice.event, source=SOURCE, **notice.fields)
-            return (await process.wait())[0]
+            return await process.wait()
         finally:
             await process.close()
 

@@ -36,6 +36,8 @@ from .protocol.base.disk import temporary_home
 from .protocol.base.errors import AtollError
 from .protocol.base.printable import printable
 from .protocol.base.state_folder import state_home
+from .protocol.base.suspension import suspend_children_too
+from .protocol.base.thread_limit import small_pools, thread_shortage
 
 # Newer versions of typer vendor click and older ones import it. A base class lookup finds the exception in both.
 _ClickException: Any = next(c for c in typer.BadParameter.__mro__ if c.__name__ == "ClickException")
@@ -88,6 +90,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
             early.begin(given)
         else:
             early.remember()
+        os.environ.update(small_pools())
+        suspend_children_too()
         streams.be_lenient(unhurried=service)
         code = run(arguments)
     except KeyboardInterrupt:  # Ctrl-C came before the command started, or came a second time.
@@ -167,6 +171,8 @@ def _defect(error: BaseException, state: Path | None) -> int:
     """Save the traceback of a bug to a file and tell the user its path. An error after Ctrl-C is not a bug."""
     if early.interrupted():
         return early.INTERRUPTED
+    if (shortage := thread_shortage("".join(traceback.format_exception(error)))) is not None:
+        return _fail(shortage, 7)
     text = _without_secrets(
         f"atoll {__version__}, Python {platform.python_version()}, {platform.platform()}\n"
         f"command: {' '.join(sys.argv[1:])}\n\n" + "".join(traceback.format_exception(error))

@@ -24,6 +24,7 @@ from atoll.node.training.microbatch import NEVER
 from atoll.node.training.options import COMPILE_TIMEOUT
 from atoll.protocol.base.child_process import ChildProcess, exit_text
 from atoll.protocol.base.errors import AtollError, ResourceError, error_named
+from atoll.protocol.base.thread_limit import thread_shortage
 from atoll.protocol.rules.manifest import Manifest
 
 from ..shared_memory import SharedMemory
@@ -221,6 +222,8 @@ class BaseSupervisor(ABC):
         # A SIGKILL that the supervisor did not send is attributed to the kernel's out-of-memory killer.
         self._killed = code == -signal.SIGKILL and self._ended_here is None and reported is None
         reported = reported or Failed("ResourceError", f"the trainer {exit_text(code, words)}", self._killed)
+        if (shortage := thread_shortage(reported.message)) is not None:
+            reported = Failed("ResourceError", f"the trainer has failed: {shortage}", False)
         self.needs_host_encoding |= reported.crowded
         self.failure = self._ended_here or error_named(reported.kind, reported.message)
         return self.failure, reported.memory

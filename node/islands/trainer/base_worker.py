@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 NICENESS = 5
 """The child's niceness. A busy trainer must not starve its parent, which other peers would then consider dead."""
+THREADS_BESIDE_GPU = 16
+"""The most CPU threads of a trainer on a GPU, whose host may have hundreds of cores."""
 
 
 class BaseWorker:
@@ -134,8 +136,10 @@ def open_device(setup: Setup) -> tuple[torch.device, int]:
 
     threads = default_threads(spec_of(read_model_table(setup.model)).total_parameters)
     threads = setup.threads or max(threads // (setup.rank.local_size if setup.rank is not None else 1), 1)
-    torch.set_num_threads(threads)
     place = choose_device(setup.device, had_gpu=setup.options.had_gpu)
+    if place.type != "cpu" and not setup.threads:
+        threads = min(threads, THREADS_BESIDE_GPU)
+    torch.set_num_threads(threads)
     use(place)
     if place.type == "cpu":
         be_nice()  # This must come first, because torch's threads inherit the niceness.

@@ -63,6 +63,7 @@ from .benchmark import benchmark as run_benchmark
 from .peer_files import FileCheck
 from .preflight import has_to_compile, prepare
 from .resources import Finding, Needs, assess_run, missing_gpu, nearest_existing
+from .threads import check_threads
 
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 REPORT = "report this output as a bug"
@@ -148,6 +149,9 @@ async def examine(
         report.add(finding)
 
     report.add(_check_other_run(folder, options.address) or _check_folder(folder, is_running))
+    add_shared(check_threads())
+    if report.findings[-1].status == "error":
+        return  # The other checks need threads themselves.
     try:
         report.survey = await aside(survey_devices)
     except AtollError as error:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import re
 from functools import partial
 
@@ -9,11 +11,14 @@ from atoll.node.data.cache import ShardCache, disk_errors, write_atomically
 from atoll.node.data.schedule import Part
 from atoll.node.data.worker import Reply, Setup
 from atoll.node.models.catalog import spec_of
-from atoll.protocol.base.child_process import ChildProcess
+from atoll.protocol.base.child_process import ChildProcess, exit_text
 from atoll.protocol.base.errors import ResourceError, error_named
 from atoll.protocol.base.shutdown import aside
 
 from ..session import Session
+
+EXIT_WITHIN = 5.0
+"""Seconds in which a worker that has closed its channel may still write its last output."""
 
 
 class DataWorker:
@@ -64,8 +69,11 @@ class DataWorker:
             if reply.progress is None:
                 return reply
             self._session.event("verifying", done=reply.progress[0], total=reply.progress[1])
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(process.wait(), EXIT_WITHIN)
         await self.close()
-        raise ResourceError(f"the process that reads the data has ended; see {self._log}")
+        cause = exit_text(*await process.wait())
+        raise ResourceError(f"the process that reads the data {cause} (all of its output is in {self._log})")
 
     async def close(self) -> None:
         process, self._process = self._process, None

@@ -28,10 +28,11 @@ from atoll.protocol.base.errors import (
     UsageError,
     error_named,
 )
-from atoll.protocol.base.host_limits import available_memory, cores
+from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.base.shutdown import ending, on_signals
 from atoll.protocol.base.state_folder import node_folder
+from atoll.protocol.base.thread_limit import pool_threads
 from atoll.protocol.libp2p.streams.shaping import limiter_for
 from atoll.protocol.pipeline.box import Box, box_stages
 from atoll.protocol.wire.address import Multiaddr, RunAddress
@@ -88,7 +89,7 @@ class StageBox:
         self._session, self._devices, self._box = session, devices, Box(peers, 0)
         options = replace(
             options, name=name, state=session.folder, box_size=size, memory_share=int(available_memory() / size),
-            threads=options.threads or max(cores() // size, 1),
+            threads=options.threads or max(pool_threads() // size, 1),
             caps=Caps(options.caps.upload / size, options.caps.download / size),
         )  # fmt: skip
         self._nodes = [

@@ -31,8 +31,8 @@ from typing import Any, cast
 
 from atoll.protocol.base.disk import temporary_home
 from atoll.protocol.base.errors import AddressError, PeerUnreachable, ResourceError, StreamClosed, TransportError
-from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.process_limits import HAS_PRCTL
+from atoll.protocol.base.thread_limit import HELPER_THREADS, pool_threads, thread_shortage
 from atoll.protocol.wire.identity import base58_decode, base58_encode
 from atoll.protocol.wire.transport import PeerId
 
@@ -256,6 +256,8 @@ class _Watch(asyncio.SubprocessProtocol):
         self.ready = asyncio.Event()
         """Set when the daemon is listening, or has exited."""
         self.exited = asyncio.Event()
+        self.shortage: str | None = None
+        """The explanation if the daemon got no thread. Go then prints all its stacks, which displace that line."""
         self._rest = b""
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
@@ -266,6 +268,8 @@ class _Watch(asyncio.SubprocessProtocol):
             if text:
                 log.debug("p2pd: %s", text)
                 self.lines.append(text[:300])
+                if text.startswith("runtime") and self.shortage is None:
+                    self.shortage = thread_shortage(text)
                 if text.startswith("Peer ID:"):
                     self.ready.set()
 
@@ -330,7 +334,7 @@ class Daemon:
         launcher = [sys.executable, "-I", "-S", "-c", _DIE_WITH_PARENT, str(os.getpid()), str(HAS_PRCTL)]
         command = [*launcher, str(P2PD), *options.arguments(control)]
         # The peer needs more CPU time for each byte than the daemon, whose spare threads would only wake one another.
-        threads = {"GOMAXPROCS": str(max(cores() // 2, 1))}
+        threads = {"GOMAXPROCS": str(min(max(pool_threads() // 2, 1), 2 * HELPER_THREADS))}
         try:
             process, watch = await asyncio.get_running_loop().subprocess_exec(
                 _Watch,
@@ -372,6 +376,8 @@ class Daemon:
 
     def last_words(self) -> str:
         """Return the daemon's last lines of output, for use in an error message."""
+        if self._watch.shortage is not None:
+            return self._watch.shortage
         return " | ".join(self._watch.lines)[-1000:] or "nothing"
 
     async def wait(self) -> int:

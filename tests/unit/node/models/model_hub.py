@@ -36,7 +36,7 @@ class Handler(BaseHTTPRequestHandler):
                 headers["Content-Range"] = f"bytes {first}-{last}/{len(body)}"
                 status, body = 206, body[first : last + 1]
         if self.command == "GET" and hub.faults and (fault := hub.faults.pop(0)):
-            status, body, headers = fault, b"", {}
+            status, body, headers = fault, b"", hub.fault_headers
         self.send_response(status)
         for key, value in {"Content-Length": str(len(body)), **headers}.items():
             self.send_header(key, value)
@@ -67,7 +67,7 @@ def hub(llama, monkeypatch, move_to):
         server.files = {path.name: path.read_bytes() for path in llama.iterdir()}
         server.files |= {"pytorch_model.bin": b"a pickle", "modeling.py": b"code"}
         server.is_gated, server.scale, server.requested = False, 1, set()
-        server.faults = []
+        server.faults, server.fault_headers = [], {}
         server.has_ranges, server.cuts, server.sent = True, [], 0
         endpoint = f"http://127.0.0.1:{server.server_port}"
         monkeypatch.setattr(constants, "ENDPOINT", endpoint)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import socketserver
+import threading
 import time
 
 import numpy as np
 import pytest
-from huggingface_hub import constants
+from huggingface_hub import close_session, constants
 
 from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
@@ -97,3 +100,64 @@ def test_a_busy_hub_is_asked_again_with_backoff(hub, monkeypatch):  # noqa: F811
     with pytest.raises(NetworkError, match="HTTP 403"):
         list_files(NAME)
     assert hub.faults == [403]
+
+
+@pytest.mark.parametrize(("status", "is_obeyed"), [(429, True), (503, False)])
+def test_a_rate_limit_is_awaited_for_as_long_as_the_hub_says(hub, monkeypatch, status, is_obeyed):  # noqa: F811
+    waits = []
+    monkeypatch.setattr(time, "sleep", waits.append)
+    hub.faults, hub.fault_headers = [status], {"RateLimit": '"api";r=0;t=280'}
+    assert list_files(NAME).revision == COMMIT
+    assert (waits == [281]) == is_obeyed
+
+
+def test_retries_outlast_a_rate_window_of_unknown_length(hub, monkeypatch):  # noqa: F811
+    waits = []
+    monkeypatch.setattr(time, "sleep", waits.append)
+    hub.faults = [429] * 100
+    with pytest.raises(NetworkError, match=r"HTTP 429.*HF_TOKEN"):
+        list_files(NAME)
+    assert sum(waits) > 300
+
+
+class Socks(socketserver.BaseRequestHandler):
+    """A SOCKS5 proxy that answers each connection as the mock Hub."""
+
+    def handle(self):
+        self.request.recv(64)
+        self.request.sendall(self.server.greeting)
+        if self.request.recv(512):
+            self.server.connections += 1
+            self.request.sendall(bytes([5, 0, 0, 1, 127, 0, 0, 1, 0, 0]))
+            Handler(self.request, self.client_address, self.server.hub)
+
+
+@pytest.fixture
+def proxy(hub, monkeypatch):  # noqa: F811
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Socks) as server:
+        server.daemon_threads = True  # The client leaves a connection open if the greeting is wrong.
+        server.hub, server.connections, server.greeting = hub, 0, bytes([5, 0])
+        server.place = f"ann:secret@127.0.0.1:{server.server_address[1]}"
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        close_session()
+        yield server
+        close_session()
+        server.shutdown()
+
+
+@pytest.mark.parametrize("scheme", ["socks", "socks5", "socks5h"])
+def test_the_hub_is_reached_through_a_socks_proxy(proxy, monkeypatch, scheme):
+    monkeypatch.setenv("ALL_PROXY", f"{scheme}://{proxy.place.partition('@')[2]}")
+    assert list_files(NAME).revision == COMMIT
+    assert proxy.connections == 1
+
+
+@pytest.mark.parametrize(("scheme", "said"), [("socks4", "unsupported kind"), ("socks5", "does not speak SOCKS5")])
+def test_an_unusable_proxy_is_named_without_its_password(proxy, monkeypatch, scheme, said):
+    proxy.greeting = b"HTTP/1.1 400 Bad Request"
+    monkeypatch.setenv("ALL_PROXY", f"{scheme}://{proxy.place}")
+    with pytest.raises(NetworkError, match=f"ALL_PROXY.*{said}") as caught:
+        list_files(NAME)
+    assert "secret" not in str(caught.value)

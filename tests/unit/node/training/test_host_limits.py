@@ -8,8 +8,11 @@ from pathlib import Path
 import pytest
 
 from atoll.node.islands import shared_memory as sharedmem
+from atoll.node.runtime.checks.threads import check_threads
 from atoll.protocol.base import host_limits as cgroup
 from atoll.protocol.base import host_limits as cores
+from atoll.protocol.base import thread_limit
+from atoll.protocol.base.child_process import exit_text
 from atoll.protocol.base.errors import ResourceError
 
 
@@ -69,3 +72,37 @@ def test_a_model_too_large_for_the_container_is_refused_in_words(monkeypatch: py
     monkeypatch.setattr(cgroup, "free_memory", lambda: 1 << 20)
     with pytest.raises(ResourceError, match="smaller model"):
         sharedmem.SharedMemory.create(1 << 20)
+
+
+@pytest.mark.parametrize(
+    ("most", "pool", "status"), [("max", 256, "ok"), (512, 54, "ok"), (60, 1, "warning"), (20, 1, "error")]
+)
+def test_pools_and_the_doctor_respect_a_limit_on_threads(root, monkeypatch, most, pool, status) -> None:
+    own(root, "0::/")
+    write(root, pids__max=str(most), pids__current="10")
+    monkeypatch.setattr(thread_limit, "cores", lambda: 256)
+    monkeypatch.setattr(thread_limit.os, "getuid", lambda: 0)
+    monkeypatch.delenv("OPENBLAS_NUM_THREADS", raising=False)
+    monkeypatch.setenv("RAYON_NUM_THREADS", "9")
+    assert thread_limit.pool_threads() == pool
+    assert thread_limit.small_pools()["OPENBLAS_NUM_THREADS"] == str(min(pool, 4))
+    assert "RAYON_NUM_THREADS" not in thread_limit.small_pools()
+    assert check_threads().status == status
+
+
+def test_a_refused_thread_is_blamed_on_the_limit(root, monkeypatch, capsys) -> None:
+    from atoll import __main__ as program
+    from atoll.protocol.libp2p.daemon.p2pd import _Watch
+
+    own(root, "0::/")
+    write(root, pids__max="20", pids__current="10")
+    named = "(pids.max) allows 20 threads"
+    assert program._defect(RuntimeError("can't start new thread"), root) == 7
+    assert named in capsys.readouterr().err
+    assert named in exit_text(1, "libgomp: Thread creation failed: Resource temporarily unavailable")
+    assert named not in exit_text(1, "KeyError: 3")
+    watch = _Watch()
+    watch.pipe_data_received(1, b"runtime/cgo: pthread_create failed: try again\n" + b"goroutine 1\n" * 99)
+    assert named in watch.shortage
+    with pytest.raises(ResourceError, match="10 are free"):
+        thread_limit.require_threads()

@@ -1,0 +1,38 @@
+"""The proxy variables of the environment, such as ``ALL_PROXY``, which apply to requests to the Hub."""
+
+from __future__ import annotations
+
+import os
+
+from atoll.protocol.base.errors import NetworkError
+
+VARIABLES = ("http_proxy", "https_proxy", "all_proxy")
+SCHEMES = ("http", "https", "socks5", "socks5h")
+"""The kinds of proxy that the HTTP client of ``huggingface_hub`` supports."""
+
+
+def proxies() -> dict[str, str]:
+    """Return the proxy variables that are set, in upper or lower case."""
+    return {name: value for name, value in os.environ.items() if name.lower() in VARIABLES and value}
+
+
+def accept_socks() -> None:
+    """Rewrite ``socks://``, which desktops set and the HTTP client rejects, to ``socks5://``."""
+    for name, value in proxies().items():
+        scheme, _, rest = value.partition("://")
+        if scheme.lower() == "socks":
+            os.environ[name] = f"socks5://{rest}"
+
+
+def proxy_error(error: Exception) -> NetworkError | None:
+    """Return what is wrong with the proxy if it has caused ``error``. No message shows its URL, or a password in it."""
+    names = " and ".join(sorted(proxies()))
+    if isinstance(error, ImportError) and "socksio" in str(error):
+        return NetworkError(f"the SOCKS proxy in {names} needs the package socksio; run `pip install socksio`")
+    if type(error).__module__.startswith("socksio"):
+        return NetworkError(f"the proxy in {names} does not speak SOCKS5; check its port, or try http:// in its URL")
+    for name, value in proxies().items() if isinstance(error, ValueError) else ():
+        scheme, separator, _ = value.partition("://")
+        if separator and scheme.lower() not in SCHEMES:
+            return NetworkError(f"{name} names an unsupported kind of proxy; use http://, https:// or socks5:// in it")
+    return None
