@@ -8,13 +8,14 @@ from pathlib import Path
 import typer
 
 from atoll.node.runtime.joining import read_address, run_state
-from atoll.node.runtime.owner_limits import PAUSE_FILE
+from atoll.node.runtime.owner_limits import BY_OWNER, PAUSE_FILE
 from atoll.options import JsonOption, StateOption
 from atoll.protocol.base.errors import StateError
 
 from .options.arguments import OptionalAddressArgument, print_json
 
 CONFIRM_WITHIN = 30.0
+RESUME_WITHIN = 5.0
 
 
 def pause(address: OptionalAddressArgument = None, state: StateOption = None, json: JsonOption = False) -> int:
@@ -44,13 +45,13 @@ def resume(address: OptionalAddressArgument = None, state: StateOption = None, j
 
 def _switch(address: str | None, state: Path | None, json: bool, *, is_paused: bool) -> int:
     from atoll.node.monitor.events import EVENT_FILE, last_event
+    from atoll.node.monitor.local_nodes import local_nodes
     from atoll.protocol.base.file_lock import is_locked
     from atoll.protocol.base.state_folder import LOCK_FILE, state_home
 
     state = state or (run_state(read_address(address), None) if address else None)
-    named = [state] if state else state_home().glob("[0-9a-f]" * 12)
     try:
-        folders = [one for one in named if (one / EVENT_FILE).exists()]
+        folders = [one for one in ([state] if state else local_nodes()) if (one / EVENT_FILE).exists()]
         for folder in (one for first in folders for one in (first, *first.glob("node-[0-9]*"))):
             (folder / PAUSE_FILE).touch() if is_paused else (folder / PAUSE_FILE).unlink(missing_ok=True)
     except OSError as error:
@@ -58,12 +59,15 @@ def _switch(address: str | None, state: Path | None, json: bool, *, is_paused: b
     if not folders:
         raise StateError(f"{state or state_home()} holds no node's state; give the node's folder with --state")
 
+    if not is_paused:
+        return _report_resumed(folders, json)
+
     def state_of(folder: Path) -> str:
         if not is_locked(folder / LOCK_FILE):
             return "not running"
         is_free = last_event(folder / EVENT_FILE, ["rest", "looking"]).get("step") in ("freed", "left")
         is_free |= last_event(folder / EVENT_FILE, ["progress", "looking"]).get("state") == "paused"
-        return "resuming" if not is_paused else "paused" if is_free else "pausing"
+        return "paused" if is_free else "pausing"
 
     deadline = time.monotonic() + CONFIRM_WITHIN
     while (
@@ -74,3 +78,40 @@ def _switch(address: str | None, state: Path | None, json: bool, *, is_paused: b
     if "pausing" in states.values():
         typer.echo("atoll: a node may be in a long step. A script with its own loop does not pause; stop it", err=True)
     return 0
+
+
+def _report_resumed(folders: list[Path], json: bool) -> int:
+    """Print for each node whether it resumes, or what else keeps it from training."""
+    from atoll.protocol.base.printable import printable
+
+    deadline = time.monotonic() + RESUME_WITHIN
+    while any(_obstacle(folder)[1] == BY_OWNER for folder in folders) and time.monotonic() < deadline:
+        time.sleep(0.1)
+    states, reasons = {}, {}
+    for folder in folders:
+        state, reason = _obstacle(folder)
+        if reason == BY_OWNER:
+            reason = "it has not reacted yet; if it is suspended, continue it with `fg`"
+        states[str(folder)] = state
+        reasons[str(folder)] = reason or None
+        if not json:
+            typer.echo(printable(f"{folder}: {state}" + (f": {reason}" if reason else "")))
+    if json:
+        print_json({"nodes": states, "reasons": reasons})
+    return 0
+
+
+def _obstacle(folder: Path) -> tuple[str, str]:
+    """Return the state of a node that its owner does not pause, and the reason if it still rests."""
+    from atoll.node.monitor.events import EVENT_FILE, last_event
+    from atoll.protocol.base.file_lock import is_locked
+    from atoll.protocol.base.state_folder import LOCK_FILE
+
+    if not is_locked(folder / LOCK_FILE):
+        return "not running", ""
+    rest = last_event(folder / EVENT_FILE, ["rest", "looking"])
+    if rest.get("state"):
+        return str(rest["state"]), str(rest.get("reason"))
+    if last_event(folder / EVENT_FILE, ["phase", "looking"]).get("state") == "paused":
+        return "paused", "the organiser has paused the run, and the node continues by itself when it is resumed"
+    return "resuming", ""

@@ -38,7 +38,7 @@ def status(
     """Show a run's peers and progress, or check one node's health.
 
     With an address, the command queries the run's DHT and neither stores nor trains anything. The exit code is 4 if
-    no peer answers.
+    no peer answers. Without an address or --state, it shows the nodes in this machine's default state folders.
 
     With --state and --max-age, it is a health check for containers and reads only that node's event log. The exit
     code is 0 if a commit has averaged the node's work within that time, and otherwise 1. It is also 1 if its
@@ -46,6 +46,8 @@ def status(
     present. After the run has ended, it is 0 as long as the node is alive.
 
     Examples:
+
+      atoll status
 
       atoll status ADDRESS
 
@@ -73,7 +75,8 @@ def status(
         warn_unused(ctx, "with --state", "timeout")
         return status_module.show_local(state, as_json=json, watch=watch, every=every)
     if address is None:
-        raise UsageError("give a run address, or --state DIR to show a node on this machine")
+        warn_unused(ctx, "without a run address", "timeout")
+        return status_module.show_local_nodes(as_json=json, watch=watch, every=every)
     warn_unused(ctx, "with a run address", "state")
     address = read_address(address)
     with temporary_folder("atoll-status-") as folder:

@@ -29,8 +29,14 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.live import Live
 
-PROGRESS_EVERY = 10.0
+PROGRESS_EVERY = 60.0
 """Seconds between progress lines when the output is not a terminal."""
+PROGRESS_LASTS = 10.0
+"""Seconds for which the last ``progress`` event of a box's node counts as current."""
+IN_ROUNDS = ("training", "averaging", "waiting", "joining")
+"""The states through which a node passes in the course of rounds. A change among them gets no line."""
+QUIET_STATES = ("paused", "standing by", "finished")
+"""The states in which no progress lines are printed."""
 WARNINGS = ("warning", "refused", "void", "ended", "unreachable", "link", "lie")
 """The events that are shown in yellow."""
 FROM_ANY_NODE = ("warning", "void", "ended", "unreachable", "trainer", "diverged", "recovered", "lie")
@@ -39,9 +45,9 @@ IF_DIFFERENT = {"no_lane": "reason", "reachable": "reachable"}
 """Further events of those nodes, which get a line if this field differs from that of the last such line."""
 RESTS = {
     "asked": "now {}: {}",
-    "freed": "the device is free; the next round takes this node's last work",
+    "freed": "the device is free",
     "left": "this node is {}, and takes no part in rounds: {}",
-    "over": "this node trains again",
+    "over": "this node no longer rests, and rejoins the run",
 }
 """The line for each step of a ``rest`` event."""
 WORKING = ("training", "averaging")
@@ -112,6 +118,10 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         reason = event.get("reason")
         means = f"; {BELOW_QUORUM}" if below_quorum(event) else ""
         return f"now {event.get('state')}" + (f": {reason}{means}" if reason else "")
+    if kind == "rest" and event.get("state") == "finished":
+        return "the run has finished without this node"
+    if kind == "rest" and event.get("has_work") and event.get("step") == "freed":
+        return f"{RESTS['freed']}; this node stays for the next round, to hand in its last work"
     if kind == "rest":
         return RESTS.get(str(event.get("step")), "").format(event.get("state"), event.get("reason"))
     if kind == "resources":
@@ -166,9 +176,7 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
     if kind == "helped":
         return f"round {event.get('round')}: averaged {_number(event, 'share', '.0%')} for {event.get('members')} nodes"
     if kind == "void":
-        return (
-            f"round {event.get('round')}: aborted ({event.get('reason')}); each node keeps its work for the next round"
-        )
+        return f"round {event.get('round')}: aborted; each node keeps its work for the next round"
     if kind == "commit":
         return _describe_commit(event, of)
     if kind == "resync":
@@ -287,7 +295,11 @@ def describe_resync(event: dict[str, Any], of: Any = None) -> str:
     if event.get("left_round") == 0:
         did = "fetched the state of the others"
     else:
-        did = f"switched to the others' {'chain' if commits or event.get('lost_more') else 'head'}"
+        did = (
+            "continues from the model of the others"
+            if commits or event.get("lost_more")
+            else "caught up with the others"
+        )
     return f"{outer_step(event, of)}: {did}" + (f"; lost: {' and '.join(lost)}" if lost else "")
 
 
@@ -319,6 +331,8 @@ def _describe_commit(event: dict[str, Any], of: Any) -> str:
 
 def describe_progress(event: dict[str, Any], of: Any = None, unit: str = "tokens") -> str:
     """Describe a ``progress`` event in one short line. ``unit`` is what the run counts."""
+    if event.get("state") in QUIET_STATES and not event.get("steps") and event.get("loss") is None:
+        return f"{event['state']}: the run is at {outer_step(event, of)}" + _credit(event, unit)
     skipped = f", {event['skipped']} steps skipped (gradient not finite)" if event.get("skipped") else ""
     return (
         f"{event.get('state', '?')}: {outer_step(event, of)}, step {event.get('steps', 0)}, "
@@ -369,6 +383,14 @@ def describe_use(event: dict[str, Any]) -> str:
     return f"of {total:.0f} s: {trained} training, {held} paused for rounds, {waited} without samples"
 
 
+def _is_routine(event: dict[str, Any]) -> bool:
+    """Return whether an event is a detail of the protocol, on which a user need not act. It stays in the log."""
+    kind = event["event"]
+    if kind == "refused":
+        return event.get("fault") in ("slow", "gone")
+    return kind == "seal" or (kind == "anchor" and event.get("held") is True)
+
+
 class LogStyle(StrEnum):
     """The format of a process's console output. The event log is written in every case."""
 
@@ -398,6 +420,8 @@ class ConsoleEcho:
         self._next_progress = 0.0
         self._of: Any = None
         """The run's total number of outer steps, from the newest ``start`` or ``phase`` event."""
+        self._state_line = ""
+        """The last line about the node's state, which is not repeated."""
         self._rest = self._missing = ""
         """The reason from the last ``state`` event while the run is below its quorum, or else ""."""
         self._is_offline = self._knows_of_nat = False
@@ -459,11 +483,12 @@ class ConsoleEcho:
         if event["event"] in ("start", "phase"):
             self._of, self._lone, self._is_offline = event.get("rounds"), False, False
         if event["event"] == "rest":
-            self._rest, self._missing = event["state"], ""
+            self._rest, self._missing, self._state_line = event["state"], "", ""
         elif event["event"] == "state":
             self._missing = str(event["reason"]) if below_quorum(event) else ""
         elif event["event"] in ("commit", "resync"):
             self._lone = bool(event.get("lone"))
+            self._link.is_at_head = event["event"] == "commit" and bool(event.get("took_part", True))
         elif event["event"] == "offline":
             self._is_offline = bool(event.get("reason"))
         if event["event"] == "progress":
@@ -471,10 +496,10 @@ class ConsoleEcho:
             more = [OFFLINE] if self._is_offline else [self._missing] if self._missing else []
             more += ["the last commit was made by a single peer"] if self._lone else []
             if self._box_size > 1:
-                nodes = [event, *(one for one in self._nodes.values() if event["t"] - one["t"] < PROGRESS_EVERY)]
+                nodes = [event, *(one for one in self._nodes.values() if event["t"] - one["t"] < PROGRESS_LASTS)]
                 working = sum(one["state"] in WORKING for one in nodes)
                 event, more = box_progress(nodes), [f"{working} of {self._box_size} nodes at work", *more]
-            self._progress("; ".join([describe_progress(event, self._of, self._unit), *more]))
+            self._progress("; ".join([describe_progress(event, self._of, self._unit), *more]), event.get("state"))
         elif event["event"] == "exit" and event.get("code") not in (None, 0, 130):
             pass  # The command prints the error when it exits.
         elif (text := self._line(event, is_news)) is not None:
@@ -497,26 +522,43 @@ class ConsoleEcho:
             self._print(f"node {node}: {text}", self._style(event))
 
     def _line(self, event: dict[str, Any], is_news: bool) -> str | None:
+        if _is_routine(event):
+            return None
         if event["event"] == "link":
-            return self._link.note(event, self._clock())
+            return None if self._rest else self._link.note(event, self._clock())
         if event["event"] in DOWNLOADS:
             return None if (timed := self._downloads.note(event, self._clock())) is None else describe(timed)
         if self._rest and event["event"] == "state":
             return None  # It would read as if the node trained again, or left for good.
-        if self._is_offline and event["event"] == "state" and below_quorum(event):
-            return f"now {event.get('state')}: {OFFLINE}"
+        if event["event"] == "state":
+            return self._state_change(event)
         if event["event"] == "reachable" and not event.get("reachable"):
             if self._knows_of_nat:
                 return "peers cannot open connections to this node" if is_news else None
             self._knows_of_nat = True
         return describe(event, self._of)
 
-    def _progress(self, text: str) -> None:
+    def _state_change(self, event: dict[str, Any]) -> str | None:
+        """Return the line for a ``state`` event, unless it is only the next stage of a round, or says nothing new."""
+        state, before = event.get("state"), self._state_line
+        line = describe(event, self._of)
+        if below_quorum(event):
+            line = f"now {state}: {OFFLINE}" if self._is_offline else line
+        elif state == "joining" and before != "now training":
+            line = "now catching up with the run"
+        elif state in IN_ROUNDS and (before == "now training" or state != "waiting"):
+            line = "now training"
+        self._state_line = line or ""
+        if state == "paused":  # The line of the `phase` event has said so.
+            return None
+        return None if line == before else line
+
+    def _progress(self, text: str, state: object) -> None:
         if self._live is not None:
             from rich.text import Text
 
             self._live.update(Text(printable(text)), refresh=True)
-        elif self._clock() >= self._next_progress:
+        elif state not in QUIET_STATES and self._clock() >= self._next_progress:
             self._next_progress = self._clock() + PROGRESS_EVERY
             self._print(text)
 

@@ -18,12 +18,14 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.membership.admission import open_admission, refusal_of
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.membership.names import fetch_names
+from atoll.protocol.watch.disks import full_disks
 from atoll.protocol.watch.lies import LieRow, ask_lies
 from atoll.protocol.watch.links import Link, link_fields, pace_setter
+from atoll.protocol.watch.messages import known_reachability
 from atoll.protocol.watch.recruiting import unit_of
 from atoll.protocol.watch.suspects import Suspect, removal_of, suspects
 from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.connection import connection_of, has_relay
+from atoll.protocol.wire.connection import Connection, connection_of, has_relay
 from atoll.protocol.wire.messages import GENESIS, Head, better
 from atoll.protocol.wire.peer_records import is_helper
 from atoll.protocol.wire.ticket import LATEST, Invitation
@@ -112,6 +114,15 @@ class Snapshot:
     """The names that the bootstrap peers remember. They are fetched only if a liar is absent."""
     restorable: Sequence[tuple[int, int]] = ()
     """The ranges of outer steps to which the archives can rewind the run."""
+    reachable: Mapping[str, bool | None] = field(default_factory=dict)
+    """For each peer that answered, whether it can be dialled, or None if nobody has tested that."""
+    full_disks: Sequence[str] = ()
+    """A warning for each server whose disk is full."""
+
+    def connection_of(self, record: Record) -> Connection:
+        """Return how others connect to a peer."""
+        is_reachable = self.reachable.get(record.peer, known_reachability(None, record))
+        return connection_of(is_reachable, has_relay(record.addresses))
 
     @property
     def suspects(self) -> list[Suspect]:
@@ -128,7 +139,7 @@ class Snapshot:
 
     def link_of(self, record: Record) -> dict[str, Any]:
         """Return the JSON fields about a peer's link."""
-        return link_fields(self.links.get(record.peer), record.upload, record.download)
+        return link_fields(self.links.get(record.peer), record.upload, record.download, has_work=record.tokens > 0)
 
     @property
     def is_halted(self) -> bool:
@@ -177,6 +188,7 @@ class Snapshot:
     def to_json(self, now: float) -> dict[str, Any]:
         fields = self._own_json(now) | {"state": self.state, "announcement": msgspec.to_builtins(self.announcement)}
         fields |= {"phase": self.phase and self.phase.number, "restorable": self.restorable}
+        fields["full_disks"] = list(self.full_disks)
         fields |= {"suspects": self.suspects, "banned": self.phase and list(self.phase.manifest.access.banned)}
         if self.census is not None:
             stages = [stage._own_json(now) for stage in self.stages]
@@ -214,7 +226,7 @@ class Snapshot:
                     "step_time": record.step_time,
                     "tokens": record.tokens,
                     "reachable": record.reachable,
-                    "connection": connection_of(record.reachable, has_relay(record.addresses)),
+                    "connection": self.connection_of(record),
                     "addresses": list(record.addresses),
                     "version": record.version,
                     "age": round(now - record.issued, 1),
@@ -421,7 +433,10 @@ class RunClient:
                     "check that the bootstrap peer is up and the address is current"
                 )
             await asyncio.sleep(0.5)
-        snapshot, lies = await asyncio.gather(self._snapshot(records, refused, patience), self._lies())
+        snapshot, lies, disks = await asyncio.gather(
+            self._snapshot(records, refused, patience), self._lies(), full_disks(self._transport, self.bootstrap)
+        )
+        snapshot = replace(snapshot, full_disks=disks)
         if self._log is not None:
             is_absent = {lie.peer for lie in lies} - {record.peer for record in records}
             names = await fetch_names(self._transport, self.bootstrap, POLL_TIMEOUT) if is_absent else {}
@@ -482,6 +497,7 @@ class RunClient:
         rests = {peer: one.details.rest for peer, one in found.items() if one.details and one.details.rest}
         return replace(
             snapshot,
+            reachable={peer: known_reachability(status, None) for peer, status in found.items()},
             rests={peer: printable(state) for peer, (state, _) in rests.items()},
             divergences={peer: public_reason(status.divergence) for peer, status in found.items()},
             reasons={peer: public_reason(rests.get(peer, ("", one.reason))[1]) for peer, one in found.items()},

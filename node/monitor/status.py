@@ -17,14 +17,15 @@ from rich.table import Table
 from rich.text import Text
 
 from atoll.protocol.archive.restore_points import describe_ranges
-from atoll.protocol.base.errors import NetworkError, StateError
+from atoll.protocol.base.errors import NetworkError, StateError, UsageError
 from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
+from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.base.units import format_rate
 from atoll.protocol.watch.phase_rows import phase_row
 from atoll.protocol.watch.suspects import describe_suspects
 from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.connection import connection_of, has_relay
 from atoll.protocol.wire.peer_records import is_helper
 
 from .console import (
@@ -43,6 +44,7 @@ from .console import (
 from .divergence import RUN_REMEDY
 from .events import last_events
 from .health import divergence_of, event_log_of, in_a_row
+from .local_nodes import local_nodes
 from .run_client import OVERDUE, TRAINERS, RunClient, Snapshot, print_warning
 from .terminal import Columns
 from .transfers import describe_link
@@ -63,6 +65,10 @@ COLUMNS: Mapping[str, Literal["left", "right"]] = {
 }  # fmt: skip
 NARROW = ("version", "tokens since start", "step time", "down", "up", "seen", "connection")
 """The columns that are dropped on a narrow terminal, in order."""
+LOCAL_EVENTS = (
+    "looking", "unreached", "start", "state", "progress", "commit", "digest", "exit", "unreachable", "phase",
+    "announcement", "link", "offline", "rest",
+)  # fmt: skip
 
 
 async def show_status(text: str, folder: Path, *, as_json: bool, watch: bool, every: float, timeout: float) -> int:
@@ -115,7 +121,7 @@ def _with_warning(view: RenderableType, silent: str) -> RenderableType:
 def render(snapshot: Snapshot, now: float) -> RenderableType:
     """Render a summary of the run, its warnings and a table of its peers. Each stage gets a table of its own."""
     notices = [Text(printable(line), "cyan") for line in steering_notices(snapshot)]
-    found = [Text(printable(line), "yellow") for line in describe_suspects(snapshot.suspects)]
+    found = [Text(printable(line), "yellow") for line in (*describe_suspects(snapshot.suspects), *snapshot.full_disks)]
     view = _render_run(snapshot, now)
     return Group(*notices, view, *found) if notices or found else view
 
@@ -144,6 +150,8 @@ def _render_run(snapshot: Snapshot, now: float) -> RenderableType:
         f"{run}: {len(snapshot.stages)} stages, {several(census.lanes, 'lane')} training now, the whole model is at "
         f"outer step {snapshot.best.outer_step}"
     )
+    if snapshot.state == "finished":
+        title += ", and the run has finished"
     stages = (_render_chain(stage, now, f"\nstage {number}") for number, stage in enumerate(snapshot.stages))
     bootstrap = [_table(snapshot, now)] if snapshot.records else []
     return Group(Text(title), *(Text(line, "yellow") for line in census.problems()), *bootstrap, *stages)
@@ -155,7 +163,7 @@ def _render_chain(snapshot: Snapshot, now: float, label: str) -> RenderableType:
     nodes = sum(record.state in TRAINERS and record.state != "leaving" for record in heard)
     training = sum(record.state == "training" for record in heard)
     head = f"best head {best.id.hex()[:12]}, outer step {best.outer_step} (round {best.round})"
-    if snapshot.is_halted:
+    if snapshot.state != "running":
         head = f"{snapshot.state} at outer step {best.outer_step}"
     elif not best.height:
         head = f"nothing committed since outer step {best.outer_step}" if best.outer_step else "nothing committed yet"
@@ -202,7 +210,7 @@ def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:
                 Text(bound + format_rate(link[way]) if link[way] else "-", "yellow" * link["slow"])
                 for way in ("upload", "download")
             ),
-            connection_of(record.reachable, has_relay(record.addresses)),
+            snapshot.connection_of(record),
             Text(record.version),
             Text(f"{(age := max(0.0, now - record.issued)):.0f} s ago", "red" if age > OVERDUE else ""),
         )
@@ -262,23 +270,9 @@ def show_local(state: Path, *, as_json: bool, watch: bool = False, every: float 
     path = event_log_of(state)
     if not path.exists():
         raise StateError(f"there is no event log at {path}; expected the state folder of a node")
-    kinds: tuple[str, ...] = (
-        "looking",
-        "unreached",
-        "start",
-        "state",
-        "progress",
-        "commit",
-        "digest",
-        "exit",
-        "unreachable",
-    )
-    kinds += ("phase", "announcement", "link", "offline", "rest")
     with _display(watch and not as_json) as show:
         while True:
-            latest = last_events(path, kinds)
-            fields = {kind: latest.get(kind) for kind in kinds}
-            fields["diverged"] = divergence_of(path) or None
+            fields = _local_fields(path)
             if as_json:
                 print(json.dumps(fields), flush=True)
             else:
@@ -286,6 +280,44 @@ def show_local(state: Path, *, as_json: bool, watch: bool = False, every: float 
             if not watch:
                 return 0
             time.sleep(every)
+
+
+def show_local_nodes(*, as_json: bool, watch: bool, every: float) -> int:
+    """Do :func:`show_local` for each node in a default state folder. Raises :class:`UsageError` if there is none."""
+    try:
+        folders = local_nodes()
+    except OSError as error:
+        raise StateError(f"cannot use {error.filename}: {error.strerror}; is this the node's user?") from None
+    if not folders:
+        raise UsageError("no node has run in a default state folder; give a run address, or a node's --state DIR")
+    with _display(watch and not as_json) as show:
+        while True:
+            nodes, lines = {}, []
+            for folder in folders:
+                is_running = is_locked(folder / LOCK_FILE)
+                fields = _local_fields(event_log_of(folder))
+                nodes[str(folder)] = {"running": is_running, "finished": _has_finished(fields), **fields}
+                lines.append(printable(f"{folder}: {'running' if is_running else 'not running'}"))
+                lines += _local_lines(fields, time.time())
+            if as_json:
+                print(json.dumps({"nodes": nodes}), flush=True)
+            else:
+                show(Text("\n".join(lines)))
+            if not watch:
+                return 0
+            time.sleep(every)
+
+
+def _local_fields(path: Path) -> dict[str, dict[str, Any] | None]:
+    latest = last_events(path, LOCAL_EVENTS)
+    return {kind: latest.get(kind) for kind in LOCAL_EVENTS} | {"diverged": divergence_of(path) or None}
+
+
+def _has_finished(fields: Mapping[str, dict[str, Any] | None]) -> bool:
+    """Return whether a node's newest event about its state says that the run is over."""
+    told = [event for kind in ("looking", "state", "progress", "rest", "phase", "exit") if (event := fields.get(kind))]
+    newest = max(told, key=lambda event: float(event.get("t") or 0), default={})
+    return bool(newest.get("finished")) or newest.get("state") in ("finished", "stopped")
 
 
 def _local_lines(fields: dict[str, dict[str, Any] | None], now: float) -> Sequence[str]:
@@ -298,6 +330,10 @@ def _local_lines(fields: dict[str, dict[str, Any] | None], now: float) -> Sequen
     hidden_before["unreachable"] = max(started, committed)
     entered = max(started, float((fields.get("phase") or {}).get("t") or 0))
     hidden_before |= {"rest": looked, "link": entered, "offline": entered}
+    if (rest := fields.get("rest")) and rest.get("state") and float(rest.get("t") or 0) >= looked:
+        hidden_before |= {"state": now, "link": now}  # They describe the time before the node rested.
+        if progress := fields.get("progress"):
+            fields = fields | {"progress": progress | {"state": rest["state"]}}
     offline = fields.get("offline") or {}
     is_offline = bool(offline.get("reason")) and float(offline.get("t") or now) >= entered
     for kind, event in fields.items():
@@ -315,4 +351,6 @@ def _local_lines(fields: dict[str, dict[str, Any] | None], now: float) -> Sequen
         if text is None:
             continue
         lines.append(f"{max(0.0, now - float(event.get('t') or now)):6.0f} s ago  {printable(str(text))}")
+    if _has_finished(fields):
+        lines.append("the run has finished")
     return lines

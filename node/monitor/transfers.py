@@ -97,6 +97,8 @@ class LinkLines:
     def __init__(self) -> None:
         self._told: tuple[bool, ...] = False, False, False
         self._told_at, self._told_share = float("-inf"), 1.0
+        self.is_at_head = True
+        """Whether the node took part in the last commit that it applied. While it catches up, its link shows little."""
 
     def note(self, event: Mapping[str, Any], now: float) -> str | None:
         """Return the line for an event, or None if it would only repeat the last one."""
@@ -105,6 +107,8 @@ class LinkLines:
         share = event.get("share", 1.0)
         has_changed = state != self._told or (state[0] and abs(share - self._told_share) > SHARE_CHANGE)
         if now - self._told_at < (LINK_SETTLES if has_changed else LINK_EVERY) or not any(state + self._told):
+            return None
+        if not any(state) and not self.is_at_head:
             return None
         self._told, self._told_at, self._told_share = state, now, share
         return describe_link(event) or "this node's link keeps up again"

@@ -16,8 +16,12 @@ if TYPE_CHECKING:
     from .rest import Rest
     from .session import Session
 
+TRAFFIC = "traffic"
+"""The cause under which a node rests at its cap."""
 PAUSE_FILE, TRAFFIC_FILE = "paused", "traffic"
 LOOK_EVERY, SAVE_EVERY = 0.5, 10.0
+BY_OWNER = "its owner has run `atoll pause`; `atoll resume` continues"
+MONTHS_KEPT = 12
 DAY = 24 * 60
 OVERHEAD = 1.1
 """The bytes on the line for each byte of a stream, which allows for headers and the DHT."""
@@ -41,29 +45,42 @@ class OwnerLimits:
     def __init__(self, session: Session, options: NodeOptions, rest: Rest) -> None:
         self._session, self._options, self._rest = session, options, rest
         self._minutes = minutes_of(options.hours or "0-24")
-        self._month, self._used, self._counted = "", 0, 0
+        self._months: dict[str, int] = {}
+        """The bytes of each month that the clock has shown, with the most recently shown one last."""
+        self._counted = 0
         if options.max_traffic and (session.data.source == "hub" or "hf://" in str(session.manifest.data.get("path"))):
             session.event("warning", message="--max-traffic does not count this run's data, which comes from the Hub")
         with contextlib.suppress(OSError, ValueError):
-            month, used = (session.folder / TRAFFIC_FILE).read_text().split()
-            self._month, self._used = month, int(used)
+            for line in (session.folder / TRAFFIC_FILE).read_text().splitlines():
+                month, used = line.split()
+                self._months[month] = int(used)
+
+    def _count(self, month: str) -> int:
+        """Add the new traffic to ``month``, and return its total. A month keeps its total if the clock leaves it."""
+        transport = self._session.transport
+        moved = transport.bytes_sent + transport.bytes_received
+        previous = next(reversed(self._months), month)
+        used = self._months.pop(month, 0) + round(OVERHEAD * (moved - self._counted))
+        if month < previous:  # The clock was ahead, so that traffic belongs to this month.
+            used += self._months[previous]
+        self._months[month] = used
+        self._counted = moved
+        return used
 
     def look(self) -> None:
         """Count the traffic, and set or withdraw each reason."""
         from atoll.protocol.watch.service import _round_bytes
 
         session, options, now = self._session, self._options, time.localtime()
-        month, moved = time.strftime("%Y-%m", now), session.transport.bytes_sent + session.transport.bytes_received
-        self._used = self._used * (month == self._month) + round(OVERHEAD * (moved - self._counted))
-        self._month, self._counted = month, moved
+        used = self._count(time.strftime("%Y-%m", now))
         is_paused, is_due = (session.folder / PAUSE_FILE).exists(), 60 * now.tm_hour + now.tm_min in self._minutes
-        self._rest.set("owner", "its owner has run `atoll pause`; `atoll resume` continues" if is_paused else "")
+        self._rest.set("owner", BY_OWNER if is_paused else "")
         self._rest.set("hours", "" if is_due else f"it trains only during {options.hours} {now.tm_zone}")
         if cap := options.max_traffic:
             # The round in flight, and those that take the last work, move their bytes in both directions.
             reserve = 2 * _round_bytes(session.manifest) * (session.manifest.round.fragments + 1)
             reason = f"further rounds would exceed this month's --max-traffic of {human_bytes(cap)}"
-            self._rest.set("traffic", reason if self._used + reserve > cap / options.box_size else "")
+            self._rest.set(TRAFFIC, reason if used + reserve > cap / options.box_size else "")
 
     async def run(self) -> None:
         """Keep looking until cancelled, and save the month's traffic."""
@@ -75,5 +92,6 @@ class OwnerLimits:
                     await asyncio.sleep(LOOK_EVERY)
                     self.look()
             finally:
+                lines = [f"{month} {used}\n" for month, used in self._months.items()][-MONTHS_KEPT:]
                 with contextlib.suppress(OSError, AtollError):  # The store reports a full disk.
-                    replace_file(self._session.folder / TRAFFIC_FILE, f"{self._month} {self._used}\n".encode())
+                    replace_file(self._session.folder / TRAFFIC_FILE, "".join(lines).encode())

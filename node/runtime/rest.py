@@ -5,22 +5,29 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from functools import partial
 
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.membership.directory import Directory
-from atoll.protocol.membership.seats import FULL, YIELDED, wait_for_seat
+from atoll.protocol.membership.seats import FULL, YIELDED, best_step, wait_for_seat
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import Record
 
 from .following import ALIVE_EVERY, show_alive
 from .options import Finish
+from .owner_limits import TRAFFIC
 from .session import Session
 from .trainer_keeper import TrainerKeeper
 
 STANDBY = "standby"
+ENDED = "finished", "the run has ended without this node"
 LOOK_EVERY = 0.2
+OFFLINE_FOR = 6 * 3600.0
+"""Seconds for which a node at its traffic cap leaves the network. Even an idle connection costs 1 GB a month."""
+ONLINE_FOR = 30.0
+"""Seconds for which it then looks whether the run has been changed or has finished."""
 GAP_WITHIN = 5.0
 """Seconds for which a device that encodes is kept for a round in flight. The steps since that round began are lost."""
 
@@ -42,20 +49,28 @@ class Rest:
         """For each cause, the state to show and a sentence for the user. The oldest is shown."""
         self.has_rested = False
         self._shown, self._step = ("", ""), "over"
+        self._has_run_ended = False
+        """Whether the run has finished while the node was paused."""
 
     def set(self, cause: str, reason: str, state: str = "paused") -> None:
         """Rest for ``cause``, or withdraw that cause if ``reason`` is empty."""
         self.reasons[cause] = state, reason
         if not reason:
             del self.reasons[cause]
-        if (shown := next(iter(self.reasons.values()), ("", ""))) != self._shown:
+        self._show()
+
+    def _show(self) -> None:
+        shown = next(iter(self.reasons.values()), ("", ""))
+        if self.reasons and self._has_run_ended:
+            shown = ENDED
+        if shown != self._shown:
             self._shown = shown
             self._tell("over" if not self.reasons else "asked" if self._step == "over" else self._step)
             self._changed.pulse()
 
-    def _tell(self, step: str) -> None:
+    def _tell(self, step: str, **fields: bool) -> None:
         self._step = step if self.reasons else "over"  # The reason may be withdrawn while the trainer is parked.
-        self._session.event("rest", state=self._shown[0], reason=self._shown[1], step=self._step)
+        self._session.event("rest", state=self._shown[0], reason=self._shown[1], step=self._step, **fields)
 
     @contextlib.asynccontextmanager
     async def interrupting(self) -> AsyncIterator[None]:
@@ -97,7 +112,7 @@ class Rest:
                 if trainer.encoder is not None:
                     await peer.between_rounds(trainer.leave_encoder, GAP_WITHIN)
                 await keeper.park()
-                self._tell("freed")
+                self._tell("freed", has_work=bool(peer.progress.tokens and peer.company and not peer.finished))
                 is_parked, last = True, peer.head.outer_step + 2 * fragments + 1
             if is_whole:
                 has_work = peer.progress.tokens and peer.head.outer_step < last and not peer.finished
@@ -108,14 +123,25 @@ class Rest:
 
     async def _queue(self, directory: Directory, chain: Manifest) -> None:
         session, has_yielded = self._session, self.reasons.get(STANDBY, ("", ""))[1] == YIELDED
-
-        def has_ended() -> bool:
-            return session.phases is not None and session.phases.has_ended(chain)
-
+        has_ended = partial(self._knows_ending, chain)
         if await wait_for_seat(session.transport, directory, chain, has_yielded=has_yielded, has_ended=has_ended):
             self.set(STANDBY, "")
         else:
-            self.set(STANDBY, "the run has ended without this node", "finished")
+            self.set(STANDBY, ENDED[1], ENDED[0])
+
+    def _knows_ending(self, chain: Manifest) -> bool:
+        return self._session.phases is not None and self._session.phases.has_ended(chain)
+
+    async def _save_traffic(self) -> None:
+        """Stay off the network, except for a short look now and then, while the traffic cap holds."""
+        while True:
+            await asyncio.sleep(ONLINE_FOR)
+            if TRAFFIC in self.reasons:
+                async with self._session.transport.switched_off():
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(OFFLINE_FOR):
+                            while TRAFFIC in self.reasons:  # noqa: ASYNC110 - `wait` is the one waiter of `_changed`
+                                await asyncio.sleep(1.0)
 
     async def wait(self, chain: Manifest, name: str, finish: Finish) -> None:
         """Stay visible in ``chain``, and serve nothing large, until there is no reason left or the node should exit."""
@@ -130,23 +156,35 @@ class Rest:
 
         hooks = dict.fromkeys(("refused", "changed", "told", "forgotten"), lambda *_: None)
         directory = Directory(transport, session.signer, chain, record=record, **hooks)
-        publishing, queueing = asyncio.create_task(directory.publish()), list[asyncio.Task[None]]()
+        tasks = [asyncio.create_task(work) for work in (directory.publish(), directory.read(), self._save_traffic())]
+        queueing = None
         if STANDBY in self.reasons:
             if self._shown[0] == "finished":  # The run has been extended or rewound since.
                 self.set(STANDBY, FULL.format(chain.round.max_group), "standing by")
-            queueing = [asyncio.create_task(work) for work in (self._queue(directory, chain), directory.read())]
+            queueing = asyncio.create_task(self._queue(directory, chain))
+            tasks.append(queueing)
         assert session.files is not None
         self.has_rested, session.files.is_serving = True, False
+        self._has_run_ended = False  # Another phase may have begun.
+        self._show()
         self._tell("left")
+        step = own_step = max(session.store.seen.outer_step, chain.start.head.outer_step)
         try:
             while self.reasons and not (self._shown[0] == "finished" and finish is Finish.exit):
                 if self.reasons.keys() - {STANDBY}:  # A paused node holds no place in the line.
                     self.set(STANDBY, "")
-                    for task in queueing:
-                        task.cancel()
-                show_alive(session, self._shown[0], session.store.seen)
+                    if queueing is not None:
+                        queueing.cancel()
+                step = max(step, min(best_step(directory), chain.outer_steps))
+                show_alive(session, self._shown[0], session.store.seen, outer_step=step)
+                is_over = max(own_step, best_step(directory)) >= chain.outer_steps or self._knows_ending(chain)
+                # Anybody can claim that the run is over, so the claim counts only when nobody trains.
+                if is_over and STANDBY not in self.reasons and not self._has_run_ended and not any(directory.recent()):
+                    self._has_run_ended = True
+                    self._show()
+                    continue
                 await self._changed.wait(ALIVE_EVERY)
         finally:
-            for task in (publishing, *queueing):
+            for task in tasks:
                 task.cancel()
             session.files.is_serving = True

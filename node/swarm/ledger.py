@@ -14,6 +14,8 @@ from typing import Any
 from atoll.protocol.base.event_log import is_missing
 
 Event = dict[str, Any]
+NUMBERED = ("commit", "digest", "evaluation", "void")
+"""The events that the ledger files by their round."""
 
 
 def _number(value: Any) -> float | None:
@@ -124,6 +126,8 @@ class Ledger:
         self._void_rosters: set[str] = set()
         self.later_stages: dict[int, Ledger] = {}
         """In a run with stages, the rounds of each stage but the first, whose rounds are in this ledger."""
+        self._offsets: dict[int, int] = {0: 0}
+        """For each phase, what is added to its round numbers. Each phase counts anew, and the ledger counts on."""
 
     def add(self, source: str, event: Event) -> None:
         """Add one event. Unknown events and malformed fields are ignored."""
@@ -137,9 +141,27 @@ class Ledger:
             later.add(source, event | {"stage": None})
             row.digest = later.rows[source].digest
             return
+        if event.get("event") in NUMBERED and (number := _whole(event.get("round"))) is not None:
+            event = event | {"round": self._number_of(_whole(event.get("phase")) or 0, number)}
         handler = getattr(self, f"_on_{event.get('event')}", None)
         if handler is not None:
             handler(row, event, t)
+
+    def _number_of(self, phase: int, number: int) -> int | None:
+        """Return the ledger's number for a round, or None for one that was made after its phase had been ended."""
+        if phase > max(self._offsets):
+            self._offsets[phase] = max([*self.commits, *self.digests, *self._offsets.values()]) + 1
+        if phase not in self._offsets:
+            return None
+        number += self._offsets[phase]
+        is_abandoned = any(later > phase and offset <= number for later, offset in self._offsets.items())
+        return None if is_abandoned else number
+
+    def _current_commits(self) -> list[Commit]:
+        """Return the commits of the newest phase that has any. After a rewind, earlier ones have higher steps."""
+        newest = max(self.commits, default=0)
+        first = max(offset for offset in self._offsets.values() if offset <= max(newest, 0))
+        return [commit for number, commit in self.commits.items() if number >= first]
 
     def _on_start(self, row: NodeRow, event: Event, t: float) -> None:
         row.starts += 1
@@ -274,13 +296,13 @@ class Ledger:
     @property
     def outer_step(self) -> int:
         """The number of outer steps taken, according to the newest commit. With stages, all have taken them."""
-        own = max((commit.outer_step for commit in self.commits.values()), default=0)
+        own = max((commit.outer_step for commit in self._current_commits()), default=0)
         return min([own, *(later.outer_step for later in self.later_stages.values())])
 
     @property
     def tokens(self) -> int:
         """Averaged tokens along the chain."""
-        return max((commit.tokens for commit in self.commits.values()), default=0)
+        return max((commit.tokens for commit in self._current_commits()), default=0)
 
     def outside(self) -> dict[str, int]:
         """Map each roster member that has no source to the last round that it was in."""

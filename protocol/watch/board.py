@@ -99,6 +99,7 @@ class Board:
         self._problems: list[str] = []
         self._lies: list[LieRow] = []
         self._restorable: list[tuple[int, int]] = []
+        self._full_disks: list[str] = []
         self._counted: dict[str, tuple[float, str]] = {}
         self._wishes: dict[str, set[str]] = {}
         """For each present peer, the series that it has reported when there was no room for them."""
@@ -115,6 +116,7 @@ class Board:
         self._peers, self._updated, self._view = update.peers, self._clock(), None
         self._problems, self._announcement, self._restorable = update.problems, update.announcement, update.restorable
         self._relay, self._anchor, self._lies = update.relay, update.anchor, update.lies
+        self._full_disks = update.full_disks
         self._wishes = {one.peer: self._wishes.get(one.peer, set()) for one in update.peers if one.state in LIVE}
         if len(update.phases) < len(self.history.phases):
             return  # The peer has restarted, and has not heard of the newest phase again.
@@ -302,6 +304,8 @@ class Board:
             "diverging": has_risen or self.history.is_diverged or 2 * non_finite > max(len(live), 1),
             "next_round": None if is_finished else self._next_round(live), "nodes": len(live), "quorum": run.quorum,
             "protection": self._protection(len(live) // run.stages) if state == "training" else None,
+            "full_disks": self._full_disks, "export": run.export if is_finished else None,
+            "seats_taken": 0 < run.seats <= len(live) and not is_finished,
             "aborted_rounds": self.history.failure_count(), "join": run.join,
             "peer_count": len(peers), "peers": peers, "contributor_count": len(contributors),
             "leaderboard": self._leaders[:LEADERS],  "rounds": self._rounds(),
@@ -406,6 +410,10 @@ class Board:
         if not steps:
             return "Waiting for the nodes to finish their inner steps."
         done = statistics.median_low(steps)
+        if not self.run.counts_steps:
+            return f"The nodes are training: the median node has taken {done} steps since its last round."
+        if done >= self.run.inner_steps:
+            return "Most nodes have taken their inner steps, and are waiting for the round to start."
         return f"Waiting for inner steps: the median node has taken {done}, and a round has {self.run.inner_steps}."
 
     def _rounds(self) -> list[dict[str, Any]]:
@@ -426,6 +434,7 @@ class Board:
 
 
 def _peer(peer: PeerRow, contributor: Contributor | None, standing: Standing | None) -> dict[str, Any]:
+    has_work = contributor is not None or peer.state in LIVE
     return {
         "peer": peer.peer, "name": peer.name, "role": ROLES.get(peer.state, "node"), "state": peer.state,
         "reason": peer.reason or None, "device": peer.device or None,
@@ -434,7 +443,7 @@ def _peer(peer: PeerRow, contributor: Contributor | None, standing: Standing | N
         "helper": peer.is_helper, "loss": _rounded(peer.loss), "version": peer.version, "stage": peer.stage,
         "box": peer.box or peer.peer,
         "clipped": standing.clipped if standing else None, "offender": standing is not None and standing.is_offender,
-        **link_fields(peer.link, peer.upload, peer.download),
+        **link_fields(peer.link, peer.upload, peer.download, has_work=peer.state not in ROLES and has_work),
     }  # fmt: skip
 
 

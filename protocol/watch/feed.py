@@ -74,7 +74,7 @@ class Feed:
         """The number of the chain that is in the store, and that monitors are told about."""
         self._admits = admits
         self._status = Status(transport.nonce(), 0, "", "", "starting", "", reachable, GENESIS, 0, None, 0.0, True, [])
-        self._details = Details()
+        self._details = Details(untested=reachable)
         self._notes: deque[tuple[int, float, Loss | Failure]] = deque(maxlen=messages.MAX_NOTES)
         """Each note with its number and the time at which it was made."""
         self._metrics: deque[tuple[int, Metric]] = deque(maxlen=messages.MAX_VALUES)
@@ -141,6 +141,7 @@ class Feed:
                     self._set(state="starting", reason=public_reason(event["reason"]), tokens_per_second=0.0)
             case "reachable":
                 self._set(reachable=event["reachable"])
+                self._set_details(untested=False)
             case "progress":
                 loss = _finite(event.get("loss"))
                 if loss is not None and event.get("tokens_per_s"):

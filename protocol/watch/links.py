@@ -40,14 +40,18 @@ def pace_setter(links: Iterable[Link | None]) -> str | None:
     return next((peer for peer, count in Counter(filter(None, named)).most_common(1) if 2 * count >= len(named)), None)
 
 
-def link_fields(link: Link | None, upload: float, download: float) -> dict[str, Any]:
-    """Return the JSON fields about a peer's link. ``upload`` and ``download`` are the rates in its record."""
+def link_fields(link: Link | None, upload: float, download: float, *, has_work: bool = True) -> dict[str, Any]:
+    """Return the JSON fields about a peer's link. ``upload`` and ``download`` are the rates in its record.
+
+    A peer that has contributed nothing, such as an observer, has no share unless its link is the cause.
+    """
     told = link or Link()
+    has_share = link is not None and (has_work or told.share < 1)
     rates = {"upload": told.upload or upload, "download": told.download or download}
     rates |= {"needed_upload": told.needed_upload, "needed_download": told.needed_download}
     fields: dict[str, Any] = {name: round(rate) or None for name, rate in rates.items()}
     return fields | {
-        "averaged_share": link and round(link.share, 3),
+        "averaged_share": round(told.share, 3) if has_share else None,
         "slow": told.is_slow,
         "slow_download": told.behind,
     }

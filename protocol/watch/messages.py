@@ -10,7 +10,7 @@ import msgspec
 
 from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.messages import Head, Natural, Ratio, encode
-from atoll.protocol.wire.peer_records import MAX_NAME, State
+from atoll.protocol.wire.peer_records import MAX_NAME, Record, State
 
 from .links import Link
 from .named_metrics import MAX_METRIC_NAME
@@ -96,6 +96,8 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True):
     """The mean over a user's own loop so far, or 0 if it counts no tokens."""
     rest: tuple[Label, Reason] | None = None
     """If the node rests, the state to show, such as ``paused``, and the reason."""
+    untested: bool = False
+    """Whether the peer only assumes that others can dial it, because none has been able to test that."""
 
 
 class Status(_Message, frozen=True, tag="status"):
@@ -124,6 +126,15 @@ class Status(_Message, frozen=True, tag="status"):
     phase: Natural = 0
     """The number of the phase that the head and the notes belong to."""
     details: Details | None = None
+
+
+def known_reachability(status: Status | None, record: Record | None) -> bool | None:
+    """Return whether a peer can be dialled, or None if that is unknown. A record claims it until a test says no."""
+    if status is not None:
+        return None if status.reachable and status.details and status.details.untested else status.reachable
+    if record is None or (record.reachable and record.state != "serving"):
+        return None
+    return record.reachable
 
 
 def encode_status(status: Status) -> bytes:

@@ -327,7 +327,9 @@ class Poller:
         # The status of a node of version 0.2.0 has no head in a later stage.
         head = record.head if record and record.head.outer_step > told.head.outer_step else told.head
         step = head.outer_step if head.height or told.state == "serving" else self._phase.outer_step
-        row = PeerRow(peer, printable(told.name), told.state, told.reachable, step, head.weight)
+        row = PeerRow(
+            peer, printable(told.name), told.state, messages.known_reachability(status, record), step, head.weight
+        )
         if (box := self._manifest.box_of(peer, self._transport.passes)) != peer:
             row = replace(row, box=box)
         has_stage = self._manifest.stage_manifests and self._phase.state == "running" and not polled.is_observer

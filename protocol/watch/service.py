@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import lru_cache
 from pathlib import Path
@@ -28,6 +29,7 @@ from atoll.protocol.wire.messages import Member
 from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.transport import PeerId, Transport
 
+from .disks import describe_full_disk, full_disks, serve_disk, space_if_full
 from .feed import Feed
 from .lies import LieRow, earliest, lies_by_peer, read_lies
 from .options import WatchOptions, listen, url_of
@@ -79,6 +81,7 @@ class Watch:
         """The peer's newest events about its relay and the anchors, by kind and stage."""
         self._lies: list[LieRow] = []
         self._restorable: list[tuple[int, int]] = []
+        self._full_disks: list[str] = []
 
     def on_event(self, event: dict[str, Any]) -> None:
         """Take note of one of the peer's own events. Pass this method to its event log as ``echo``."""
@@ -120,6 +123,7 @@ class Watch:
         texts = PageTexts(folder, manifest, options.recruiting)
         if feed is None:
             await texts.serve(transport)
+            await serve_disk(transport, folder, _round_bytes(manifest))
         if not options.is_enabled:
             yield
             return
@@ -142,6 +146,10 @@ class Watch:
             while True:
                 self._restorable = [] if restorable is None else await restorable()
                 await texts.fetch(transport, current().peer_ids if feed is None else ())
+                disks = await full_disks(transport, current().peer_ids)
+                if feed is None and (free := space_if_full(folder, _round_bytes(poller.manifest))) is not None:
+                    disks.append(describe_full_disk(signer.peer_id, free))
+                self._full_disks = disks
                 told |= await lies_by_peer(transport, current().peer_ids)
                 own = await transport.offload_writing(read_lies, folder)
                 self._lies = earliest([*own, *(lie for lies in told.values() for lie in lies)])
@@ -155,6 +163,7 @@ class Watch:
 
         def on_update(update: Update) -> None:
             update.run, update.lies, update.restorable = describe(), self._lies, self._restorable
+            update.full_disks = self._full_disks
             update.anchor = self._anchored_step(poller.manifest)
             if (relay := self._latest.get(("relay", 0))) is not None:
                 update.relay = msgspec.convert(relay, RelayRow)
@@ -280,7 +289,9 @@ def describe_run(
         manifest.round.quorum, manifest.state.parameters,
         join_command(manifest, address, is_data_shared=is_data_shared) if admits else None, unit_of(manifest), about,
         len(manifest.chains), manifest.access.steerable, manifest.access.banned, removal_of(manifest),
-        planned=manifest.round.nodes * manifest.round.is_guarded,
+        planned=manifest.round.nodes * manifest.round.is_guarded, counts_steps=manifest.round.by not in ("time", "tokens"),
+        seats=manifest.round.max_group if manifest.has_seats else 0,
+        export=f"atoll export {shlex.quote(address) if admits else 'ADDRESS'} -o my-model",
     )  # fmt: skip
 
 

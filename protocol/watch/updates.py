@@ -46,6 +46,12 @@ class RunInfo(msgspec.Struct, frozen=True):
     """Whether this is a server that the run's peers do not answer, because the owner has not signed it."""
     planned: int = 0
     """The nodes that a run with allowances is planned for, or 0."""
+    counts_steps: bool = True
+    """Whether a round is due after ``inner_steps``, and not after a time or a number of tokens."""
+    seats: int = 0
+    """The most nodes that train at once while further ones stand by, or 0 if none stands by."""
+    export: str | None = None
+    """The command that exports the model."""
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -65,7 +71,7 @@ class PeerRow(msgspec.Struct, frozen=True):
     peer: str
     name: str
     state: str
-    reachable: bool
+    reachable: bool | None
     outer_step: int
     weight: int
     """The chain weight of its head."""
@@ -210,6 +216,8 @@ class Update(msgspec.Struct):
     """All lies that have been proven."""
     restorable: list[tuple[int, int]] = []
     """The ranges of outer steps to which this peer's archive can rewind the run."""
+    full_disks: list[str] = []
+    """A warning for each server whose disk is full."""
 
 
 class Notice(msgspec.Struct, frozen=True):

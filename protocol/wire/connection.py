@@ -7,7 +7,7 @@ from typing import Literal
 
 from .peer_records import Record
 
-Connection = Literal["direct", "relayed", "outbound only"]
+Connection = Literal["direct", "relayed", "outbound only", "unknown"]
 
 
 def is_circuit(address: str) -> bool:
@@ -25,8 +25,13 @@ def relays_in(addresses: Iterable[str]) -> list[str]:
     return [text.partition("/p2p-circuit")[0].rpartition("/")[2] for text in addresses if is_circuit(text)]
 
 
-def connection_of(is_reachable: bool, is_relayed: bool) -> Connection:
-    """Return the name under which ``atoll status`` and the web page show a peer's connection."""
+def connection_of(is_reachable: bool | None, is_relayed: bool) -> Connection:
+    """Return the name under which ``atoll status`` and the web page show a peer's connection.
+
+    ``is_reachable`` is None if the peer only assumes that it is, because no other peer has been able to test it.
+    """
+    if is_reachable is None:
+        return "unknown"
     return "direct" if is_reachable else "relayed" if is_relayed else "outbound only"
 
 

@@ -57,6 +57,10 @@ function drawSummary(run) {
   }
   $("protection").hidden = !run.protection;
   setText("protection", run.protection ?? "");
+  $("full-disks").hidden = !run.full_disks.length;
+  setText("full-disks", run.full_disks.map((text) => `Warning: ${text}.`).join(" "));
+  $("result").hidden = !run.export;
+  setText("export", run.export ?? "");
   $("diverging").hidden = !run.diverging;
   const pacer = run.pace_setter;
   const pace = pacer ? [html("span", {}, "The link of ", html("bdi", {}, labelOf(pacer)), " sets the pace of the rounds. ")] : [];
@@ -94,6 +98,7 @@ function drawJoining(run) {
   setText("join-step", about.own_loop ? "2. Run that script with this run's address. It joins with:" : "2. Start a node:");
   setText("join", run.join ?? "");
   $("commands").hidden = isOver(run) || !run.join;
+  $("seats").hidden = !run.seats_taken;
   $("closed").hidden = isOver(run) || Boolean(run.join);
   setText("closed", about.invitation
     ? `The public invitation is ${about.invitation === "full" ? "used up" : about.invitation}. Ask the organiser for another.`
@@ -102,9 +107,7 @@ function drawJoining(run) {
 
 function describeRewind(run) {
   const steps = run.restorable.map(([first, last]) => (first === last ? whole(first) : `${whole(first)}–${whole(last)}`));
-  const oldest = run.restorable.find(([, last]) => last > 0);
-  const age = oldest && run.seconds_per_outer_step * (run.outer_step - oldest[0]);
-  return `To outer steps ${steps.join(", ")}.${age > 0 ? ` Step ${whole(oldest[0])} is ${duration(age)} of training ago.` : ""}`;
+  return `To outer steps ${steps.join(", ")}.`;
 }
 
 function drawOperations(run) {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import socketserver
@@ -154,6 +155,7 @@ def test_the_hub_is_reached_through_a_socks_proxy(proxy, monkeypatch, scheme):
     assert proxy.connections == 1
 
 
+@pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")  # httpcore2 leaves it open.
 @pytest.mark.parametrize(("scheme", "said"), [("socks4", "unsupported kind"), ("socks5", "does not speak SOCKS5")])
 def test_an_unusable_proxy_is_named_without_its_password(proxy, monkeypatch, scheme, said):
     proxy.greeting = b"HTTP/1.1 400 Bad Request"
@@ -161,3 +163,5 @@ def test_an_unusable_proxy_is_named_without_its_password(proxy, monkeypatch, sch
     with pytest.raises(NetworkError, match=f"ALL_PROXY.*{said}") as caught:
         list_files(NAME)
     assert "secret" not in str(caught.value)
+    del caught
+    gc.collect()

@@ -71,7 +71,8 @@ def test_a_busy_child_exits_when_its_channel_closes(tmp_path):
         child.writer.close()
         return await asyncio.wait_for(child.wait(), 60)
 
-    assert asyncio.run(talk()) == (0, "")
+    code, words = asyncio.run(talk())
+    assert (code, words[-10:]) == (0, "last words")
     assert "last words" in (tmp_path / "log").read_text()
 
 
