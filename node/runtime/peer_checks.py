@@ -12,6 +12,7 @@ from atoll.protocol.base.errors import PeerMisbehaved, StateError, TransportErro
 from atoll.protocol.wire.peer_records import BUCKETS, Record, bucket_of, dht_key, open_record
 from atoll.protocol.wire.transport import PeerId
 
+from .checks.packets import check_packets
 from .session import IDENTITY_FILE, Session
 
 if TYPE_CHECKING:
@@ -21,6 +22,8 @@ CHECK_EVERY = 5.0
 """Seconds between two looks at the peers that this node has not heard."""
 REPEAT_AFTER = 300.0
 """Seconds after which a peer that is still unreachable is probed and reported again."""
+PACKETS_EVERY = 120.0
+"""Seconds between two probes for dropped packets. One costs 3 kB for each address of a server."""
 PROBED = 4
 """The most peers that are probed at a time."""
 STARTING = 60.0
@@ -28,6 +31,21 @@ STARTING = 60.0
 READ_EVERY = (2.0, 37.0)
 """Seconds between reads of the node's own record, while it is starting and afterwards. Two processes overwrite each
 other's record every 10 s, so the longer interval must not be a multiple of that."""
+
+
+async def report_dropped_packets(session: Session, peer: Peer) -> None:
+    """While no round takes the work of ``peer``, warn if large packets do not reach the servers. Never returns."""
+    transport, patience = session.transport, 2 * session.manifest.round.silence
+    contributed, due = peer.contributed, transport.now() + patience
+    while True:
+        await asyncio.sleep(CHECK_EVERY)
+        if peer.contributed != contributed or peer.finished:
+            contributed, due = peer.contributed, transport.now() + patience
+        elif transport.now() >= due:
+            finding = await check_packets(transport.seed_addresses())
+            if finding is not None:
+                session.event("warning", message=f"rounds fail because of the network, and not the peers: {finding}")
+            due = transport.now() + (PACKETS_EVERY if finding is None else REPEAT_AFTER)
 
 
 async def report_unreachable(session: Session, peer: Peer) -> None:

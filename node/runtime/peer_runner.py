@@ -31,7 +31,7 @@ from atoll.protocol.wire.transport import PeerId
 from .contribution_log import FOLDER, Contributions
 from .exporter import Exporter, Waiting
 from .options import Finish
-from .peer_checks import IdentityCheck, report_unreachable
+from .peer_checks import IdentityCheck, report_dropped_packets, report_unreachable
 from .progress import IDLE as IDLE
 from .progress import PROGRESS_EVERY as PROGRESS_EVERY
 from .progress import ProgressReporter
@@ -187,6 +187,7 @@ async def run_peer(
         beside = (*beside, _watch_reachability(session, peers))
     if island is not None:
         beside = (*beside, report_unreachable(session, peer), _watch_divergence(peer, divergence))
+        beside = (*beside, report_dropped_packets(session, peer))
     beside = (*beside, identity.run(peer))
     tasks = [asyncio.create_task(work) for work in (reporter.run(peers), *beside)]
     for task in tasks:

@@ -477,7 +477,7 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
         seconds=run.elapsed(),
         exit_codes=codes,
         bars=run.bars,
-        planned=manifest.outer_steps,
+        planned=manifest.outer_steps if ledger.planned is None else ledger.planned,
         files=files,
         interrupted=interrupted,
     )

@@ -126,6 +126,9 @@ class Ledger:
         self._void_rosters: set[str] = set()
         self.later_stages: dict[int, Ledger] = {}
         """In a run with stages, the rounds of each stage but the first, whose rounds are in this ledger."""
+        self.planned: int | None = None
+        """The outer step at which the run ends, if its organiser has changed the run."""
+        self._phase = 0
         self._offsets: dict[int, int] = {0: 0}
         """For each phase, what is added to its round numbers. Each phase counts anew, and the ledger counts on."""
 
@@ -142,10 +145,22 @@ class Ledger:
             row.digest = later.rows[source].digest
             return
         if event.get("event") in NUMBERED and (number := _whole(event.get("round"))) is not None:
-            event = event | {"round": self._number_of(_whole(event.get("phase")) or 0, number)}
+            event = event | {"round": self._number_of(self._phase_of(event, number), number)}
         handler = getattr(self, f"_on_{event.get('event')}", None)
         if handler is not None:
             handler(row, event, t)
+
+    def _phase_of(self, event: Event, number: int) -> int:
+        """Return the phase of an event's round. An evaluation may be logged after the next phase has begun."""
+        if event["event"] == "evaluation":
+            for phase, offset in reversed(self._offsets.items()):
+                commit = self.commits.get(offset + number)
+                if commit is not None and (commit.outer_step, commit.tokens) == (
+                    event.get("outer_step"),
+                    event.get("tokens"),
+                ):
+                    return phase
+        return _whole(event.get("phase")) or 0
 
     def _number_of(self, phase: int, number: int) -> int | None:
         """Return the ledger's number for a round, or None for one that was made after its phase had been ended."""
@@ -170,6 +185,11 @@ class Ledger:
         row.divergence = None
         for counter in (row.tokens, row.sent, row.received):
             counter.restart()
+
+    def _on_phase(self, row: NodeRow, event: Event, t: float) -> None:
+        if (phase := _whole(event.get("phase")) or 0) > self._phase:
+            self._phase = phase
+            self.planned = _whole(event.get("outer_step" if event.get("state") == "stopped" else "rounds"))
 
     def _on_stage(self, row: NodeRow, event: Event, t: float) -> None:
         row.stage = _whole(event.get("stage"))

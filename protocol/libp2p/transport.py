@@ -24,7 +24,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -441,8 +441,8 @@ class HivemindTransport(Transport):
                 await self._dht.joined.wait()
         except TimeoutError:
             reasons = list(self.seed_status().values())
-            # When a different peer, run or version answers, the reason already includes the remedy.
-            known = all(" answers: " in reason for reason in reasons)
+            # When a different peer, run or version answers, or the MTU is wrong, the reason already includes the remedy.
+            known = all(" answers: " in reason or "MTU" in reason for reason in reasons)
             check = "that the address is current, that the bootstrap peer is running, and that no firewall blocks it"
             advice = "" if known else f". Check {check}"
             raise NetworkError(
@@ -457,6 +457,14 @@ class HivemindTransport(Transport):
                 with suppress(TimeoutError):
                     await asyncio.wait_for(item.tried.wait(), deadline - self.now())
         return {peer: reason for peer, reason in self.unreached().items() if peer in peers}
+
+    def switched_off(self) -> AbstractAsyncContextManager[None]:
+        """Return a context in which this peer has no connections and causes no traffic. Requests raise NetworkDown."""
+        return self._supervisor.switched_off()
+
+    def seed_addresses(self) -> list[str]:
+        """Return the configured multiaddresses of the bootstrap peers."""
+        return [address for item in self._discovery.seeds for address in item.addresses]
 
     def seed_status(self) -> dict[PeerId, str]:
         """Map each bootstrap peer to ``"reached"``, or to its addresses and the reason why they failed."""

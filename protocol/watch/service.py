@@ -289,7 +289,8 @@ def describe_run(
         manifest.round.quorum, manifest.state.parameters,
         join_command(manifest, address, is_data_shared=is_data_shared) if admits else None, unit_of(manifest), about,
         len(manifest.chains), manifest.access.steerable, manifest.access.banned, removal_of(manifest),
-        planned=manifest.round.nodes * manifest.round.is_guarded, counts_steps=manifest.round.by not in ("time", "tokens"),
+        planned=manifest.round.nodes * manifest.round.is_guarded,
+        counts_steps=manifest.round.by not in ("time", "tokens"),
         seats=manifest.round.max_group if manifest.has_seats else 0,
         export=f"atoll export {shlex.quote(address) if admits else 'ADDRESS'} -o my-model",
     )  # fmt: skip

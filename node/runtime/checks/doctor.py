@@ -60,6 +60,7 @@ from ..options import NodeOptions
 from ..session import IDENTITY_FILE, MANIFEST_FILE, data_of
 from .benchmark import Benchmark
 from .benchmark import benchmark as run_benchmark
+from .packets import check_packets
 from .peer_files import FileCheck
 from .preflight import has_to_compile, prepare
 from .resources import Finding, Needs, assess_run, missing_gpu, nearest_existing
@@ -297,6 +298,10 @@ async def _check_network(options: NodeOptions, scratch: Path, report: Report, *,
     """Check the connection to the run, the clock, reachability and the files. Return the newest manifest, if any."""
     address = RunAddress.parse(options.address)
     client = manifest = None
+    if (packets := await check_packets(address.peers)) is not None:
+        report.add(packets)
+        if packets.status == "error":
+            return None
     try:
         listen = list(options.listen if can_listen else LOOPBACK)
         client = await RunClient.open(address, scratch, options.timeout, quiet=True, listen=listen, shows_ticket=False)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from collections.abc import Callable, Iterator, Set
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Set
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -74,6 +74,9 @@ class Supervisor:
         self.folder = folder
         self.up = asyncio.Event()
         """Set while a daemon is ready for requests."""
+        self._is_wanted = asyncio.Event()
+        """Set except inside :meth:`switched_off`."""
+        self._is_wanted.set()
         self.daemon: Daemon | None = None
         self.silence = Silence()
         self.addresses: list[str] = []
@@ -208,12 +211,25 @@ class Supervisor:
         if daemon is not None:
             await daemon.stop(grace)
 
+    @asynccontextmanager
+    async def switched_off(self) -> AsyncIterator[None]:
+        """End the daemon, and let :meth:`restart_on_exit` start another one only after the block."""
+        self._is_wanted.clear()
+        try:
+            if (daemon := self.daemon) is not None:
+                daemon.kill()
+                await daemon.wait()
+            yield
+        finally:
+            self._is_wanted.set()
+
     async def restart_on_exit(self) -> None:
         while True:
             daemon, p2p = self.current(), self._p2p
             status = await daemon.wait()
-            log.warning("the p2p daemon exited with status %d and is being restarted; it said: %s",
-                        status, daemon.last_words())  # fmt: skip
+            if self._is_wanted.is_set():
+                log.warning("the p2p daemon exited with status %d and is being restarted; it said: %s",
+                            status, daemon.last_words())  # fmt: skip
             self.up.clear()
             self.daemon = self._p2p = None
             await self._drop(daemon, p2p)
@@ -221,6 +237,7 @@ class Supervisor:
             while self.daemon is None:
                 await asyncio.sleep(_RESTART_DELAYS[min(tries, len(_RESTART_DELAYS) - 1)])
                 tries += 1
+                await self._is_wanted.wait()
                 try:
                     await self.start()
                 # For example, out of file descriptors. A peer is useless without a daemon, so keep trying.

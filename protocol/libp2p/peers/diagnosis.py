@@ -15,6 +15,7 @@ class Cause(StrEnum):
     REFUSED = "refused"
     DROPPED = "dropped"
     SILENT = "silent"
+    LARGE_DROPPED = "large_dropped"
     WRONG_PEER = "wrong_peer"
     NOT_A_PEER = "not_a_peer"
     NO_ROUTE = "no_route"
@@ -28,6 +29,8 @@ _REMEDIES = {
     Cause.REFUSED: "check that the peer is running, and that it announces the port that it listens on or forwards",
     Cause.DROPPED: "check that the machine is up, and open this TCP port in its firewall or forward it in its router",
     Cause.SILENT: "check that the peer is not suspended or overloaded, and that the port is forwarded to it",
+    Cause.LARGE_DROPPED: "a VPN or tunnel on the way has a wrong MTU: lower it with "
+    "`sudo ip link set DEVICE mtu 1280`, or run `sudo sysctl net.ipv4.tcp_mtu_probing=1`",
     Cause.WRONG_PEER: "ask for the newest address, or correct the peer's --announce or port forwarding",
     Cause.NOT_A_PEER: "check that the port is forwarded to the peer and not to another program",
     Cause.NO_ROUTE: "check that the machine is up and that both use the same IP version, or have the peer --announce "

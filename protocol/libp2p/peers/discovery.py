@@ -241,7 +241,7 @@ class Discovery:
 
 def _describe(report: AddressReport) -> str:
     """Word a report on a bootstrap peer. Callers add general advice unless a different peer answers."""
-    return f"{report}; {report.remedy}" if report.cause is Cause.WRONG_PEER else str(report)
+    return f"{report}; {report.remedy}" if report.cause in (Cause.WRONG_PEER, Cause.LARGE_DROPPED) else str(report)
 
 
 def by_peer(addresses: Iterable[str]) -> dict[PeerId, list[str]]:

@@ -18,10 +18,12 @@ from atoll.protocol.wire.transport import PeerId
 from ..nat.dialback import identify
 from ..nat.interfaces import is_own
 from .diagnosis import AddressReport, Cause
+from .packet_size import drops_large_packets
 
 DIAL_TIMEOUT = 8.0
 _TRIED_AT_ONCE = 8
 """The number of a peer's addresses that are probed concurrently."""
+_LARGE_DROPPED = Cause.LARGE_DROPPED, "small packets arrive, but large ones are silently dropped"
 _NO_ROUTE = (errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """Errors of ``connect`` that mean that there is no path. The last two occur on a machine without IPv6."""
 
@@ -58,6 +60,13 @@ async def examine(
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(probe.try_port(Multiaddr.parse(address))) for address in addresses]
     return tuple(report for task in tasks for report in task.result())
+
+
+async def examine_packets(addresses: Iterable[str]) -> list[AddressReport]:
+    """Probe only whether large packets reach these multiaddresses, at which any libp2p peer may listen."""
+    probe = _PacketProbe((), DIAL_TIMEOUT)
+    found = await asyncio.gather(*(probe.try_port(Multiaddr.parse(address)) for address in addresses))
+    return [report for reports in found for report in reports]
 
 
 def can_be_tried(address: str) -> bool:
@@ -141,9 +150,23 @@ class _Probe:
         try:
             found = await identify(reader, writer, self.timeout)
         except TimeoutError:
+            if await drops_large_packets(host, address.port):  # Some TLS libraries begin with a large message.
+                return _LARGE_DROPPED
             return Cause.SILENT, f"accepts the connection but stays silent for {self.timeout:g} s"
         if found is None:
             return Cause.NOT_A_PEER, "accepts the connection but does not answer as an atoll peer"
         if found != self.peer:
             return Cause.WRONG_PEER, f"another peer id answers: {found}, not {self.peer}"
+        if await drops_large_packets(host, address.port):
+            return _LARGE_DROPPED
         return Cause.REACHABLE, "the peer answers"
+
+
+class _PacketProbe(_Probe):
+    """Probes only the size of the packets that arrive."""
+
+    async def _connect(self, address: Multiaddr, host: str) -> tuple[Cause, str]:
+        is_dropping = await drops_large_packets(host, address.port)
+        if is_dropping is None:
+            return Cause.UNCHECKED, "no peer answers"
+        return _LARGE_DROPPED if is_dropping else (Cause.REACHABLE, "large packets arrive")

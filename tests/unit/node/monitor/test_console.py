@@ -162,13 +162,14 @@ def test_what_going_over_to_another_chain_has_cost() -> None:
         "lost_tokens": 300,
     }
     assert describe(event) == (
-        "outer step 7: continues from the model of the others; lost: 2 commits that the others do not have, with 5,120 of this "
+        "outer step 7: continues from the model of the others; "
+        "lost: 2 commits that the others do not have, with 5,120 of this "
         "node's tokens and 300 tokens that this node had not contributed yet"
     )
     assert "2 or more commits" in str(describe(event | {"lost_more": True}))
     plain = {"event": "resync", "round": 9, "outer_step": 7}
     assert describe(plain, 24) == "outer step 7/24: caught up with the others"
-    assert str(describe(plain | {"lost_more": True})).endswith("chain; lost: commits that the others do not have")
+    assert str(describe(plain | {"lost_more": True})).endswith("others; lost: commits that the others do not have")
     assert describe(plain | {"left_round": 0}, 24) == "outer step 7/24: fetched the state of the others"
 
 
