@@ -35,6 +35,8 @@ PROGRESS_LASTS = 10.0
 """Seconds for which the last ``progress`` event of a box's node counts as current."""
 IN_ROUNDS = ("training", "averaging", "waiting", "joining")
 """The states through which a node passes in the course of rounds. A change among them gets no line."""
+ABORTS = 3
+"""From this many aborted rounds in a row, their lines give the technical reason."""
 QUIET_STATES = ("paused", "standing by", "finished")
 """The states in which no progress lines are printed."""
 WARNINGS = ("warning", "refused", "void", "ended", "unreachable", "link", "lie")
@@ -428,6 +430,7 @@ class ConsoleEcho:
         self._downloads, self._link = Downloads(), LinkLines()
         self._lone = False
         """Whether the newest commit is a single-peer commit."""
+        self._aborts = 0
         self._box_size = 1
         self._nodes: dict[int, dict[str, Any]] = {}
         """The newest ``progress`` event of each further node of a box."""
@@ -488,6 +491,7 @@ class ConsoleEcho:
             self._missing = str(event["reason"]) if below_quorum(event) else ""
         elif event["event"] in ("commit", "resync"):
             self._lone = bool(event.get("lone"))
+            self._aborts = 0
             self._link.is_at_head = event["event"] == "commit" and bool(event.get("took_part", True))
         elif event["event"] == "offline":
             self._is_offline = bool(event.get("reason"))
@@ -524,6 +528,10 @@ class ConsoleEcho:
     def _line(self, event: dict[str, Any], is_news: bool) -> str | None:
         if _is_routine(event):
             return None
+        if event["event"] == "void":
+            self._aborts += 1
+            if self._aborts >= ABORTS:
+                return f"{describe(event)}. That is {self._aborts} in a row, the last because: {event.get('reason')}"
         if event["event"] == "link":
             return None if self._rest else self._link.note(event, self._clock())
         if event["event"] in DOWNLOADS:

@@ -351,6 +351,8 @@ def _watch(run: _Run, header: table.Header, manifest: Manifest, plan: Plan) -> b
             now = time.monotonic()
             if header.trained_since is None and any(row.state == "training" for row in run.ledger.rows.values()):
                 header = replace(header, trained_since=now)
+            if run.ledger.planned:
+                header = replace(header, rounds=run.ledger.planned)
             if run.ledger.outer_step != steps:
                 steps, header = run.ledger.outer_step, replace(header, stepped=now)
             if len(run.ledger.commits) != seen_rounds:

@@ -140,3 +140,18 @@ def test_the_doctor_states_the_traffic_of_a_day(tmp_path):
     (told,) = [finding["message"] for finding in found["findings"] if finding["check"] == "traffic"]
     each, day = map(parse_size, re.findall(r"[\d.]+ \w?B", told))
     assert day == pytest.approx(100 * each, rel=0.02)
+
+
+@pytest.mark.long
+def test_a_paused_node_follows_the_run_in_silence_and_exits_at_its_end(tmp_path):
+    rules = {"inner_steps": 100, "silence": 5.0, "quorum": 1}
+    with place(tmp_path) as here:
+        swarm = Swarm(here, small_manifest(text_folder(tmp_path / "text"), round=rules, rounds=25))
+        node, other = swarm.start("node", "--log", "plain"), swarm.start("other")
+        node.wait("a contribution", lambda: contributed(node, 0))
+        command(here, "pause", "--state", str(node.state))
+        assert node.ended(4 * START) == 0
+        assert other.all("state", state="finished")
+        assert node.all("progress")[-1]["outer_step"] == 25
+        shown = node.out.read_text().partition("takes no part in rounds")[2].splitlines()[1:]
+        assert [line[9:] for line in shown] == ["the run has finished without this node", "exiting: done"]

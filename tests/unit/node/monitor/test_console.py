@@ -384,3 +384,45 @@ def test_status_as_json() -> None:
     assert [peer["behind"] for peer in found["peers"]] == [0, 5]
     assert found["refused"] == 1
     assert found["peers"][0]["age"] == 3.0
+
+
+def lines_of(*events: dict) -> list[str]:
+    """Return what a plain console prints for events that are ten minutes apart."""
+    out, now = io.StringIO(), [0.0]
+    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out, width=300), clock=lambda: now[0])
+    for event in events:
+        now[0] += 600
+        echo(event)
+    return [line[9:] for line in out.getvalue().splitlines()]
+
+
+def test_a_round_gets_one_line() -> None:
+    one_round = [
+        {"event": "state", "state": "training"},
+        {"event": "state", "state": "waiting", "reason": "for a round"},
+        {"event": "seal", "round": 2, "members": [PEER]},
+        {"event": "state", "state": "averaging"},
+        {"event": "refused", "from": PEER, "fault": "slow", "reason": "its part 0+29 has stalled"},
+        {"event": "commit", "round": 2, "outer_step": 1, "members": [PEER]},
+    ]
+    lines = lines_of(*one_round, *one_round, MISSING, one_round[0])
+    assert [line.split(":")[0] for line in lines] == ["now training", "round 2", "round 2", *["now training"] * 2]
+
+
+def test_only_repeated_aborts_show_their_technical_reason() -> None:
+    lines = lines_of(*[{"event": "void", "round": 2, "reason": "no seal came"}] * 3)
+    assert ["no seal came" in line for line in lines] == [False, False, True]
+
+
+def test_a_paused_node_is_silent_and_promises_no_work_that_it_lacks() -> None:
+    freed = {"event": "rest", "state": "paused", "reason": "a game", "step": "freed"}
+    progress = {"event": "progress", "state": "training", "outer_step": 3}
+    assert lines_of(freed | {"has_work": False}, progress, {"event": "link", "behind": True}) == ["the device is free"]
+    assert "last work" in lines_of(freed | {"has_work": True})[0]
+
+
+def test_a_link_keeps_up_again_only_once_the_node_is_in_a_round() -> None:
+    commit, fine = {"event": "commit", "round": 2, "outer_step": 1}, {"event": "link"}
+    behind = [{"event": "link", "behind": True}, commit | {"took_part": False}, fine]
+    assert "keeps up" not in lines_of(*behind)[-1]
+    assert "keeps up" in lines_of(*behind, commit, fine)[-1]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import time
 from types import SimpleNamespace
@@ -163,3 +164,60 @@ def test_a_pause_after_a_withdrawn_one_is_not_confirmed_early(start):
     node.rest._tell("freed")
     node.rest.set("owner", "paused")
     assert node.events[-1]["step"] == "asked"
+
+
+@pytest.mark.parametrize("wrong", ["2030-02-01 00:00", "1970-01-01 00:00"])
+def test_a_clock_that_visits_another_month_does_not_reset_the_traffic(start, monkeypatch, wrong):
+    node = start(max_traffic=10**9)
+    node.transport.bytes_sent = 10**9
+    assert reasons_at(node, monkeypatch, "2030-01-30 12:00") == ["traffic"]
+    reasons_at(node, monkeypatch, wrong)
+    assert reasons_at(node, monkeypatch, "2030-01-30 12:01") == ["traffic"]
+    assert reasons_at(node, monkeypatch, "2030-02-01 00:00") == []
+
+
+def test_a_node_stays_off_the_network_for_as_long_as_its_cap_holds(start, monkeypatch):
+    node, switched = start(), asyncio.Queue()
+
+    @contextlib.asynccontextmanager
+    async def switched_off():
+        switched.put_nowait("off")
+        yield
+        switched.put_nowait("on")
+
+    async def main():
+        node.rest.set("traffic", "the cap")
+        task = asyncio.create_task(node.rest._save_traffic())
+        assert await asyncio.wait_for(switched.get(), 10) == "off"
+        node.rest.set("traffic", "")
+        assert await asyncio.wait_for(switched.get(), 10) == "on"
+        task.cancel()
+
+    node.transport.switched_off = switched_off
+    monkeypatch.setattr("atoll.node.runtime.rest.ONLINE_FOR", 0.01)
+    asyncio.run(main())
+
+
+def log_in(folder, *events):
+    folder.mkdir(parents=True)
+    lines = [json.dumps({"t": 1.0 + number} | event) + "\n" for number, event in enumerate(events)]
+    (folder / "events.jsonl").write_text("".join(lines))
+
+
+def test_resume_names_what_keeps_a_node_paused(tmp_path, monkeypatch, capsys):
+    log_in(tmp_path / "node", {"event": "rest", "state": "paused", "reason": "it trains only at night", "step": "left"})
+    monkeypatch.setattr("atoll.protocol.base.file_lock.is_locked", lambda path: True)
+    assert run(["resume", "--state", str(tmp_path / "node")]) == 0
+    assert capsys.readouterr().out.endswith("node: paused: it trains only at night\n")
+
+
+def test_status_finds_the_local_nodes_and_says_which_run_has_finished(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    assert run(["status"]) == 2
+    for name, is_finished in (("ab" * 6, True), ("cd" * 6, False)):
+        log_in(tmp_path / "atoll" / name, {"event": "exit", "code": 0, "finished": is_finished})
+    assert run(["status"]) == 0
+    first, _, second = capsys.readouterr().out.partition("cd" * 6)
+    assert ("the run has finished" in first, "the run has finished" in second) == (True, False)
+    assert run(["status", "--json"]) == 0
+    assert [node["finished"] for node in json.loads(capsys.readouterr().out)["nodes"].values()] == [True, False]

@@ -358,3 +358,30 @@ def test_a_run_far_beyond_its_token_budget_is_reported():
         assert budget_warning(budgeted, 1_100_000) is None
         assert "1.50 times its budget" in budget_warning(budgeted, 1_500_000)
     assert budget_warning(by_steps, 10**12) is None
+
+
+def test_rounds_of_different_phases_are_not_compared() -> None:
+    ledger = Ledger()
+
+    def commit(source: str, phase: int, number: int, step: int) -> None:
+        fields = {"round": number, "outer_step": step, "tokens": step} | ({"phase": phase} if phase else {})
+        ledger.add(source, {"event": "commit", "id": f"{phase} {number}", **fields})
+        ledger.add(source, {"event": "digest", "digest": f"{phase} {number}", **fields})
+
+    for number in (1, 2):
+        commit("node-0", 0, number, 5 * number)
+    ledger.add("node-0", {"event": "phase", "phase": 1, "state": "running", "outer_step": 10, "rounds": 40})
+    commit("node-0", 1, 1, 12)
+    commit("node-1", 0, 4, 20)  # This node had not heard of the change.
+    ledger.add(
+        "observer", {"event": "evaluation", "phase": 1, "round": 2, "outer_step": 10, "tokens": 10, "val_loss": 3}
+    )
+    ledger.add(
+        "observer", {"event": "evaluation", "phase": 1, "round": 1, "outer_step": 12, "tokens": 12, "val_loss": 2}
+    )
+    assert (ledger.digests_equal(), ledger.outer_step, ledger.planned, ledger.forks) == (True, 12, 40, {})
+    assert [point.outer_step for point in ledger.curve()] == [10, 12]
+    commit("node-0", 3, 1, 6)  # a rewind
+    assert ledger.outer_step == 6
+    ledger.add("node-1", {"event": "digest", "phase": 3, "round": 1, "digest": "another"})
+    assert not ledger.digests_equal()

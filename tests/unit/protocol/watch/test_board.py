@@ -302,3 +302,26 @@ def test_the_page_says_what_limits_a_node_and_when_too_few_train_to_protect_the_
     assert view["protection"].startswith("Only 2 of the 8 planned nodes train")
     board.apply(Update(PEERS, run=replace(RUN, planned=3)))
     assert board.view()["protection"] is None
+
+
+@pytest.mark.parametrize(("counts_steps", "words"), [(True, "have taken their inner steps"), (False, "87 steps since")])
+def test_the_view_never_waits_for_steps_that_have_been_taken(board, counts_steps, words):
+    board.apply(Update([peer(0, steps=87), peer(1, steps=87)], run=replace(RUN, counts_steps=counts_steps)))
+    assert words in board.view()["next_round"]
+
+
+def test_an_observer_has_no_averaged_share_and_an_untested_peer_no_known_connection(board):
+    board.apply(Update([peer(0, state="observing", link=Link(), reachable=None)]))
+    (row,) = board.view()["peers"]
+    assert (row["averaged_share"], row["connection"]) == (None, "unknown")
+
+
+def test_the_view_tells_of_taken_seats_and_at_the_end_of_the_export(board):
+    board.run = replace(RUN, seats=2, outer_steps=3, export="atoll export ADDRESS")
+    for update, expected in (
+        (Update(PEERS[:1]), (False, None)),
+        (Update(PEERS), (True, None)),
+        (steps(1, 3, PEERS), (False, "atoll export ADDRESS")),
+    ):
+        board.apply(update)
+        assert (board.view()["seats_taken"], board.view()["export"]) == expected
