@@ -37,7 +37,7 @@ IN_ROUNDS = ("training", "averaging", "waiting", "joining")
 """The states through which a node passes in the course of rounds. A change among them gets no line."""
 ABORTS = 3
 """From this many aborted rounds in a row, their lines give the technical reason."""
-QUIET_STATES = ("paused", "standing by", "finished")
+QUIET_STATES = ("paused", "standing by", "finished", "leaving")
 """The states in which no progress lines are printed."""
 WARNINGS = ("warning", "refused", "void", "ended", "unreachable", "link", "lie")
 """The events that are shown in yellow."""
@@ -333,8 +333,8 @@ def _describe_commit(event: dict[str, Any], of: Any) -> str:
 
 def describe_progress(event: dict[str, Any], of: Any = None, unit: str = "tokens") -> str:
     """Describe a ``progress`` event in one short line. ``unit`` is what the run counts."""
-    if event.get("state") in QUIET_STATES and not event.get("steps") and event.get("loss") is None:
-        return f"{event['state']}: the run is at {outer_step(event, of)}" + _credit(event, unit)
+    if event.get("state") in ("paused", "standing by") and not event.get("steps") and event.get("loss") is None:
+        return f"{event['state']}: last heard of {outer_step(event, of)}" + _credit(event, unit)
     skipped = f", {event['skipped']} steps skipped (gradient not finite)" if event.get("skipped") else ""
     return (
         f"{event.get('state', '?')}: {outer_step(event, of)}, step {event.get('steps', 0)}, "
@@ -556,6 +556,8 @@ class ConsoleEcho:
             line = "now catching up with the run"
         elif state in IN_ROUNDS and (before == "now training" or state != "waiting"):
             line = "now training"
+        elif state == "finished":
+            line = "the run is over"
         self._state_line = line or ""
         if state == "paused":  # The line of the `phase` event has said so.
             return None

@@ -201,7 +201,7 @@ def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:
             short(record.peer),
             "helping" if is_helper(record) else snapshot.rests.get(record.peer, record.state),
             str(max(record.head.outer_step, snapshot.start.outer_step))
-            if record.head.height or record.state in TRAINERS
+            if record.head.height or (record.state in TRAINERS and record.peer not in snapshot.rests)
             else "-",
             Text(record.head.id.hex()[:8] if record.head.height else "none", "" if not behind else "yellow"),
             f"{record.step_time * 1000:.0f} ms" if record.step_time else "-",

@@ -441,7 +441,7 @@ class HivemindTransport(Transport):
                 await self._dht.joined.wait()
         except TimeoutError:
             reasons = list(self.seed_status().values())
-            # When a different peer, run or version answers, or with a wrong MTU, the reason already includes the remedy.
+            # For a different peer, run or version, and for a wrong MTU, the reason already includes the remedy.
             known = all(" answers: " in reason or "MTU" in reason for reason in reasons)
             check = "that the address is current, that the bootstrap peer is running, and that no firewall blocks it"
             advice = "" if known else f". Check {check}"
