@@ -18,7 +18,7 @@ from .host_limits import cores, group_tasks
 
 NODE_THREADS = 64
 """The threads to allow for a node and its children, with one thread in each pool."""
-FEWEST_THREADS = 24
+FEWEST_THREADS = 16
 """With fewer free threads, a node does not start."""
 POOLS = 8
 """The number of thread pools in a node's processes, which share what a limit leaves."""

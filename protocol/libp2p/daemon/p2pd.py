@@ -269,7 +269,8 @@ class _Watch(asyncio.SubprocessProtocol):
                 log.debug("p2pd: %s", text)
                 self.lines.append(text[:300])
                 if text.startswith("runtime") and self.shortage is None:
-                    self.shortage = thread_shortage(text)
+                    cause = thread_shortage(text)
+                    self.shortage = cause and f"{text[:100]}. That is, {cause}"
                 if text.startswith("Peer ID:"):
                     self.ready.set()
 

@@ -214,3 +214,20 @@ def test_a_failing_logger_causes_only_a_warning(tmp_path):
         pass
     assert monitor.popen.returncode == 0
     assert "logging to TensorBoard has stopped" in json.loads(monitor.notices)["fields"]["message"]
+
+
+@pytest.mark.long
+@pytest.mark.skipif(CHROMIUM is None, reason="needs chromium")
+def test_the_page_shows_taken_seats_a_full_disk_and_at_the_end_the_export(tmp_path):
+    run, peers = replace(RUN, seats=2, outer_steps=3, export="atoll export ADDRESS"), [peer(0), peer(1)]
+    with MonitorProcess(run, tmp_path) as monitor, chromium() as browser:
+        monitor.send(Update(peers, full_disks=["the disk is full"]))
+        page, problems = open_page(browser, monitor.url)
+        page.wait_for_selector("#seats")
+        assert "the disk is full" in page.inner_text("#full-disks")
+        assert page.is_hidden("#export")
+        monitor.send(steps(1, 3, peers))
+        assert page.wait_for_selector("#export").inner_text() == run.export
+        assert page.is_hidden("#seats")
+        assert page.is_hidden("#full-disks")
+    assert problems == []
