@@ -552,6 +552,8 @@ class ConsoleEcho:
         line = describe(event, self._of)
         if below_quorum(event):
             line = f"now {state}: {OFFLINE}" if self._is_offline else line
+            if before.partition(": ")[2] == str(line).partition(": ")[2]:
+                return None  # Only its samples have run out, or it has got more.
         elif state == "joining" and before != "now training":
             line = "now catching up with the run"
         elif state in IN_ROUNDS and (before == "now training" or state != "waiting"):

@@ -40,6 +40,7 @@ from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.state_folder import StateFolder, default_state
 from atoll.protocol.libp2p.peers.peer_cache import PeerBook
+from atoll.protocol.libp2p.peers.tcp_probe import naming_dropped_packets
 from atoll.protocol.membership.admission import Role, open_admission
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, check_not_banned
@@ -235,7 +236,8 @@ async def open_session(
             stack.callback(looking.cancel)
             if manifest is None:
                 await transport.wait_joined(timeout)
-                manifest = await manifest_of(transport, run, timeout)
+                async with naming_dropped_packets(run.peers):
+                    manifest = await manifest_of(transport, run, timeout)
                 admitted.append(PhaseLog(manifest, signer))
             first, phases, disks = manifest, admitted[0], FolderDisks(folder)
             transport.add_runs(chain.run_id for chain in first.chains)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import functools
 import os
 import socket
-from collections.abc import Collection, Coroutine, Iterable
+from collections.abc import AsyncIterator, Collection, Coroutine, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.wire.address import Multiaddr
 from atoll.protocol.wire.transport import PeerId
@@ -67,6 +69,18 @@ async def examine_packets(addresses: Iterable[str]) -> list[AddressReport]:
     probe = _PacketProbe((), DIAL_TIMEOUT)
     found = await asyncio.gather(*(probe.try_port(Multiaddr.parse(address)) for address in addresses))
     return [report for reports in found for report in reports]
+
+
+@contextlib.asynccontextmanager
+async def naming_dropped_packets(addresses: Iterable[str]) -> AsyncIterator[None]:
+    """Replace the block's :class:`NetworkError` if the path to one of these multiaddresses drops large packets."""
+    try:
+        yield
+    except NetworkError:
+        for report in await examine_packets(addresses):
+            if report.cause is Cause.LARGE_DROPPED:
+                raise NetworkError(f"{report}; {report.remedy}") from None
+        raise
 
 
 def can_be_tried(address: str) -> bool:

@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from atoll.node.runtime.checks.packets import check_packets
-from atoll.protocol.base.errors import NetworkDown
+from atoll.protocol.base.errors import NetworkDown, NetworkError
 from atoll.protocol.libp2p.peers import packet_size
 from atoll.protocol.libp2p.peers.diagnosis import Cause
+from atoll.protocol.libp2p.peers.tcp_probe import naming_dropped_packets
 from atoll.protocol.libp2p.transport import HivemindTransport
 from atoll.protocol.wire.identity import load_or_create_identity
 from atoll.protocol.wire.peer_records import RecordGate
@@ -41,7 +42,14 @@ async def diagnose_a_black_hole(folder):
         # A token bucket drops each packet that is larger than itself, and tells nobody.
         bucket = ["tbf", "rate", "1gbit", "burst", "1400", "limit", "1m"]
         await asyncio.to_thread(subprocess.run, ["tc", "qdisc", "replace", "dev", "lo", "root", *bucket], check=True)
-        finding, found = await asyncio.gather(check_packets(addresses), node.diagnose(server.peer_id, addresses))
+
+        async def fail_to_join():
+            with pytest.raises(NetworkError, match="MTU"):
+                async with naming_dropped_packets(addresses):
+                    raise NetworkError("the stream ended")
+
+        probes = check_packets(addresses), node.diagnose(server.peer_id, addresses), fail_to_join()
+        finding, found, _ = await asyncio.gather(*probes)
         assert (finding.status, "MTU" in finding.fix) == ("error", True)
         assert [report.cause for report in found.reports] == [Cause.LARGE_DROPPED]
 
