@@ -18,7 +18,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.membership.admission import open_admission, refusal_of
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.membership.names import fetch_names
-from atoll.protocol.watch.disks import full_disks
+from atoll.protocol.membership.server_disks import full_disks
 from atoll.protocol.watch.lies import LieRow, ask_lies
 from atoll.protocol.watch.links import Link, link_fields, pace_setter
 from atoll.protocol.watch.messages import known_reachability

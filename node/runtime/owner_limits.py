@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from .rest import Rest
     from .session import Session
 
-TRAFFIC = "traffic"
-"""The cause under which a node rests at its cap."""
 PAUSE_FILE, TRAFFIC_FILE = "paused", "traffic"
 LOOK_EVERY, SAVE_EVERY = 0.5, 10.0
 BY_OWNER = "its owner has run `atoll pause`; `atoll resume` continues"
@@ -70,6 +68,8 @@ class OwnerLimits:
     def look(self) -> None:
         """Count the traffic, and set or withdraw each reason."""
         from atoll.protocol.watch.service import _round_bytes
+
+        from .rest import TRAFFIC
 
         session, options, now = self._session, self._options, time.localtime()
         used = self._count(time.strftime("%Y-%m", now))

@@ -17,11 +17,12 @@ from atoll.protocol.wire.peer_records import Record
 
 from .following import ALIVE_EVERY, show_alive
 from .options import Finish
-from .owner_limits import TRAFFIC
 from .session import Session
 from .trainer_keeper import TrainerKeeper
 
 STANDBY = "standby"
+TRAFFIC = "traffic"
+"""The cause under which a node rests at its traffic cap."""
 ENDED = "finished", "the run has ended without this node"
 LOOK_EVERY = 0.2
 OFFLINE_FOR = 6 * 3600.0

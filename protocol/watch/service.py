@@ -20,6 +20,7 @@ from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.base.shutdown import ending
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
 from atoll.protocol.membership.names import serve_names
+from atoll.protocol.membership.server_disks import describe_full_disk, full_disks, serve_disk, space_if_full
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.deadline import encoded_size
 from atoll.protocol.rules.manifest import Manifest
@@ -29,7 +30,6 @@ from atoll.protocol.wire.messages import Member
 from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.transport import PeerId, Transport
 
-from .disks import describe_full_disk, full_disks, serve_disk, space_if_full
 from .feed import Feed
 from .lies import LieRow, earliest, lies_by_peer, read_lies
 from .options import WatchOptions, listen, url_of
