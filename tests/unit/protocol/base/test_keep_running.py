@@ -47,7 +47,7 @@ def test_a_monitor_that_has_run_for_long_restarts_at_once():
     async def run_process(*arguments):
         watch._process = object() if lives else None
         await asyncio.sleep(lives.pop(0) if lives else 0)
-        return 0
+        return 0, ""
 
     watch._run_process = run_process
     run_without_waiting(watch._supervise(None, Path("log"), lambda _, source, message: warnings.append(message)))
