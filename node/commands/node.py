@@ -25,8 +25,8 @@ from atoll.options import (
     option,
 )
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.host_limits import require_threads
 from atoll.protocol.base.shutdown import run_to_end
-from atoll.protocol.base.thread_limit import require_threads
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 from atoll.protocol.watch.options import WatchOptions
 

@@ -10,7 +10,7 @@ from functools import partial
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.membership.directory import Directory
-from atoll.protocol.membership.seats import FULL, YIELDED, best_step, wait_for_seat
+from atoll.protocol.membership.seats import FULL, YIELDED, wait_for_seat
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import Record
@@ -31,6 +31,11 @@ ONLINE_FOR = 30.0
 """Seconds for which it then looks whether the run has been changed or has finished."""
 GAP_WITHIN = 5.0
 """Seconds for which a device that encodes is kept for a round in flight. The steps since that round began are lost."""
+
+
+def _best_step(directory: Directory) -> int:
+    """Return the highest outer step that another peer claims in its record."""
+    return max((known.record.head.outer_step for known in directory.known.values() if known.record), default=0)
 
 
 class Resting(Exception):
@@ -176,9 +181,9 @@ class Rest:
                     self.set(STANDBY, "")
                     if queueing is not None:
                         queueing.cancel()
-                step = max(step, min(best_step(directory), chain.outer_steps))
+                step = max(step, min(_best_step(directory), chain.outer_steps))
                 show_alive(session, self._shown[0], session.store.seen, outer_step=step)
-                is_over = max(own_step, best_step(directory)) >= chain.outer_steps or self._knows_ending(chain)
+                is_over = max(own_step, _best_step(directory)) >= chain.outer_steps or self._knows_ending(chain)
                 # Anybody can claim that the run is over, so the claim counts only when nobody trains.
                 if is_over and STANDBY not in self.reasons and not self._has_run_ended and not any(directory.recent()):
                     self._has_run_ended = True

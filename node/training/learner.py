@@ -21,7 +21,7 @@ from atoll.node.models.config import AnyModelConfig, InnerConfig
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW, longest
 from atoll.node.sizing.device import Fit
 from atoll.protocol.base.errors import ResourceError
-from atoll.protocol.base.thread_limit import pool_threads
+from atoll.protocol.base.host_limits import pool_threads
 
 from .device import choose_device as choose_device
 from .device import unusable_gpu as unusable_gpu

@@ -25,8 +25,8 @@ from typing import Any, Self, TypeVar, overload
 import msgspec
 
 from .errors import AtollError, error_named
+from .host_limits import small_pools, thread_shortage
 from .process_limits import PR_SET_PDEATHSIG, prctl
-from .thread_limit import small_pools, thread_shortage
 
 STDERR_TAIL = 4000
 """The number of bytes at the end of a process's standard error that are kept for messages."""

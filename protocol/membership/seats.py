@@ -53,7 +53,7 @@ async def wait_for_seat(
     await asyncio.sleep(directory.spreads_in)  # The records need time to spread.
     earliest = transport.now() + has_yielded * STARTS_IN  # Whoever has made room must not take that seat back.
     while manifest.has_seats:
-        step = best_step(directory)
+        step = max((one.record.head.outer_step for one in directory.known.values() if one.record), default=0)
         free, is_over = seats - sum(1 for _ in directory.recent()), step >= manifest.outer_steps or has_ended()
         if is_over and free == seats:
             return False
@@ -67,11 +67,6 @@ async def wait_for_seat(
                 break
         await asyncio.sleep(manifest.round.silence / 2)
     return True
-
-
-def best_step(directory: Directory) -> int:
-    """Return the highest outer step that another peer claims in its record."""
-    return max((one.record.head.outer_step for one in directory.known.values() if one.record), default=0)
 
 
 def _waiting(directory: Directory) -> list[PeerId]:

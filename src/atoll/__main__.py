@@ -34,10 +34,10 @@ from .node.commands import app as node_cli
 from .node.commands import host as host_cli
 from .protocol.base.disk import temporary_home
 from .protocol.base.errors import AtollError
+from .protocol.base.host_limits import small_pools, thread_shortage
 from .protocol.base.printable import printable
 from .protocol.base.state_folder import state_home
-from .protocol.base.suspension import suspend_children_too
-from .protocol.base.thread_limit import small_pools, thread_shortage
+from .suspension import suspend_children_too
 
 # Newer versions of typer vendor click and older ones import it. A base class lookup finds the exception in both.
 _ClickException: Any = next(c for c in typer.BadParameter.__mro__ if c.__name__ == "ClickException")

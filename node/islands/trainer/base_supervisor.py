@@ -24,7 +24,7 @@ from atoll.node.training.microbatch import NEVER
 from atoll.node.training.options import COMPILE_TIMEOUT
 from atoll.protocol.base.child_process import ChildProcess, exit_text
 from atoll.protocol.base.errors import AtollError, ResourceError, error_named
-from atoll.protocol.base.thread_limit import thread_shortage
+from atoll.protocol.base.host_limits import thread_shortage
 from atoll.protocol.rules.manifest import Manifest
 
 from ..shared_memory import SharedMemory

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from atoll.protocol.base.thread_limit import FEWEST_THREADS, NODE_THREADS, thread_limit
+from atoll.protocol.base.host_limits import FEWEST_THREADS, NODE_THREADS, thread_limit
 
 from .resources import Finding
 

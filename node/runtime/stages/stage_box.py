@@ -28,11 +28,10 @@ from atoll.protocol.base.errors import (
     UsageError,
     error_named,
 )
-from atoll.protocol.base.host_limits import available_memory
+from atoll.protocol.base.host_limits import available_memory, pool_threads
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.base.shutdown import ending, on_signals
 from atoll.protocol.base.state_folder import node_folder
-from atoll.protocol.base.thread_limit import pool_threads
 from atoll.protocol.libp2p.streams.shaping import limiter_for
 from atoll.protocol.pipeline.box import Box, box_stages
 from atoll.protocol.wire.address import Multiaddr, RunAddress

@@ -31,8 +31,8 @@ from typing import Any, cast
 
 from atoll.protocol.base.disk import temporary_home
 from atoll.protocol.base.errors import AddressError, PeerUnreachable, ResourceError, StreamClosed, TransportError
+from atoll.protocol.base.host_limits import HELPER_THREADS, pool_threads, thread_shortage
 from atoll.protocol.base.process_limits import HAS_PRCTL
-from atoll.protocol.base.thread_limit import HELPER_THREADS, pool_threads, thread_shortage
 from atoll.protocol.wire.identity import base58_decode, base58_encode
 from atoll.protocol.wire.transport import PeerId
 

@@ -11,7 +11,6 @@ from atoll.node.islands import shared_memory as sharedmem
 from atoll.node.runtime.checks.threads import check_threads
 from atoll.protocol.base import host_limits as cgroup
 from atoll.protocol.base import host_limits as cores
-from atoll.protocol.base import thread_limit
 from atoll.protocol.base.child_process import exit_text
 from atoll.protocol.base.errors import ResourceError
 
@@ -80,13 +79,13 @@ def test_a_model_too_large_for_the_container_is_refused_in_words(monkeypatch: py
 def test_pools_and_the_doctor_respect_a_limit_on_threads(root, monkeypatch, most, pool, status) -> None:
     own(root, "0::/")
     write(root, pids__max=str(most), pids__current="10")
-    monkeypatch.setattr(thread_limit, "cores", lambda: 256)
-    monkeypatch.setattr(thread_limit.os, "getuid", lambda: 0)
+    monkeypatch.setattr(cgroup, "cores", lambda: 256)
+    monkeypatch.setattr(cgroup.os, "getuid", lambda: 0)
     monkeypatch.delenv("OPENBLAS_NUM_THREADS", raising=False)
     monkeypatch.setenv("RAYON_NUM_THREADS", "9")
-    assert thread_limit.pool_threads() == pool
-    assert thread_limit.small_pools()["OPENBLAS_NUM_THREADS"] == str(min(pool, 4))
-    assert "RAYON_NUM_THREADS" not in thread_limit.small_pools()
+    assert cgroup.pool_threads() == pool
+    assert cgroup.small_pools()["OPENBLAS_NUM_THREADS"] == str(min(pool, 4))
+    assert "RAYON_NUM_THREADS" not in cgroup.small_pools()
     assert check_threads().status == status
 
 
@@ -105,4 +104,4 @@ def test_a_refused_thread_is_blamed_on_the_limit(root, monkeypatch, capsys) -> N
     watch.pipe_data_received(1, b"runtime/cgo: pthread_create failed: try again\n" + b"goroutine 1\n" * 99)
     assert named in watch.shortage
     with pytest.raises(ResourceError, match="10 are free"):
-        thread_limit.require_threads()
+        cgroup.require_threads()
