@@ -25,6 +25,7 @@ from atoll.options import (
     option,
 )
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.host_limits import require_threads
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 from atoll.protocol.watch.options import WatchOptions
@@ -159,6 +160,7 @@ def node(
         return 0
     from atoll.node.runtime.daemon import run_node
 
+    require_threads()
     return run_to_end(run_node(options), service=True)
 
 

@@ -351,6 +351,8 @@ def _watch(run: _Run, header: table.Header, manifest: Manifest, plan: Plan) -> b
             now = time.monotonic()
             if header.trained_since is None and any(row.state == "training" for row in run.ledger.rows.values()):
                 header = replace(header, trained_since=now)
+            if run.ledger.planned:
+                header = replace(header, rounds=run.ledger.planned)
             if run.ledger.outer_step != steps:
                 steps, header = run.ledger.outer_step, replace(header, stepped=now)
             if len(run.ledger.commits) != seen_rounds:
@@ -477,7 +479,7 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
         seconds=run.elapsed(),
         exit_codes=codes,
         bars=run.bars,
-        planned=manifest.outer_steps,
+        planned=manifest.outer_steps if ledger.planned is None else ledger.planned,
         files=files,
         interrupted=interrupted,
     )

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import lru_cache
 from pathlib import Path
@@ -19,6 +20,7 @@ from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.base.shutdown import ending
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
 from atoll.protocol.membership.names import serve_names
+from atoll.protocol.membership.server_disks import describe_full_disk, full_disks, serve_disk, space_if_full
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.deadline import encoded_size
 from atoll.protocol.rules.manifest import Manifest
@@ -79,6 +81,7 @@ class Watch:
         """The peer's newest events about its relay and the anchors, by kind and stage."""
         self._lies: list[LieRow] = []
         self._restorable: list[tuple[int, int]] = []
+        self._full_disks: list[str] = []
 
     def on_event(self, event: dict[str, Any]) -> None:
         """Take note of one of the peer's own events. Pass this method to its event log as ``echo``."""
@@ -122,6 +125,7 @@ class Watch:
         texts = PageTexts(folder, manifest, options.recruiting)
         if feed is None:
             await texts.serve(transport)
+            await serve_disk(transport, folder, _round_bytes(manifest))
         if not options.is_enabled:
             yield
             return
@@ -144,6 +148,10 @@ class Watch:
             while True:
                 self._restorable = [] if restorable is None else await restorable()
                 await texts.fetch(transport, current().peer_ids if feed is None else ())
+                disks = await full_disks(transport, current().peer_ids)
+                if feed is None and (free := space_if_full(folder, _round_bytes(poller.manifest))) is not None:
+                    disks.append(describe_full_disk(signer.peer_id, free))
+                self._full_disks = disks
                 told |= await lies_by_peer(transport, current().peer_ids)
                 own = await transport.offload_writing(read_lies, folder)
                 self._lies = earliest([*own, *(lie for lies in told.values() for lie in lies)])
@@ -157,6 +165,7 @@ class Watch:
 
         def on_update(update: Update) -> None:
             update.run, update.lies, update.restorable = describe(), self._lies, self._restorable
+            update.full_disks = self._full_disks
             update.anchor = self._anchored_step(poller.manifest)
             if (relay := self._latest.get(("relay", 0))) is not None:
                 update.relay = msgspec.convert(relay, RelayRow)
@@ -217,10 +226,10 @@ class Watch:
 
         async def run_once() -> str | None:
             try:
-                code = await self._run_process(settings, output, log)
+                code, words = await self._run_process(settings, output, log)
                 if self._process is None:
                     return None
-                cause = f"{exit_text(code, '')}; its output is in {output}"
+                cause = f"{exit_text(code, words)} (all of its output is in {output})"
             except OSError as error:
                 cause = f"could not start: {error}"
             self._process = None
@@ -228,7 +237,7 @@ class Watch:
 
         await keep_running(run_once, RESTART_AFTER, lambda message: log("warning", source=SOURCE, message=message))
 
-    async def _run_process(self, settings: Settings, output: Path, log: Events) -> int:
+    async def _run_process(self, settings: Settings, output: Path, log: Events) -> tuple[int, str]:
         listener = () if settings.listener is None else (settings.listener,)
         process = self._process = await ChildProcess.start(
             "atoll.protocol.watch.process", pass_fds=listener, log=output
@@ -237,7 +246,7 @@ class Watch:
             self._send(settings)
             while (notice := await process.receive(Notice)) is not None:
                 log(notice.event, source=SOURCE, **notice.fields)
-            return (await process.wait())[0]
+            return await process.wait()
         finally:
             await process.close()
 
@@ -283,6 +292,9 @@ def describe_run(
         join_command(manifest, address, is_data_shared=is_data_shared) if admits else None, unit_of(manifest), about,
         len(manifest.chains), manifest.access.steerable, manifest.access.banned, removal_of(manifest),
         planned=manifest.round.nodes * manifest.round.is_guarded,
+        counts_steps=manifest.round.by not in ("time", "tokens"),
+        seats=manifest.round.max_group if manifest.has_seats else 0,
+        export=f"atoll export {shlex.quote(address) if admits else 'ADDRESS'} -o my-model",
     )  # fmt: skip
 
 

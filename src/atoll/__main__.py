@@ -34,9 +34,11 @@ from .node.commands import app as node_cli
 from .node.commands import host as host_cli
 from .protocol.base.disk import temporary_home
 from .protocol.base.errors import AtollError
+from .protocol.base.host_limits import small_pools, thread_shortage
 from .protocol.base.installation import how_to_update
 from .protocol.base.printable import printable
 from .protocol.base.state_folder import state_home
+from .suspension import suspend_children_too
 
 # Newer versions of typer vendor click and older ones import it. A base class lookup finds the exception in both.
 _ClickException: Any = next(c for c in typer.BadParameter.__mro__ if c.__name__ == "ClickException")
@@ -89,6 +91,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
             early.begin(given)
         else:
             early.remember()
+        os.environ.update(small_pools())
+        suspend_children_too()
         streams.be_lenient(unhurried=service)
         code = run(arguments)
     except KeyboardInterrupt:  # Ctrl-C came before the command started, or came a second time.
@@ -170,6 +174,8 @@ def _defect(error: BaseException, state: Path | None) -> int:
     """Save the traceback of a bug to a file and tell the user its path. An error after Ctrl-C is not a bug."""
     if early.interrupted():
         return early.INTERRUPTED
+    if (shortage := thread_shortage("".join(traceback.format_exception(error)))) is not None:
+        return _fail(shortage, 7)
     text = _without_secrets(
         f"atoll {__version__}, Python {platform.python_version()}, {platform.platform()}\n"
         f"command: {' '.join(sys.argv[1:])}\n\n" + "".join(traceback.format_exception(error))

@@ -65,9 +65,11 @@ from ..session import IDENTITY_FILE, MANIFEST_FILE, data_of
 from .arrangement import examine_cards
 from .benchmark import Benchmark
 from .benchmark import benchmark as run_benchmark
+from .packets import check_packets
 from .peer_files import FileCheck
 from .preflight import has_to_compile, prepare
 from .resources import Finding, Needs, assess_run, hardware_of, missing_gpu, nearest_existing
+from .threads import check_threads
 
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 REPORT = "report this output as a bug"
@@ -153,6 +155,9 @@ async def examine(
         report.add(finding)
 
     report.add(_check_other_run(folder, options.address) or _check_folder(folder, is_running))
+    add_shared(check_threads())
+    if report.findings[-1].status == "error":
+        return  # The other checks need threads themselves.
     try:
         report.survey = await aside(survey_devices)
     except AtollError as error:
@@ -319,6 +324,10 @@ async def _check_network(options: NodeOptions, scratch: Path, report: Report, *,
     """Check the connection to the run, the clock, reachability and the files. Return the newest manifest, if any."""
     address = RunAddress.parse(options.address)
     client = manifest = None
+    if (packets := await check_packets(address.peers)) is not None:
+        report.add(packets)
+        if packets.status == "error":
+            return None
     try:
         listen = list(options.listen if can_listen else LOOPBACK)
         client = await RunClient.open(address, scratch, options.timeout, quiet=True, listen=listen, shows_ticket=False)
