@@ -69,6 +69,8 @@ class PastRosters:
         """This peer's expected share of a round's tokens, or 0 if it is unknown."""
         self._work: dict[str, Work] = {}
         """Each member's work in the last commit that averaged."""
+        self._paces: dict[str, float] = {}
+        """Each peer's speed in its last whole round, relative to the others."""
         self._slow: list[str] = []
         """The slow members of that commit."""
         self.yielding = ""
@@ -112,8 +114,6 @@ class PastRosters:
         manifest, members = self._manifest, body.seal.members
         if manifest.protocol < 5 or not (manifest.batch or self._rules.by == "tokens"):
             return
-        # A peer that has only just started has trained for a part of the round, which says little of its speed.
-        known = {peer for peer, work in self._work.items() if work.allowed} or {one.peer for one in members}
         self.yielding = ""
         if body.chunks:
             self._note_work(body)
@@ -122,19 +122,18 @@ class PastRosters:
         if not manifest.batch or self._core.island is None:
             return
         trainers = [one.peer for one in members if one.weight or one.want or not body.chunks]
-        tokens = {
-            peer: self._work[peer].allowed if peer in known and peer in self._work else 0
-            for peer in trainers
-            if peer not in self._suspects or peer == self._core.me
-        }
-        self.share = share_of(self._core.me, tokens, {peer: self._work[peer].arrived for peer in self._slow})
+        trusted = (peer for peer in trainers if peer not in self._suspects or peer == self._core.me)
+        paces = {peer: self._paces.get(peer, 0.0) for peer in trusted}
+        self.share = share_of(self._core.me, paces, {peer: self._work[peer].arrived for peer in self._slow})
         stretch = self._stretch() if self._rules.by == "steps" else 1.0  # Such rounds can change only by their batch.
         self.batch = min(max(self.share * stretch * manifest.batch, 1), GROWTH * self.batch)
         self._core.island.set_batch(self.batch)
 
     def _note_work(self, body: Body) -> None:
         manifest, members = self._manifest, body.seal.members
+        before = {peer for peer, work in self._work.items() if work.allowed} or {member.peer for member in members}
         self._work = {member.peer: work for member, work in zip(members, work_of(body, manifest), strict=True)}
+        self._note_paces({peer: work.allowed for peer, work in self._work.items() if work.allowed and peer in before})
         self._slow = [members[number].peer for number in body.seal.slow if members[number].weight]
         self._doubted.append(doubted_in(body, manifest))
         self._suspects = suspects_of(self._doubted)
@@ -143,6 +142,17 @@ class PastRosters:
         if manifest.budget.by == "steps":
             averaged = zip(members, averaged_of(body.seal, body.chunks, manifest.layout), strict=True)
             self._disbelieve(sum(tokens * (1 - self._believed(one)) for one, tokens in averaged if one.weight))
+
+    def _note_paces(self, tokens: Mapping[str, int]) -> None:
+        """Take the speeds from the tokens of the members that have trained for exactly one round.
+
+        A peer that has just started or has missed a round has trained for another time, so it keeps its last speed.
+        """
+        if not tokens:
+            return
+        # The scale is that of the speeds known so far, which stays the same whoever is missing from this round.
+        scale = median_high(self._paces.get(peer, 1.0) for peer in tokens) / median_high(tokens.values())
+        self._paces |= {peer: count * scale for peer, count in tokens.items()}
 
     def _believed(self, member: Member) -> float:
         """Return the share of a member's stated tokens that is believed."""
@@ -222,6 +232,7 @@ class PastRosters:
     def forget(self, peer: PeerId) -> None:
         self._speeds.pop(peer, None)
         self._turns.pop(peer, None)
+        self._paces.pop(peer, None)
 
     def _warn_of_surplus(self, times: float, speed: int) -> None:
         commits = SURPLUS_ROUNDS * self._rules.fragments

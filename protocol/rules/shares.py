@@ -44,12 +44,12 @@ def suspects_of(doubted: Collection[Mapping[str, float]]) -> set[str]:
     return {peer for peer in set().union(*doubted) if sum(one.get(peer, 0) for one in doubted) >= DOUBT * ROUNDS}
 
 
-def share_of(peer: str, work: Mapping[str, int], delivered: Mapping[str, float] | None = None) -> float:
+def share_of(peer: str, work: Mapping[str, float], delivered: Mapping[str, float] | None = None) -> float:
     """Return a peer's share of the batch, at most 1.
 
     Args:
         peer: The peer.
-        work: The last round's tokens of each peer, and 0 for those who start now.
+        work: Each peer's speed in any unit, and 0 for those who start now.
         delivered: The share that arrives of a slow member's work. Only what arrives adds up to the batch, so with
             four equal peers of which one delivers nothing, each takes a third.
     """
