@@ -25,7 +25,7 @@ from .cost import ideal_time as ideal_time
 
 SPARE = 0.03
 """The share of the training time between two rounds that a round may spend waiting for slow members."""
-DELAY = 0.7
+DELAY = 0.9
 """The most of a fragment's inner steps by which slow members may delay its average. Late averages teach less."""
 TOLERATED = 0.25, 0.1
 """A member is not slow if it delays the round by at most this share of the transfer time, or of the failure timeout."""
