@@ -563,6 +563,8 @@ class ConsoleEcho:
         self._state_line = line or ""
         if state == "paused":  # The line of the `phase` event has said so.
             return None
+        if state == "leaving":  # A node also leaves a phase for the next. The `phase` or `exit` event says which it is.
+            return None
         return None if line == before else line
 
     def _progress(self, text: str, state: object) -> None:

@@ -108,7 +108,9 @@ class LinkLines:
         has_changed = state != self._told or (state[0] and abs(share - self._told_share) > SHARE_CHANGE)
         if now - self._told_at < (LINK_SETTLES if has_changed else LINK_EVERY) or not any(state + self._told):
             return None
-        if not any(state) and not self.is_at_head:
+        # A new phase forgets that a link was slow, so the rates have to agree too.
+        lacks_rate = bool(_rates(event, "upload", "up") or _rates(event, "download", "down"))
+        if not any(state) and (lacks_rate or not self.is_at_head):
             return None
         self._told, self._told_at, self._told_share = state, now, share
         return describe_link(event) or "this node's link keeps up again"

@@ -43,8 +43,8 @@ async def report_dropped_packets(session: Session, peer: Peer) -> None:
             contributed, due = peer.contributed, transport.now() + patience
         elif transport.now() >= due:
             finding = await check_packets(transport.seed_addresses())
-            if finding is not None:
-                session.event("warning", message=f"rounds fail because of the network, and not the peers: {finding}")
+            if finding is not None:  # Rounds may only be far apart, or take another path.
+                session.event("warning", message=f"a fault in the network can make rounds fail: {finding}")
             due = transport.now() + (PACKETS_EVERY if finding is None else REPEAT_AFTER)
 
 

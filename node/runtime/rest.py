@@ -8,12 +8,13 @@ from collections.abc import AsyncIterator
 from functools import partial
 
 from atoll.protocol.base.aio import Wakeup
+from atoll.protocol.base.errors import TransportError
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.membership.directory import Directory
 from atoll.protocol.membership.seats import FULL, YIELDED, wait_for_seat
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import GENESIS
-from atoll.protocol.wire.peer_records import Record
+from atoll.protocol.wire.peer_records import Record, State
 
 from .following import ALIVE_EVERY, show_alive
 from .options import Finish
@@ -153,11 +154,18 @@ class Rest:
         """Stay visible in ``chain``, and serve nothing large, until there is no reason left or the node should exit."""
         session, transport = self._session, self._session.transport
 
+        def is_exiting() -> bool:
+            return self._shown[0] == "finished" and finish is Finish.exit
+
         def record(expires: float) -> Record:
+            state: State = "starting" if chain.whole is chain else "leaving"
+            if STANDBY in self.reasons:
+                state = "standby"
+            if is_exiting():
+                state = "leaving"
             return Record(
                 chain.run_id, transport.peer_id, transport.wall(), expires, tuple(transport.addresses()),
-                "standby" if STANDBY in self.reasons else "starting" if chain.whole is chain else "leaving", GENESIS,
-                name=name,
+                state, GENESIS, name=name,
             )  # fmt: skip
 
         hooks = dict.fromkeys(("refused", "changed", "told", "forgotten"), lambda *_: None)
@@ -176,7 +184,7 @@ class Rest:
         self._tell("left")
         step = own_step = max(session.store.seen.outer_step, chain.start.head.outer_step)
         try:
-            while self.reasons and not (self._shown[0] == "finished" and finish is Finish.exit):
+            while self.reasons and not is_exiting():
                 if self.reasons.keys() - {STANDBY}:  # A paused node holds no place in the line.
                     self.set(STANDBY, "")
                     if queueing is not None:
@@ -194,3 +202,7 @@ class Rest:
             for task in tasks:
                 task.cancel()
             session.files.is_serving = True
+        if is_exiting():  # Otherwise monitors would show the node as starting until its record expires.
+            await asyncio.wait(tasks)
+            with contextlib.suppress(TransportError):
+                await directory.part()

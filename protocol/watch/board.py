@@ -419,14 +419,17 @@ class Board:
     def _rounds(self) -> list[dict[str, Any]]:
         rounds = [{"outcome": "aborted", **failure} for failure in self.history.failures(ROUNDS)]
         commits = self.history.commits(ROUNDS + 1)
+        started_with = {phase.number: phase.tokens for phase in self.history.phases}
         for commit, parent in zip(commits, [*commits[1:], None], strict=False):
             is_known = parent and (parent["phase"], parent["height"] + 1) == (commit["phase"], commit["height"])
             tokens = commit["tokens"] - parent["tokens"] if parent and is_known else None
+            if commit["height"] == 1:  # A phase's first round averages the work that nodes have brought into it.
+                tokens = commit["tokens"] - started_with.get(commit["phase"], commit["tokens"])
             rounds.append(
                 {
                     "outcome": "committed", "round": commit["round"], "time": commit["time"],
                     "outer_step": commit["outer_step"], "members": commit["members"],
-                    "seconds": _rounded(commit["seconds"]), "tokens": tokens if commit["height"] > 1 else 0,
+                    "seconds": _rounded(commit["seconds"]), "tokens": tokens,
                 }
             )  # fmt: skip
         rounds.sort(key=lambda row: (row["time"], row["round"]), reverse=True)

@@ -155,3 +155,5 @@ def test_a_paused_node_follows_the_run_in_silence_and_exits_at_its_end(tmp_path)
         assert node.all("progress")[-1]["outer_step"] == 25
         shown = node.out.read_text().partition("takes no part in rounds")[2].splitlines()[1:]
         assert [line[9:] for line in shown] == ["the run has finished without this node", "exiting: done"]
+        states = {one["name"]: one["state"] for one in command(here, "status", swarm.address)["peers"]}
+        assert states["node"] == "leaving"

@@ -426,3 +426,15 @@ def test_a_link_keeps_up_again_only_once_the_node_is_in_a_round() -> None:
     behind = [{"event": "link", "behind": True}, commit | {"took_part": False}, fine]
     assert "keeps up" not in lines_of(*behind)[-1]
     assert "keeps up" in lines_of(*behind, commit, fine)[-1]
+
+
+def test_a_link_does_not_keep_up_again_while_it_lacks_the_needed_rate() -> None:
+    slow = {"event": "link", "slow": True, "share": 0.2, "upload": 15_800, "needed_upload": 67_000}
+    in_a_new_phase = {"event": "link", "upload": 15_800, "needed_upload": 17_800}
+    assert lines_of(slow, in_a_new_phase) == lines_of(slow)
+    assert "keeps up" in lines_of(slow, in_a_new_phase, in_a_new_phase | {"upload": 90_000})[-1]
+
+
+def test_a_node_that_follows_a_change_does_not_say_that_it_leaves() -> None:
+    (line,) = lines_of({"event": "state", "state": "leaving"}, {"event": "phase", "phase": 1, "outer_step": 3})
+    assert "has changed the run" in line

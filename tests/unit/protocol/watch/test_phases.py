@@ -171,3 +171,12 @@ def test_changes_are_listed_in_words_and_names():
         "added a server",
     }
     board.history.close()
+
+
+def test_the_first_round_of_a_phase_shows_the_tokens_that_it_has_averaged():
+    board = Board(RUN, History(None, "run"))
+    board.apply(trained([], 10, 3.0))
+    board.apply(trained([phase(1, "set", 10)], 1, 3.0))
+    newest = board.view()["rounds"][0]
+    assert (newest["outer_step"], newest["tokens"]) == (11, 200)
+    board.history.close()
