@@ -9,7 +9,7 @@ from pathlib import Path
 
 from atoll.node.islands.ranks.world_options import WorldOptions
 from atoll.node.monitor.console import LogStyle
-from atoll.node.sizing.device import Precision
+from atoll.node.sizing.precision import Precision
 from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.libp2p.daemon.ports import ALL_INTERFACES
 from atoll.protocol.watch.options import WatchOptions

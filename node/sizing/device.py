@@ -13,9 +13,8 @@ from typing import Literal
 
 from atoll.protocol.base.errors import ResourceError
 
+from .precision import Precision as Precision
 from .shape import ModelShape
-
-Precision = Literal["float32", "bfloat16", "float16"]
 
 RUNTIME = 600 << 20
 """The bytes assumed for a GPU's context, its kernels and the libraries' workspaces."""

@@ -88,7 +88,6 @@ class Run:
         """Await ``work(session)`` on a new host. All of them use one state folder."""
 
         async def program(transport):
-            transport.bytes_received = 0
             transport.listening, transport.seed_status, transport.is_relay_full = list, dict, False
             manifest, folder = self.manifest, self.folder / "follower"
             with contextlib.closing(self.store(folder, manifest.chains[0])) as store:

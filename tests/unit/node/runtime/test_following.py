@@ -93,7 +93,6 @@ def live(first, tmp_path, monkeypatch):
         await asyncio.Event().wait()
 
     async def program(transport, owner):
-        transport.bytes_sent = transport.bytes_received = 0
         transport.use_threads = lambda count: None
         signer, disks, model = FastSigner(transport.peer_id), FolderDisks(tmp_path), read_model_table(first.model)
         log, events = PhaseLog(first, signer), EventLog(None)
