@@ -92,8 +92,7 @@ class Context:
         self.silence = self.manifest.round.silence
         self.link = LinkReport(self.me, self.manifest, self.rates, self.events, self.transport.now, self.relay_of)
         self.rosters = PastRosters(self)
-        shortest = waits.SHORTEST_ROUND(self.silence)
-        self.penalties = Penalties(self.transport.now, lambda: max(self.period.longer() or 0.0, shortest))
+        self.penalties = Penalties(self.transport.now, self._round_seconds)
         self._outer_steps = self.manifest.outer_steps
         self._reasoned = False, False
         """Whether the last ``state`` event had a reason, and whether that reason was a missing quorum."""
@@ -156,6 +155,10 @@ class Context:
     def elapsed(self) -> float:
         """Return the seconds since this peer saw the last outer step, or since it started."""
         return self.period.elapsed()
+
+    def _round_seconds(self) -> float:
+        """Return how long a round counts for in a penalty. The one that is under way may be the longest so far."""
+        return max(self.period.longer() or 0.0, self.elapsed(), waits.SHORTEST_ROUND(self.silence))
 
     @property
     def is_crowded(self) -> bool:

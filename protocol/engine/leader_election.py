@@ -131,8 +131,9 @@ class LeaderElection:
             awaited = (member for member in seal.members if member.peer not in self.slow)
             can_spare_them = any(member.reachable or member.peer in relayed for member in awaited)
             # A coordinator could otherwise move its rivals to the end by listing them as slow.
-            rates = [min(link) for link in links_of(seal.members)]
-            slower = {peers[member] for member in seal.slow if rates[member] < SLOWER * median_high(rates)}
+            links = links_of(seal.members)
+            upload, download = (SLOWER * median_high(rates) for rates in zip(*links, strict=True))
+            slower = {peers[n] for n in seal.slow if links[n].upload < upload or links[n].download < download}
             self._demoted = (self._demoted & self.slow).difference(peers) | slower if can_spare_them else set()
 
     def lags(self, peer: PeerId) -> bool:

@@ -12,7 +12,7 @@ BUDGET = 0.03
 def penalties_of(peer):
     """Return every penalty that a peer has imposed, as the penalised peer, its kind and a value that tells it apart."""
     imposed = peer._core.penalties.imposed
-    return {(other, penalty.reason, penalty.count) for (other, _), penalty in imposed.items()}
+    return {(other, penalty.reason, penalty.repeats) for (other, _), penalty in imposed.items()}
 
 
 class Blame:

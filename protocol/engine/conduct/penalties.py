@@ -30,7 +30,7 @@ class Role(Enum):
 class Penalty(NamedTuple):
     """A peer's latest penalty in one role."""
 
-    count: int
+    repeats: int
     until: float
     reason: str
 
@@ -53,9 +53,9 @@ class Penalties:
     def impose(self, peer: PeerId, role: Role, reason: str, *, wasted: float = 0.0) -> None:
         """Penalise a peer for a fault. One that has ``wasted`` more than a round is penalised for longer."""
         last = self.imposed.get((peer, role))
-        count = 0 if last is None else last.count + 1
-        seconds = 2 ** min(MIN_BAN + count, MAX_BAN) * max(self._round_seconds(), 2 * wasted)
-        self.imposed[peer, role] = Penalty(count, self._now() + seconds, reason)
+        repeats = 0 if last is None else last.repeats + 1
+        seconds = 2 ** min(MIN_BAN + repeats, MAX_BAN) * max(self._round_seconds(), 2 * wasted)
+        self.imposed[peer, role] = Penalty(repeats, self._now() + seconds, reason)
 
     def miss(self, peer: PeerId, role: Role, reason: str) -> None:
         """Stop relying on a peer that may only be late. It is penalised unless it settles before the next commit."""

@@ -18,7 +18,7 @@ from .contributions import averaged_of, elements_of, members_in
 OPEN_SPEED = 8
 """With a divided batch, the multiple of the median member's tokens that counts without any grant."""
 REJECTED = 0.9
-"""Work counts for nothing if this share of it is clipped away."""
+"""A contribution that is mostly whole counts for nothing if this share of it is clipped away."""
 
 
 class Work(NamedTuple):
@@ -39,19 +39,26 @@ def token_speed(member: Member, manifest: Manifest) -> int:
 
 
 def work_of(body: Body, manifest: Manifest) -> list[Work]:
-    """Return the work of each member of a sound commit. Whole numbers decide, so every peer gets the same tokens."""
+    """Return the work of each member of a sound commit. Every peer gets the same tokens."""
     members, layout = body.seal.members, manifest.layout
     elements = elements_of(body.seal, body.chunks, layout)
     usual = median_high([member.weight for member in contributors_of(body)] or [0])
     allowed = [member.weight for member in members]
     if manifest.round.is_guarded:
         allowed = [min(member.weight, token_speed(member, manifest) * usual) for member in members]
-    believed = _believed(body, allowed, usual)
-    fragment = layout.fragment(body.fragment).parameters
-    return [
-        Work(allowed[number], count / fragment, believed[number] * count // layout.parameters)
-        for number, count in enumerate(elements)
-    ]
+    fragment, idle = layout.fragment(body.fragment).parameters, idle_of(body)
+    found = []
+    for number, (member, count) in enumerate(zip(members, elements, strict=True)):
+        clipped = body.clipped[number] / FULL if body.clipped else 0.0
+        counted = allowed[number] * count
+        # Nobody can check a claim, so a member that sends noise or nothing must not use up the budget. Honest members
+        # are clipped too, after an uneven round or if their chunks have waited, so they keep the usual tokens.
+        if member.peer in idle or (clipped >= REJECTED and 2 * count >= fragment):
+            counted = 0
+        elif clipped >= HEAVY:
+            counted = min(counted, usual * fragment)
+        found.append(Work(allowed[number], count / fragment, counted // layout.parameters))
+    return found
 
 
 def contributors_of(body: Body) -> list[Member]:
@@ -59,21 +66,6 @@ def contributors_of(body: Body) -> list[Member]:
     count = len(body.seal.members)
     bitmaps = {entry.contributors for entry in body.chunks}
     return [body.seal.members[number] for number in {n for bits in bitmaps for n in members_in(bits, count)}]
-
-
-def _believed(body: Body, allowed: list[int], usual: int) -> list[int]:
-    """Return the tokens that each member is believed to have trained.
-
-    Nobody can check a claim, so a member that sends noise or nothing must not use up the budget. Heavy clipping also
-    strikes honest members after an uneven round, so it only limits a member to the usual tokens.
-    """
-    believed, idle = list(allowed), idle_of(body)
-    for number, clipped in enumerate(body.clipped):
-        if clipped >= REJECTED * FULL or body.seal.members[number].peer in idle:
-            believed[number] = 0
-        elif clipped >= HEAVY * FULL:
-            believed[number] = min(allowed[number], usual)
-    return believed
 
 
 def credited(body: Body, manifest: Manifest) -> list[int]:

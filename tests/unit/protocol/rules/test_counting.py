@@ -51,6 +51,8 @@ def commit(run, weights, *, step=0, tokens=0, clipped=(0, 0, 0, 0), idle=(), las
         (300, {"clipped": (0, 0, 0, 128)}, 100),
         (50, {"clipped": (0, 0, 0, 128)}, 50),
         (300, {"clipped": (0, 0, 0, 230)}, 0),
+        (300, {"clipped": (0, 0, 0, 255), "last_sends": 1}, 75),
+        (800, {"clipped": (0, 0, 0, 255), "last_sends": 1}, 100),
         (300, {"idle": (0, 0, 0, Mark.COPY)}, 0),
     ],
 )
