@@ -108,7 +108,8 @@ def test_a_scenario_moves_the_bytes_of_its_real_model_and_of_real_rosters():
     assert {part.reducer for part in seal.parts} == {len(seal.members)}
     (commit_id,) = (key for key, roster in trial.swarm.commit_rosters.items() if roster == hash_of(seal))
     took = trial.swarm.committed_at[commit_id] - trial.swarm.sealed_at[hash_of(seal)]
-    assert took == pytest.approx(len(seal.members) * update / trial.world.server.relay, rel=0.2)
+    # The last chunk's way back and the votes come on top of the transfer.
+    assert 1 <= took / (len(seal.members) * update / trial.world.server.relay) < 1.3
 
 
 @pytest.mark.slow
