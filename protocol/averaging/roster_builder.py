@@ -88,6 +88,8 @@ class Calling:
     """The peers that joined or refused. Busy peers are not included, because they are invited again."""
     busy: dict[PeerId, PeerId] = field(default_factory=dict)
     """Maps each peer that joined another coordinator's round to that coordinator."""
+    refused: set[PeerId] = field(default_factory=set, kw_only=True)
+    """The expected peers that have refused although they are at the base."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     fragment: int | None = None
     """The fragment to average. None means the one that is due at the base."""
@@ -200,11 +202,11 @@ def make_seal(
 
 def _links(members: Sequence[Member]) -> list[Link]:
     """Return the stated links, without the downloads that show only how long a round has waited for a slow uplink."""
-    slowest = min((member.upload for member in members if member.upload), default=0.0)
 
     def download(member: Member) -> float:
-        is_paced = math.isclose(member.download, slowest, rel_tol=NOISE)
-        return max(member.download, member.upload) if is_paced and member.download else member.download
+        slower = (other.upload for other in members if 0 < other.upload < (member.upload or math.inf))
+        is_paced = any(math.isclose(member.download, upload, rel_tol=NOISE) for upload in slower)
+        return 0.0 if is_paced else member.download
 
     return [Link(member.upload, download(member)) for member in members]
 

@@ -198,7 +198,7 @@ class Round(Reassignment, Voting):
                 around.transport, self._chunks, around.replica.codec, self.seal.members, self.me, part,
                 merging=self._merging, silence=self.silence, cutoff=cutoff, sink=self._hold,
                 refused=self._refused,
-                floor=lambda: max(self.started, around.messenger.epoch), silent=self._silent,
+                floor=lambda: max(self.started, around.messenger.epoch), silent=self._absent,
                 witness=around.witness, course=self._course(part), attester=self._attester(self._course(part)),
                 on_burst=self._acknowledge if self._is_paced and part in self.seal.parts else None,
                 throttle=self._throttle,

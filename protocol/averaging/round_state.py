@@ -183,8 +183,12 @@ class RoundState:
             return 0.0
         return self.around.messenger.silent_for(self.peers[member], self.started)
 
+    def _absent(self, member: int) -> float:
+        """Return :meth:`_silent`, or infinity for a member that has left the round. A restarted one is still heard."""
+        return math.inf if member in self._gone else self._silent(member)
+
     def _alive(self, member: int) -> bool:
-        return member not in self._gone and self._silent(member) <= self.silence
+        return self._absent(member) <= self.silence
 
     def leader(self) -> int:
         """Return the current leader: the first live member in the leader order that has not failed a check."""

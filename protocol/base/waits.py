@@ -89,7 +89,7 @@ OBJECTION = Wait(4)
 """For which a ready member leaves rosters that omit most peers. It outlasts :data:`TAKE_OVER`."""
 AFTER_OBJECTION = Wait(5)
 """Before an honest coordinator seals such a roster. It outlasts :data:`OBJECTION` and a report's delay."""
-IMMINENT = Wait(2)
+IMMINENT = Wait(part=2)
 """A regular round that is due so soon makes a round for leases pointless."""
 ALONE = Wait(3)
 """Before a peer that hears nobody makes a single-peer commit."""

@@ -74,7 +74,7 @@ class Coordinator:
         self._waited_for: asyncio.Task[None] | None = None
         """The last check of better heads that one of our matchmakings waited for."""
         self._taken_back = b""
-        """The nonce of our last invitation that we withdrew because the island failed."""
+        """The nonce of our last invitation that we withdrew."""
 
     def answered(self, peer: PeerId, message: Enter | Busy | Refuse) -> None:
         """Handle a peer's answer to our current invitation or to an earlier one."""
@@ -107,6 +107,8 @@ class Coordinator:
                 self._heads.learn(peer, message.head)
                 calling.entered.pop(peer, None)  # The peer may have joined and then given up waiting for the seal.
                 calling.helpers.pop(peer, None)
+                if message.head == calling.base and peer in calling.expected:
+                    calling.refused.add(peer)
                 calling.answer(peer)
 
     def assisted(self, peer: PeerId, message: Assist) -> None:
@@ -134,6 +136,9 @@ class Coordinator:
             self._engagement.end_call()
             if self._gives_way(calling, over=True):
                 return
+            if self._is_unwanted(calling):
+                self._take_back(calling)
+                return
             # Only now, because if we had yielded, that would show that another peer did send invitations.
             self._succession.pass_over(idle)
             if await self._may_seal(calling, call, own[0], chosen):
@@ -142,9 +147,7 @@ class Coordinator:
                 snapshot, own = own[1], None
                 await self._rounds.run(sealed, snapshot)
         except ResourceError as error:
-            # Withdraw explicitly, or the others would keep waiting for this peer, which is alive and first in order.
-            self._taken_back = calling.nonce
-            self._messenger.post_all(calling.entered, Refuse(calling.nonce, self._core.head))
+            self._take_back(calling)
             await self._timing.stand_back(error)
         finally:
             speaking.cancel()
@@ -153,6 +156,19 @@ class Coordinator:
             if own is not None:
                 await self._training.withdraw(call)
             self._engagement.be_free()
+
+    def _is_unwanted(self, calling: Calling) -> bool:
+        """Return whether over a quarter of the peers at our head have refused our first invitation on this base.
+
+        They have penalised us, or expect an earlier candidate, and would lose the round. Nobody tells us otherwise.
+        """
+        return 4 * len(calling.refused) > len(calling.expected) + 1 and self._me not in self._succession.voids
+
+    def _take_back(self, calling: Calling) -> None:
+        """Move back in the order, and say so. The others would keep waiting for a peer that is alive and first."""
+        self._succession.void(self._me)
+        self._taken_back = calling.nonce
+        self._messenger.post_all(calling.entered, Refuse(calling.nonce, self._core.head))
 
     def _choose(self, due: Due, live: dict[PeerId, Report], now: float) -> list[PeerId]:
         """Return the live peers whose turn it is, as many as fit in a group with us."""

@@ -53,6 +53,8 @@ class LeaderElection:
         """The peers that were slow members in the last round that averaged with them."""
         self._demoted: set[PeerId] = set()
         """Those of them whose own stated links are slow, if another member can be called, perhaps through a relay."""
+        self._stated: dict[str, bool] = {}
+        """Whether each member of the last committed roster is reachable."""
         self.rosters = core.rosters
         self._led: dict[PeerId, int] = {}
         """Per coordinator, the height of its last commit."""
@@ -90,13 +92,14 @@ class LeaderElection:
         A slow link would need long to send the roster to everybody, so it comes last if the others can do without it.
         Otherwise unreachable peers come last, because they need a relay to connect to each other.
         """
-        is_demoted = peer in self._demoted
+        return peer in self._demoted, not self._can_be_dialled(peer), self._rank(peer)
+
+    def _can_be_dialled(self, peer: PeerId) -> bool:
+        """Return what the last roster says, because all peers read the same one. Their records differ in age."""
+        if peer in self._stated:
+            return self._stated[peer]
         known = self._directory.known.get(peer)
-        if known is not None and known.record is not None:
-            return is_demoted, not known.record.reachable, self._rank(peer)
-        # A peer can lack a record for minutes after its clock was wrong. We must not wait for it while it waits for us.
-        stated = (one.reachable for one in self.rosters.members if one.peer == peer != self._me)
-        return is_demoted, not next(stated, self._reachable), self._rank(peer)
+        return known.record.reachable if known is not None and known.record is not None else self._reachable
 
     def _rank(self, peer: PeerId) -> bytes:
         known = self._ranks.get(peer)
@@ -124,6 +127,7 @@ class LeaderElection:
     def note_slow(self, seal: Seal) -> None:
         """Remember which members of a committed roster were slow, and pass it on to :attr:`rosters`."""
         self.rosters.note(seal)
+        self._stated = {member.peer: member.reachable for member in seal.members}
         if seal.parts:
             peers = [PeerId(member.peer) for member in seal.members]
             self.slow = self.slow.difference(peers) | {peers[member] for member in seal.slow}
@@ -187,7 +191,10 @@ class LeaderElection:
         if self._led.get(caller, -LED_RECENTLY) + LED_RECENTLY <= self._core.head.height:
             return False
         ahead = takewhile(lambda peer: peer != caller, self.ordered())
-        return any(peer == self._me or self._is_present(peer) for peer in ahead if peer not in self.slow)
+        return any(peer == self._me or self._should_call(peer) for peer in ahead if peer not in self.slow)
+
+    def _should_call(self, peer: PeerId) -> bool:
+        return self._is_present(peer) and not self._penalties.has(peer, Role.CANDIDATE)
 
     def _is_present(self, peer: PeerId) -> bool:
         return self._heads.is_here(peer) and self._messenger.silent_for(peer, 0.0) <= self._silence
@@ -201,9 +208,11 @@ class LeaderElection:
 
         Nobody is excluded for good: a peer that has waited long accepts any invitation.
         """
-        is_passed_over = peer in self.liars or self._penalties.has(peer, Role.COORDINATOR)
         # Whoever gets samples from a round has nothing to lose by joining it out of turn.
-        return not (is_passed_over or (training and self._jumps_queue(peer))) or self.waited_long()
+        return not (self._is_passed_over(peer) or (training and self._jumps_queue(peer))) or self.waited_long()
+
+    def _is_passed_over(self, peer: PeerId) -> bool:
+        return peer in self.liars or self._penalties.has(peer, Role.COORDINATOR)
 
     def waited_long(self) -> bool:
         """Return whether this peer has been ready for so long that the expected coordinator must have failed.
@@ -219,23 +228,25 @@ class LeaderElection:
         return self._transport.now() - max(self.ready_since, self._core.base_since, self._core.elsewhere_until)
 
     def idle_before(self, coordinator: PeerId) -> list[PeerId]:
-        """Return the live candidates ahead of ``coordinator`` that sent no invitation on this base despite a long
-        wait."""
+        """Return the live candidates ahead of ``coordinator`` that are to blame for a long wait on this base.
+
+        That is the first one that was expected to call, and those ahead of it. The others were waiting for it too.
+        """
         if not self.waited_long():
             return []
         found = []
-        for peer in self.ordered():
-            if peer in (coordinator, self._me):
-                break
+        for peer in takewhile(lambda peer: peer not in (coordinator, self._me), self.ordered()):
             if self._is_present(peer) and peer not in self.callers and peer not in self.slow:
                 found.append(peer)
+                if self._should_call(peer):
+                    break
         return found
 
     def pass_over(self, idle: list[PeerId]) -> None:
         """Penalise the candidates that let a due round wait, unless they invite us before the next commit."""
         for peer in idle:
             if peer not in self.callers:
-                self._penalties.miss(peer, Role.COORDINATOR, "it has not called a round in its turn")
+                self._penalties.miss(peer, Role.CANDIDATE, "it has not called a round in its turn")
 
     def earlier(self, a: PeerId, b: PeerId) -> bool:
         """Return whether candidate ``a`` comes before ``b`` on this base."""
@@ -261,7 +272,12 @@ class LeaderElection:
                 roster would be the smaller of two.
         """
         now = self._transport.now()
-        earlier = {peer: other for peer, other in calling.busy.items() if self.earlier(other, self._me)}
+        # Yielding to a coordinator whose invitation we refuse would leave the round to the few who accept it.
+        earlier = {
+            peer: other
+            for peer, other in calling.busy.items()
+            if self.earlier(other, self._me) and not self._is_passed_over(other)
+        }
         if over and len(earlier) > len(calling.entered) + 1:
             return True
         believed = False

@@ -93,7 +93,7 @@ class RoundMember:
         invitation = Invitation(peer, call)
         if (peer, call.call) in self._entered:
             return
-        self._core.penalties.settle(peer, Role.COORDINATOR)
+        self._core.penalties.settle(peer, Role.CANDIDATE)
         training = not call.leases and self._island.progress().leased > 0
         if self._timing.looks_for_the_run() or not self._succession.may_call(peer, training=training):
             self._messenger.post(peer, Refuse(call.call, self._core.head))

@@ -108,7 +108,10 @@ class RoundTrigger:
                 starved = now if self._starved_since is None else max(self._starved_since, self._core.base_since)
                 ready = self.quorum_since if self.quorum_since is not None else starved
                 ready = max(ready, self._core.elsewhere_until)
-                return self._reached(ready + waits.TAKE_OVER(self._silence) + self._grace(live))
+                if not self._core.penalties.has(peer, Role.CANDIDATE):
+                    return self._reached(ready + waits.TAKE_OVER(self._silence) + self._grace(live))
+                if not self._reached(ready + waits.BRIEF(self._silence) + self._grace(live)):
+                    return False
         return True
 
     def _grace(self, live: dict[PeerId, Report]) -> float:
@@ -236,7 +239,21 @@ class RoundTrigger:
         for peer in late:
             if peer in self._reports.heard:  # Our own report is not in ``heard``, and never expires.
                 self._reached(self._reports.gone_at(peer, self._reports.heard[peer][1]))
-        return Due.ROUND if self._reached(over) or not late else None
+        if late and not self._reached(over):
+            return None
+        return Due.LEASES if self._needs_leases_first(live) else Due.ROUND
+
+    def _needs_leases_first(self, live: dict[PeerId, Report]) -> bool:
+        """Return whether a peer would sit through the due round without samples, which come only with its commit.
+
+        A round for leases takes no transfer time, and the others train meanwhile.
+        """
+        if not self._core.manifest.is_elastic or self._flights or self._core.winding_up:
+            return False
+        if self._fruitless:
+            return False  # Calls on this base have failed, and the regular round must not wait for more of them.
+        now = self._transport.now()
+        return any(not report.leased and self.may_call_for(peer, now) for peer, report in live.items())
 
     def _awaits_majority(self, live: dict[PeerId, Report]) -> bool:
         """Return whether a due round would omit so many peers that its members would still object to it."""
@@ -297,7 +314,7 @@ class RoundTrigger:
         longest = self.slack().interval
         if not (core.rosters.can_wait or core.winding_up):  # What the others train meanwhile would exceed the budget.
             longest = min(longest, waits.BRIEF(self._silence))
-        return not self._reached(now - core.elapsed() + longest)
+        return not self._reached(core.base_since + longest)
 
     def _are_newcomers_many(self, live: dict[PeerId, Report], now: float) -> bool:
         """Return whether more peers wait for their first samples than a regular round has room for."""
@@ -307,7 +324,6 @@ class RoundTrigger:
     async def stand_back(self, error: ResourceError) -> None:
         """Let other peers coordinate while our dead or hung island restarts."""
         self._core.events("warning", message=f"the island did not freeze: {error}")
-        self._succession.void(self._me)
         self.rests_until = self._transport.now() + self._silence
         await self._training.thaw(self._core.fragment)  # The island remembers this request for its next incarnation.
 

@@ -19,6 +19,8 @@ MIN_BAN, MAX_BAN = 2, 6
 class Role(Enum):
     """What a peer can fail at."""
 
+    CANDIDATE = "candidate"
+    """When it is its turn to call a round, the next candidate waits only briefly."""
     COORDINATOR = "coordinator"
     """It goes last in the leader order, and its invitations are refused while another peer may still invite."""
     MEMBER = "member"
