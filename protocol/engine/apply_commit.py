@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
+from statistics import median_high
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,7 @@ from atoll.protocol.diloco.radial import TIMES
 from atoll.protocol.rules.allotments import cursor_after
 from atoll.protocol.rules.averaged_chunk import Averaged, check_all, outsized_in
 from atoll.protocol.rules.commits import averaged_of, check_child, contributed, number_of
-from atoll.protocol.rules.cost import shares_of
+from atoll.protocol.rules.cost import links_of, shares_of
 from atoll.protocol.rules.counting.budget import has_passed
 from atoll.protocol.rules.deadline import ASSUMED, encoded_size, transfer_seconds
 from atoll.protocol.rules.group_share import group_share
@@ -37,6 +38,7 @@ from .context import Context
 from .island_control import IslandControl
 from .island_update import IslandUpdate, Stake
 from .leader_election import LeaderElection
+from .past_rosters import RECENT
 from .recent_commits import RecentCommits
 from .restore_state import StateRestorer
 from .round_trigger import RoundTrigger
@@ -155,6 +157,15 @@ class CommitApplier:
             return None
         return checked
 
+    async def recall(self) -> None:
+        """Conclude from the last logged commits what the previous process knew: the leader order and the batch."""
+        head, store = self._core.head, self._core.store
+        for entry in await self._transport.offload(store.chain, head.id, max(head.height - RECENT + 1, 1)):
+            commit = await self._transport.offload(store.commit, entry.id)
+            if commit is not None and commit.body.seal.run == self._manifest.run_id:
+                self._succession.note_slow(commit.body.seal)
+                self._succession.rosters.divide(commit.body)
+
     def _note_members(self, body: Body, me: int | None) -> None:
         """Update the records of the commit's members, and pass this peer's new leases to the island."""
         self._succession.committed(PeerId(body.seal.coordinator))
@@ -253,7 +264,8 @@ class CommitApplier:
         """Return the peers to ask for a commit's averages, each with the seconds to wait before that.
 
         Those that need no circuit come first. In a crowd, a few neighbours outside the round pass the averages on, and
-        only a few members are called through the relay. ``seconds`` is the ideal time of the download.
+        only a few members are called through the relay. Slow uplinks come last, because the download ends only with
+        the last chunk. ``seconds`` is its ideal time.
         """
         core, peers = self._core, [PeerId(peer) for peer in seal.peers if peer != self._me]
         direct = [peer for peer in peers if core.is_direct(peer)]
@@ -267,9 +279,11 @@ class CommitApplier:
             ]
             relayed = sorted(relayed, key=lambda peer: (core.messenger.failing(peer), nearness(peer)))[:NEIGHBOURS]
         wait = seconds + waits.LATENCY(core.silence)
-        has_direct = not all(map(core.messenger.failing, direct))
+        slow = _slow_uplinks(seal)
+        has_direct = any(not core.messenger.failing(peer) and peer not in slow for peer in direct)
         last = (1 + RETRIES * bool(neighbours)) * wait if has_direct else 0.0
-        return dict.fromkeys(direct, 0.0) | dict.fromkeys(neighbours, wait) | dict.fromkeys(relayed, last)
+        delays = dict.fromkeys(direct, 0.0) | dict.fromkeys(neighbours, wait) | dict.fromkeys(relayed, last)
+        return {peer: last + 2 * wait if peer in slow else delay for peer, delay in delays.items()}
 
     async def apply_late(self, commit_id: bytes, commit: Commit, chunks: list[bytes], seconds: float) -> None:
         """Apply a commit on our head outside its round.
@@ -290,6 +304,13 @@ class CommitApplier:
             lost, self._keeping.carried = True, False
         stake = Stake(me, None if lost else frozen, limbo.brought if limbo is not None else None, lost)
         await self.apply(commit_id, commit, chunks, stake, seconds)
+
+
+def _slow_uplinks(seal: Seal) -> set[str]:
+    """Return the members that state less than half the median upload rate."""
+    uploads = [link.upload for link in links_of(seal.members)]
+    usual = median_high(uploads)
+    return {member.peer for member, upload in zip(seal.members, uploads, strict=True) if 2 * upload < usual}
 
 
 Applying = CommitApplier  # The released name.

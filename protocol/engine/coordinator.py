@@ -230,8 +230,6 @@ class Coordinator:
             if self._incoming.overtakes(call.base, call.fragment) or self._gives_way(calling):
                 return
             for peer in calling.expected - calling.answered:
-                if peer in calling.busy and self._penalties.has(calling.busy[peer], Role.COORDINATOR):
-                    calling.answer(peer)  # The peer joined a coordinator that we expect never to seal.
                 # Silence counts from the peer's last message, which may predate the invitation.
                 dead = self._messenger.silent_for(peer, float("-inf")) > self._silence
                 if dead or self._messenger.failing(peer):
@@ -241,6 +239,9 @@ class Coordinator:
                 is_late = self._transport.now() - frozen > waits.BRIEF(self._silence) + live[peer].step_time
                 is_doubtful = peer in self._succession.slow or self._penalties.has(peer, Role.MEMBER)
                 if is_late and is_doubtful and self._is_quorum(calling, own):
+                    calling.answer(peer)
+                # A penalised coordinator that is honest releases its members as soon as the others refuse it.
+                if is_late and peer in calling.busy and self._penalties.has(calling.busy[peer], Role.COORDINATOR):
                     calling.answer(peer)
             try:
                 async with asyncio.timeout(waits.QUICK_POLL(self._silence)):

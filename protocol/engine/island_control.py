@@ -27,6 +27,9 @@ Floats = NDArray[np.float32]
 LEASED_AHEAD = 4
 """The intervals between rounds that a lease should last. It arrives with the commit, which may take one of them, and
 must last until the next commit, even if this peer misses a round or the rounds grow longer."""
+LEASES_HELD = 4
+"""The largest leases that a peer may collect over several commits. Where rounds are shorter than the failure timeout,
+one of them does not last through a round that a fault holds up."""
 ENDLESS = 10**6
 """A number of inner steps that no round lasts."""
 
@@ -167,7 +170,8 @@ class IslandControl:
             target = max(target, LEASED_AHEAD * interval, 2 * interval + stall)
         if brought.tokens:  # Samples beyond the budget would be trained in vain, or be missing from their epoch.
             target = min(target, self._tokens_left() * brought.units / brought.tokens)
-        return min(math.ceil(max(target, 2 * batch)), rules.max_lease)
+        most = LEASES_HELD * rules.max_lease if self._manifest.is_elastic else rules.max_lease
+        return min(math.ceil(max(target, 2 * batch)), most)
 
     def _tokens_left(self) -> float:
         """Return this peer's share of the tokens that the run has yet to train."""

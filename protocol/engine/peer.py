@@ -321,6 +321,8 @@ class Peer:
             await self._restoring.load(residual=self._training.lossy and self._core.encoder is None)
             if self.head != self._core.genesis:
                 self._resumed_at = self.transport.now()
+                if not self._core.finished:
+                    await self._applying.recall()
             self._flights.leave(self.head)
             await self._new_head(restored=True)
             self.transport.guard(self._standing)

@@ -230,7 +230,9 @@ class RoundTrigger:
             return None
         if not trainers:
             # Nobody has samples yet. Wait briefly for peers that are just starting.
-            return Due.ROUND if self._reached(self.quorum_since + waits.BRIEF(self._silence)) else None
+            if not self._reached(self.quorum_since + waits.BRIEF(self._silence)):
+                return None
+            return Due.LEASES if self._needs_leases_first(live) else Due.ROUND
         over = self.quorum_since + self._grace(everyone)
         late = [
             peer for peer, report in live.items()

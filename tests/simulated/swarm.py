@@ -448,7 +448,8 @@ class Swarm:
             if self.manifest.trains_through and (step_time := island.progress().step_time):
                 target += math.ceil(life.peer._core.rosters.batch * 8 * rules.silence / step_time)  # A stalled round.
             two_steps = math.ceil(2 * life.peer._core.rosters.batch)
-            target = min(max(target, rules.first_lease // 2, two_steps), rules.max_lease)
+            most = rules.max_lease * (4 if self.manifest.is_elastic else 1)
+            target = min(max(target, rules.first_lease // 2, two_steps), most)
             life.due[call.call] = max(target, snapshot.leased)
             life.asked[call.call], life.called = len(island.revokes), call.call
             due = max(target - snapshot.leased, 0)

@@ -85,6 +85,8 @@ average.
 """
 SQUARED_CAP_ROUNDS = 3
 """The same when weights are squared tokens, so that a contribution weighs at most 9 normal ones, not 64."""
+GUARDED_CAP_ROUNDS = 32
+"""The cap where allowances tie each contribution to the median one. It then only has to outlast a node's leases."""
 LEASE_ROUNDS = 2
 """The size of a new peer's first lease, in rounds of samples."""
 LOW_RANK = 8
@@ -280,6 +282,8 @@ def _complete_round(section: dict[str, Any], tables: Tables) -> None:
     if isinstance(steps, int) and steps > 0:
         units = steps * tables.inner.batch
         rounds = SQUARED_CAP_ROUNDS if section.get("weights") == "tokens2/steps" else CAP_ROUNDS
+        if nodes and section.get("allowance") and rounds == CAP_ROUNDS:
+            rounds = GUARDED_CAP_ROUNDS
         section.setdefault("weight_cap", max(rounds, LEASE_ROUNDS * nodes) * units * tables.model.context)
         section.setdefault("first_lease", LEASE_ROUNDS * units)
     first = section.get("first_lease")
