@@ -123,21 +123,22 @@ class IslandControl:
             ResourceError: The island is dead or hung.
         """
         assert self._island is not None
-        weight = 0
+        weight, is_held_back = 0, False
         self.encoded = None
         if call.leases:
             snapshot = self.counted()
         else:
             snapshot = await self._set_out(call)
             self.note_life()
-            weight = self._stated(snapshot, call.fragment)[0]
+            is_held_back = self._has_just_begun(snapshot, call.fragment)
+            weight = 0 if is_held_back else self._stated(snapshot, call.fragment)[0]
         share = self._shorten(snapshot, call.fragment) if weight else 1.0
         if weight and not await self._sendable(call.fragment, share):
             reason = "the local weights are not finite or too large; they are dropped together with their tokens"
             self._events("warning", message=reason)
             await self.reload()
             snapshot, weight = await self._set_out(call), 0
-        elif not (weight or call.leases) and self.accounts.snapshot(snapshot, call.fragment).steps:
+        elif not (weight or call.leases or is_held_back) and self.accounts.snapshot(snapshot, call.fragment).steps:
             # These steps changed nothing. Drop them so that they do not trigger another round, and reset the local
             # weights, which may be the cause.
             await self.reload(residual=True)
@@ -157,6 +158,19 @@ class IslandControl:
             download=self._core.rates.download, reachable=self._core.reachable,
         )  # fmt: skip
         return member, snapshot
+
+    def _has_just_begun(self, snapshot: Snapshot, fragment: int) -> bool:
+        """Return whether this peer keeps its first few steps for the next round.
+
+        They would lower the median steps and tokens of the roster, to which the others' work is scaled down.
+        """
+        rules, rosters, brought = self._manifest.round, self._core.rosters, self.accounts.snapshot(snapshot, fragment)
+        if not (self._manifest.is_elastic and rules.is_guarded) or self._core.winding_up:
+            return False
+        others = [member for member in rosters.members if member.peer != self._core.me]
+        training = [member for member in others if member.steps > self.accounts.inner_steps]
+        is_spared = len(training) >= max(rules.contributors, rules.quorum)
+        return is_spared and rosters.is_newcomer and bool(brought.tokens) and 4 * brought.steps < rules.inner_steps
 
     def _lease_for(self, brought: Snapshot) -> int:
         """Return how many sample units this peer wants to hold, given its work since the fragment's last round."""

@@ -119,9 +119,23 @@ class PastRosters:
             self._note_work(body)
         if self._rules.by == "tokens" and body.outer_step == manifest.outer_steps:
             self._warn_of_overshoot(body.tokens)
+        self._resize([one.peer for one in members if one.weight or one.want or not body.chunks])
+
+    def anticipate(self, seal: Seal) -> None:
+        """Size this peer's part by the first roster with work, without waiting for its commit.
+
+        Until then all nodes have equal batches, so the fast ones take more steps than their allowance covers. That
+        first round is also the longest, because no link has been measured.
+        """
+        if self._manifest.trains_through and seal.parts and not self._paces:
+            self._note_paces({member.peer: member.weight for member in seal.members if member.weight})
+            self._resize([member.peer for member in seal.members])
+
+    def _resize(self, trainers: list[str]) -> None:
+        """Give this peer its share of the batch, if the run divides it."""
+        manifest = self._manifest
         if not manifest.batch or self._core.island is None:
             return
-        trainers = [one.peer for one in members if one.weight or one.want or not body.chunks]
         trusted = (peer for peer in trainers if peer not in self._suspects or peer == self._core.me)
         paces = {peer: self._paces.get(peer, 0.0) for peer in trusted}
         self.share = share_of(self._core.me, paces, {peer: self._work[peer].arrived for peer in self._slow})
@@ -223,6 +237,11 @@ class PastRosters:
         if peer not in self._slow or not report.tokens:
             return report
         return msgspec.structs.replace(report, tokens=max(round(report.tokens * self._work[peer].arrived), 1))
+
+    @property
+    def is_newcomer(self) -> bool:
+        """Whether this peer had not begun to train when the last roster was sealed."""
+        return any(member.peer == self._core.me and not member.steps for member in self.members)
 
     @property
     def can_wait(self) -> bool:

@@ -288,6 +288,7 @@ class RoundRunner:
         if not several or self._training.frozen:
             self._core.set_state("averaging")
         self._core.last_round = max(self._core.last_round, seal.round)
+        self._core.rosters.anticipate(seal)
         patience = self._flights.patience(place_of(seal, self._layout), self._silence)
         if self._attempts.outer_step != self._core.head.outer_step and seal.parts:
             self._attempts = _Attempts(self._core.head.outer_step, self._transport.now())
