@@ -30,7 +30,7 @@ from atoll.protocol.sync.download import RETRIES
 from atoll.protocol.sync.forks import averages, place_in
 from atoll.protocol.sync.server import Declined
 from atoll.protocol.wire.cursor import leased_at
-from atoll.protocol.wire.messages import Body, Commit, Seal, hash_of
+from atoll.protocol.wire.messages import Body, Commit, Member, Seal, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 from .commit_inbox import CommitInbox
@@ -158,13 +158,17 @@ class CommitApplier:
         return checked
 
     async def recall(self) -> None:
-        """Conclude from the last logged commits what the previous process knew: the leader order and the batch."""
+        """Conclude from the last logged commits what the previous process knew: the order, the batch and our link."""
         head, store = self._core.head, self._core.store
+        own: Member | None = None
         for entry in await self._transport.offload(store.chain, head.id, max(head.height - RECENT + 1, 1)):
             commit = await self._transport.offload(store.commit, entry.id)
             if commit is not None and commit.body.seal.run == self._manifest.run_id:
                 self._succession.note_slow(commit.body.seal)
                 self._succession.rosters.divide(commit.body)
+                own = next((member for member in commit.body.seal.members if member.peer == self._me), own)
+        if own is not None and self._manifest.round.pace == "majority":
+            self._core.rates.recall(own.upload, own.download)
 
     def _note_members(self, body: Body, me: int | None) -> None:
         """Update the records of the commit's members, and pass this peer's new leases to the island."""

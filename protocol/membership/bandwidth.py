@@ -211,6 +211,11 @@ class Rates:
     def download(self) -> float:
         return self.link.limit(self._down.stated, 1)
 
+    def recall(self, upload: float, download: float) -> None:
+        """State what the previous process stated. A slow link that states nothing holds up a whole round."""
+        self._up.at_least(upload)
+        self._down.at_least(download)
+
     def round(self, account: Account, ended: float, readings: tuple[Reading, Reading] | None = None) -> None:
         """Update the estimate from a round that has just ended, at time ``ended``.
 
