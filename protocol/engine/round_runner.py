@@ -398,6 +398,8 @@ class RoundRunner:
                 averaged = current.averaged(commit) if chunks is None else chunks
                 stake = Stake(current.me, None if flight.grounded else frozen, flight.brought)
                 seconds = self._transport.now() - flight.started
+                if commit.body.chunks:
+                    self._timing.note_round(seconds, current.times.ideal)
                 await self._applying.apply(hash_of(commit.body), commit, averaged, stake, seconds)
         finally:
             self._flights.remove(flight)

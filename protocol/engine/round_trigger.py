@@ -25,6 +25,8 @@ from .peer_progress import PeerProgress
 ALONE, LOOKING = waits.ALONE.times, waits.LOOKING.times  # The released names.
 LATE_COMMITS = 2
 """The most commits by which a peer that is waited for may seem to be behind. Its record can be a commit old."""
+LONGEST_TRANSFER = 3
+"""The most that a round's duration counts for in that wait, in ideal transfers. The rest of it was a fault."""
 MEETING = PUBLISH_EVERY + 2 * READ_EVERY[1]
 """Extra seconds that a peer without state waits before it restarts a run that others say exists. This gives peers
 behind NAT time to read its record and connect to it."""
@@ -75,6 +77,8 @@ class RoundTrigger:
         self.rests_until = float("-inf")
         """The earliest time of our next invitation. The pause after a failed one protects the other peers and the
         log."""
+        self._transfer_seconds = 0.0
+        """The duration of the last round that averaged with this peer."""
         self._narrow: tuple[Head, set[PeerId], float] | None = None
         """While a due round would omit most peers: its base, the peers seen on it, and when the last became ready."""
         self._fruitless = 0
@@ -295,7 +299,8 @@ class RoundTrigger:
 
         A peer that misses a round can fetch its averages only after the commit. If the next round follows at once, it
         misses that one too, and so on for ever. The others train meanwhile. A downlink that can follow the run carries
-        a commit in the planned time between two rounds, so nobody can delay a round for longer than that.
+        a commit in the planned time between two rounds, or in the time that a round takes if that is longer.
+        Nobody can delay a round for longer than that.
         """
         core, head = self._core, self._core.head
         if self._flights.several or not self._rules.nodes or len(live) >= self._rules.max_group:
@@ -314,9 +319,15 @@ class RoundTrigger:
             now + waits.QUICK_POLL(self._silence)
         )  # A late peer's arrival does not always wake the main loop.
         longest = self.slack().interval
+        if core.manifest.trains_through:
+            longest = max(longest, self._transfer_seconds)
         if not (core.rosters.can_wait or core.winding_up):  # What the others train meanwhile would exceed the budget.
             longest = min(longest, waits.BRIEF(self._silence))
         return not self._reached(core.base_since + longest)
+
+    def note_round(self, seconds: float, ideal: float) -> None:
+        """Record how long a round that averaged has taken, and its ``ideal`` transfer time."""
+        self._transfer_seconds = min(seconds, LONGEST_TRANSFER * ideal)
 
     def _are_newcomers_many(self, live: dict[PeerId, Report], now: float) -> bool:
         """Return whether more peers wait for their first samples than a regular round has room for."""

@@ -138,3 +138,9 @@ def test_a_run_at_the_slowest_pace_has_only_the_released_forms_of_a_limit():
     for limit in (Limit(seal.deadline, 0), sealed(FAST, FAST, FAST, FAST / 20).limit):
         with pytest.raises(PeerMisbehaved, match="slow members"):
             check_seal(change(seal, limit=limit), old, old.layout)
+
+
+def test_downloads_that_the_second_slowest_uplink_has_paced_do_not_hide_it():
+    paced = FAST, FAST / 10
+    seal = sealed(paced, paced, paced, (0.0, FAST / 10), FAST / 10, FAST / 30)
+    assert sorted(seal.slow) == [4, 5]

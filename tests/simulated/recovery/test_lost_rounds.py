@@ -1,0 +1,149 @@
+"""After a fault of one peer, the healthy ones lose no round, and the one that returns loses as little as it can."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from atoll.protocol.engine.conduct.penalties import Role
+from atoll.protocol.wire.messages import hash_of
+
+from ..support.small_swarms import SILENCE
+from ..swarm import Swarm, manifest
+
+pytestmark = pytest.mark.slow
+
+STEPS, BATCH, TOKENS = 20, 4, 10
+LONG_ROUNDS = {"parameters": 16384, "bandwidth": 8_000}
+"""Averaging takes about three seconds."""
+
+
+def elastic_swarm(steps, *, nodes=2, parameters=1024, **options):
+    """Return a swarm with the rules of a new run. With two planned nodes, any two peers make a valid roster."""
+    each = STEPS * BATCH
+    rules = {
+        "nodes": nodes, "max_group": 8, "by": "tokens", "every": nodes * each * TOKENS, "grace": 0.0, "robust": True,
+        "allowance": 1, "pace": "majority", "stale": "shorten", "weight_cap": 32 * each * TOKENS, "overlap": STEPS,
+    }  # fmt: skip
+    run = manifest(
+        round=rules, model={"context": TOKENS}, inner={"batch": BATCH}, budget={"rounds": 1000, "by": "tokens"},
+        parameters=parameters, state={"chunk": 1024},
+    )  # fmt: skip
+    swarm = Swarm(run, steps={f"p{number}": step for number, step in enumerate(steps)}, **options)
+    for name in swarm.steps:
+        swarm.add(name)
+    return swarm
+
+
+async def until(condition):
+    while not condition():
+        await asyncio.sleep(0.02)
+
+
+def play(swarm, main):
+    """Return the rosters of the final chain."""
+    swarm.network.run(main, limit=600)
+    assert swarm.violations == []
+    return [commit.body.seal for commit in swarm.chain(swarm.best.id)]
+
+
+def contributors(swarm, seal):
+    return {swarm.name_of(member.peer) for member in seal.members if member.weight}
+
+
+def entry(seal, name):
+    return next((member for member in seal.members if member.peer == f"sim-{name}"), None)
+
+
+@pytest.mark.parametrize("judges", [["p1", "p2", "p3"], ["p1", "p2"]])
+def test_a_coordinator_that_others_have_penalised_seals_no_roster_without_them(judges):
+    swarm = elastic_swarm([0.3] * 4)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        for name in judges:
+            swarm.life(name).peer._core.penalties.impose("sim-p0", Role.COORDINATOR, "a test", wasted=100)
+        await until(lambda: swarm.best.height >= 16)
+
+    seals = [seal for seal in play(swarm, main())[4:] if seal.parts]
+    assert {len(contributors(swarm, seal)) for seal in seals} == {4}
+    assert "sim-p0" not in {seal.coordinator for seal in seals}
+
+
+def test_a_peer_whose_trainer_died_between_rounds_still_calls_in_its_turn():
+    swarm = elastic_swarm([0.3] * 4, keep_every=0.5)
+
+    async def main():
+        for height in range(3, 9):
+            await until(lambda height=height: all(swarm.life(name).peer.head.height >= height for name in swarm.steps))
+            first = swarm.life("p0").peer._succession.ordered()[0]
+            swarm.life(swarm.name_of(first)).island.fail_next = True
+        await until(lambda: swarm.best.height >= 10)
+
+    times = [swarm.sealed_at[hash_of(seal)] for seal in play(swarm, main())[2:]]
+    assert max(later - earlier for earlier, later in zip(times, times[1:], strict=False)) < 3 + 2 * SILENCE
+
+
+def test_reducers_do_not_wait_for_a_member_that_has_restarted():
+    swarm = elastic_swarm([2.0] * 4, **LONG_ROUNDS)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        sealed = len(swarm.seals)
+        await until(lambda: len(swarm.seals) > sealed)
+        await asyncio.sleep(0.3)
+        swarm.crash("p3")
+        swarm.restart("p3")
+        await until(lambda: swarm.best.outer_step >= 3)
+
+    play(swarm, main())
+    reasons = [fields["reason"] for _, _, fields in swarm.named("refused") if fields["peer"] == "sim-p3"]
+    assert [reason for reason in reasons if reason.startswith("nothing from it")]
+    assert [reason for reason in reasons if reason.startswith("no chunk")] == []
+
+
+def test_a_peer_that_restarts_keeps_its_batch_and_its_rates():
+    swarm = elastic_swarm([0.1, 0.8, 0.8, 0.8], nodes=4, bandwidth=20_000)
+    before, after = [], []
+
+    def note(found):
+        core = swarm.life("p0").peer._core
+        found += [core.rosters.batch, core.rates.upload]
+
+    async def main():
+        await until(lambda: swarm.life("p0").running and swarm.life("p0").peer.replica is not None)
+        await until(lambda: swarm.life("p0").peer.head.outer_step >= 6)
+        note(before)
+        swarm.crash("p0")
+        swarm.restart("p0")
+        await asyncio.sleep(0.3)
+        note(after)
+
+    play(swarm, main())
+    assert before[0] > 2 * BATCH and before[1] > 0
+    assert after == pytest.approx(before, rel=0.3)
+
+
+def test_the_batch_is_divided_before_the_first_round_has_ended():
+    swarm = elastic_swarm([0.1, 0.8, 0.8, 0.8], nodes=4, **LONG_ROUNDS)
+    seals = [seal for seal in play(swarm, until(lambda: swarm.best.height >= 3)) if seal.parts]
+    assert entry(seals[0], "p0").steps > 5 * entry(seals[0], "p1").steps
+    assert entry(seals[1], "p0").steps < 2 * entry(seals[1], "p1").steps
+
+
+def test_a_peer_without_samples_gets_some_before_a_long_round_and_does_not_lower_its_medians():
+    swarm, heights = elastic_swarm([0.1] * 4, **LONG_ROUNDS), []
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        await until(lambda: swarm.life("p3").peer.is_in_round)
+        heights.append(swarm.best.height)
+        swarm.crash("p3")
+        swarm.restart("p3")
+        await until(lambda: swarm.best.height >= heights[0] + 5)
+
+    seals = [seal for seal in play(swarm, main())[heights[0] + 1 :] if entry(seal, "p3")]
+    assert seals[0].leases
+    assert entry(seals[1], "p3").weight == 0 or 4 * entry(seals[1], "p3").steps >= STEPS
+    assert entry(seals[2], "p3").weight > 0
