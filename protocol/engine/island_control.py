@@ -164,13 +164,8 @@ class IslandControl:
 
         They would lower the median steps and tokens of the roster, to which the others' work is scaled down.
         """
-        rules, rosters, brought = self._manifest.round, self._core.rosters, self.accounts.snapshot(snapshot, fragment)
-        if not (self._manifest.is_elastic and rules.is_guarded) or self._core.winding_up:
-            return False
-        others = [member for member in rosters.members if member.peer != self._core.me]
-        training = [member for member in others if member.steps > self.accounts.inner_steps]
-        is_spared = len(training) >= max(rules.contributors, rules.quorum)
-        return is_spared and rosters.is_newcomer and bool(brought.tokens) and 4 * brought.steps < rules.inner_steps
+        brought = self.accounts.snapshot(snapshot, fragment)
+        return brought.tokens > 0 and brought.steps < self._core.rosters.fewest_steps and not self._core.winding_up
 
     def _lease_for(self, brought: Snapshot) -> int:
         """Return how many sample units this peer wants to hold, given its work since the fragment's last round."""

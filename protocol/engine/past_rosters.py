@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
 from operator import attrgetter
-from statistics import median_high
+from statistics import median_high, median_low
 from typing import Protocol
 
 import msgspec
@@ -59,6 +59,8 @@ class PastRosters:
         self._turns: dict[PeerId, dict[int, float]] = {}
         """Per peer and fragment, when it last contributed or was invited by us."""
         self._surplus_rounds = 0
+        self.fewest_steps = 0.0
+        """The steps below which this peer contributes nothing to the next round, because it has only just begun."""
         self.members: list[Member] = []
         """The last committed roster."""
         self.contributors: deque[set[str]] = deque(maxlen=RECENT)
@@ -98,6 +100,7 @@ class PastRosters:
         self.members, speed_of = seal.members, self._manifest.merging.speed_of
         if speed_of is None:
             return
+        self.fewest_steps = self._fewest_steps_after(seal)
         if seal.parts:
             self.contributors.append({member.peer for member in seal.members if member.weight})
         for member in seal.members:
@@ -108,6 +111,16 @@ class PastRosters:
                     size = attrgetter("steps" if self._rules.nodes else "weight")
                     usual = median_high(size(other) for other in seal.members if other.weight)
                     self._warn_of_surplus(size(member) / max(usual, 1), speed_of(member))
+
+    def _fewest_steps_after(self, seal: Seal) -> float:
+        """Return a quarter of the others' steps if this peer had none in a roster, and they can do without it."""
+        rules = self._rules
+        is_new = any(member.peer == self._core.me and not member.steps for member in seal.members)
+        training = [member.steps for member in seal.members if member.steps > rules.inner_steps]
+        if not (is_new and self._manifest.is_elastic and len(training) >= rules.quorum):
+            return 0.0
+        # After a round for leases, the others still have the steps that they stated in it.
+        return (median_low(training) if seal.leases else rules.inner_steps) / 4
 
     def divide(self, body: Body) -> None:
         """Size this peer's part of the next round by the commit that it has just applied."""
@@ -237,11 +250,6 @@ class PastRosters:
         if peer not in self._slow or not report.tokens:
             return report
         return msgspec.structs.replace(report, tokens=max(round(report.tokens * self._work[peer].arrived), 1))
-
-    @property
-    def is_newcomer(self) -> bool:
-        """Whether this peer had not begun to train when the last roster was sealed."""
-        return any(member.peer == self._core.me and not member.steps for member in self.members)
 
     @property
     def can_wait(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 
 import pytest
 
@@ -82,7 +83,7 @@ def test_a_peer_whose_trainer_died_between_rounds_still_calls_in_its_turn():
         await until(lambda: swarm.best.height >= 10)
 
     times = [swarm.sealed_at[hash_of(seal)] for seal in play(swarm, main())[2:]]
-    assert max(later - earlier for earlier, later in zip(times, times[1:], strict=False)) < 3 + 2 * SILENCE
+    assert max(later - earlier for earlier, later in itertools.pairwise(times)) < 3 + 2 * SILENCE
 
 
 def test_reducers_do_not_wait_for_a_member_that_has_restarted():
@@ -121,7 +122,8 @@ def test_a_peer_that_restarts_keeps_its_batch_and_its_rates():
         note(after)
 
     play(swarm, main())
-    assert before[0] > 2 * BATCH and before[1] > 0
+    assert before[0] > 2 * BATCH
+    assert before[1] > 0
     assert after == pytest.approx(before, rel=0.3)
 
 
@@ -145,5 +147,5 @@ def test_a_peer_without_samples_gets_some_before_a_long_round_and_does_not_lower
 
     seals = [seal for seal in play(swarm, main())[heights[0] + 1 :] if entry(seal, "p3")]
     assert seals[0].leases
-    assert entry(seals[1], "p3").weight == 0 or 4 * entry(seals[1], "p3").steps >= STEPS
+    assert contributors(swarm, seals[1]) == {"p0", "p1", "p2"}
     assert entry(seals[2], "p3").weight > 0
