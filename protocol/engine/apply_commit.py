@@ -173,6 +173,7 @@ class CommitApplier:
     def _note_members(self, body: Body, me: int | None) -> None:
         """Update the records of the commit's members, and pass this peer's new leases to the island."""
         self._succession.committed(PeerId(body.seal.coordinator))
+        self._succession.outvoted(body.seal)
         self._succession.note_slow(body.seal)
         self._succession.rosters.divide(body)
         for member in body.seal.members:

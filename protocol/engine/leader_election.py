@@ -124,6 +124,12 @@ class LeaderElection:
             if named == coordinator:
                 self._penalties.excuse(peer, Role.MEMBER)
 
+    def outvoted(self, seal: Seal) -> None:
+        """Forgive a coordinator whose round most peers have joined without us. Refusing it costs only our own work."""
+        is_absent = all(member.peer != self._me for member in seal.members)
+        if is_absent and 2 * len(seal.members) > len(self._directory.candidates()) + 1:
+            self._penalties.excuse(PeerId(seal.coordinator), Role.COORDINATOR)
+
     def note_slow(self, seal: Seal) -> None:
         """Remember which members of a committed roster were slow, and pass it on to :attr:`rosters`."""
         self.rosters.note(seal)

@@ -140,9 +140,16 @@ class PastRosters:
         Until then all nodes have equal batches, so the fast ones take more steps than their allowance covers. That
         first round is also the longest, because no link has been measured.
         """
-        if self._manifest.trains_through and seal.parts and not self._paces:
-            self._note_paces({member.peer: member.weight for member in seal.members if member.weight})
-            self._resize([member.peer for member in seal.members])
+        if self._paces or not (self._manifest.trains_through and seal.parts):
+            return
+        tokens = {member.peer: member.weight for member in seal.members if member.weight}
+        # The members have started at different times. Their steps since the last roster all cover the same time.
+        earlier = {member.peer: member.steps for member in self.members}
+        since = {one.peer: one.steps - earlier[one.peer] for one in seal.members if one.peer in tokens.keys() & earlier}
+        if 2 * median_high(since.values() or [0]) >= self._rules.inner_steps:
+            tokens = {peer: steps for peer, steps in since.items() if steps > 0}
+        self._note_paces(tokens)
+        self._resize([member.peer for member in seal.members])
 
     def _resize(self, trainers: list[str]) -> None:
         """Give this peer its share of the batch, if the run divides it."""
@@ -158,7 +165,9 @@ class PastRosters:
 
     def _note_work(self, body: Body) -> None:
         manifest, members = self._manifest, body.seal.members
-        before = {peer for peer, work in self._work.items() if work.allowed} or {member.peer for member in members}
+        before = {peer for peer, work in self._work.items() if work.allowed}
+        if not self._paces:
+            before = {member.peer for member in members}
         self._work = {member.peer: work for member, work in zip(members, work_of(body, manifest), strict=True)}
         self._note_paces({peer: work.allowed for peer, work in self._work.items() if work.allowed and peer in before})
         self._slow = [members[number].peer for number in body.seal.slow if members[number].weight]

@@ -72,6 +72,18 @@ def test_a_coordinator_that_others_have_penalised_seals_no_roster_without_them(j
     assert "sim-p0" not in {seal.coordinator for seal in seals}
 
 
+def test_a_peer_that_alone_has_penalised_a_coordinator_misses_only_one_of_its_rounds():
+    swarm = elastic_swarm([0.3] * 4)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        swarm.life("p1").peer._core.penalties.impose("sim-p0", Role.COORDINATOR, "a test", wasted=100)
+        await until(lambda: [seal.coordinator for seal in swarm.seals.values()].count("sim-p0") >= 5)
+
+    seals = [seal for seal in play(swarm, main()) if seal.parts]
+    assert sum("p1" not in contributors(swarm, seal) for seal in seals) <= 1
+
+
 def test_a_peer_whose_trainer_died_between_rounds_still_calls_in_its_turn():
     swarm = elastic_swarm([0.3] * 4, keep_every=0.5)
 
