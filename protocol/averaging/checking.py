@@ -15,6 +15,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, PeerSlow, PeerUnreachable, TransportError, fault_of
 from atoll.protocol.diloco.robust import FEWEST
 from atoll.protocol.rules.attestation import detach
@@ -32,7 +33,7 @@ from .free_riding import EVERY
 from .magnitudes import EXCESSIVE, Screen
 from .notary import Attester, Notary
 from .proofs import Proof, find_lie, signed_limit
-from .round_state import CHUNK_RETRY, RoundState, Surroundings
+from .round_state import RoundState, Surroundings
 
 SAMPLED = 0.1
 """The share of the chunks that all members together draw."""
@@ -272,7 +273,7 @@ class Checking(RoundState):
             return []
         asking = asyncio.get_running_loop().create_task(self._ask(self.peers[reducer], digest, frames))
         try:
-            while not (await asyncio.wait([asking], timeout=self.silence * CHUNK_RETRY))[0]:
+            while not (await asyncio.wait([asking], timeout=waits.RETRY(self.silence)))[0]:
                 if self.outcome.done() and around.messenger.epoch > began:
                     return None
                 # Averages that are still arriving share the links with the evidence.
@@ -295,7 +296,7 @@ class Checking(RoundState):
             except PeerMisbehaved:
                 raise
             except (TransportError, TimeoutError):
-                await asyncio.sleep(self.silence * CHUNK_RETRY)
+                await asyncio.sleep(waits.RETRY(self.silence))
 
     def _pass(self, digest: bytes) -> None:
         self._passed.add(digest)

@@ -10,14 +10,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from atoll.protocol.base import waits
 from atoll.protocol.membership.bandwidth import Account, Reading
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.wire.messages import Commit, Seal, size_of
 
-LATE = 0.1
-"""A member's download was its limit if the averages arrived this share of the failure timeout after the commit."""
-BRIEF = 0.5
-"""A transfer shorter than this share of the failure timeout is easily distorted, for example by a cold start."""
+LATE, BRIEF = 1 / waits.LATENCY.part, waits.COLD_START.times  # The released names.
 
 
 class Burst:
@@ -97,7 +95,7 @@ class LinkMeter:
         chunks = commit.body.chunks if commit is not None else []
         arrived = sum(me in members_in(entry.contributors, len(seal.members)) for entry in chunks)
         is_cut = arrived < due
-        is_late = not account.whole or account.seconds > self.committed_at + LATE * self._silence
+        is_late = not account.whole or account.seconds > self.committed_at + waits.LATENCY(self._silence)
         is_portion = 0 < due < sum(part.count for part in seal.parts)
         upload, download = self._acknowledged_rate(is_portion), self._download
         if commit is None:
@@ -112,7 +110,7 @@ class LinkMeter:
         elif not (is_cut or is_late or me in seal.slow):
             usual = self._usual_rate(account)
             upload, download = max(upload, usual if due else 0.0), max(download, usual)
-        is_sure = me in seal.slow or account.seconds > BRIEF * self._silence
+        is_sure = me in seal.slow or account.seconds > waits.COLD_START(self._silence)
         sent = Reading(upload * account.load, is_sure, is_cut, is_portion)
         return sent, Reading(download * account.load, is_sure, is_late)
 

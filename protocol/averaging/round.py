@@ -31,7 +31,7 @@ from .contribution import Contribution, watched
 from .device_encoder import Encoded
 from .reassignment import Reassignment
 from .reducer import Reducer
-from .round_state import CHUNK_RETRY, Surroundings
+from .round_state import Surroundings
 from .voting import Voting
 
 UNEVEN = 1.5
@@ -346,7 +346,7 @@ class Round(Reassignment, Voting):
                 if stream is not None:
                     self._shut(stream)
                     await stream.close()
-            await asyncio.sleep(self.silence * CHUNK_RETRY)
+            await asyncio.sleep(waits.RETRY(self.silence))
 
     def _is_sent_to(self, part: Part) -> bool:
         """Return whether this member's contribution, or its portion, has any chunk of a partition."""

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.errors import Fault
 from atoll.protocol.base.refusal_log import Events
@@ -31,8 +32,7 @@ from .device_encoder import Encoded
 from .link_meter import LinkMeter
 from .replica import Replica
 
-CHUNK_RETRY = 0.2
-"""The pause between two attempts to reach a reducer or a serving peer, as a share of the failure timeout."""
+CHUNK_RETRY = waits.RETRY.times  # The released name.
 
 
 @dataclass

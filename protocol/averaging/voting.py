@@ -22,7 +22,7 @@ from atoll.protocol.wire.transport import PeerId
 
 from .checking import Checking
 from .device_encoder import Encoded
-from .round_state import CHUNK_RETRY, Surroundings
+from .round_state import Surroundings
 
 MAX_PROPOSALS = 2
 """The most bodies accepted from one member for one roster: one as leader, and one more after a reassignment."""
@@ -298,7 +298,7 @@ class Voting(Checking):
         while not self._stands(body):
             if self.around.replica.position.head.outer_step > self.place or self.outcome.done():
                 return False
-            await self._changed.wait(self.silence * CHUNK_RETRY)
+            await self._changed.wait(waits.RETRY(self.silence))
         return True
 
     async def _consider(self, commit_id: bytes, proposal: Proposal) -> None:
@@ -368,7 +368,7 @@ class Voting(Checking):
                 self._refused(proposer, f"{reason} this peer, or {self.peers[reducer]}")
                 if proposer == self.leader() or others - {proposer}:
                     self._two_stories(reducer, f"{reason} this reducer, or {proposal.by}")
-            await self._changed.wait(self.silence * CHUNK_RETRY)
+            await self._changed.wait(waits.RETRY(self.silence))
         proposal.refused = False
 
     def _two_stories(self, reducer: int, reason: str) -> None:
@@ -394,7 +394,7 @@ class Voting(Checking):
             if self._is_paced and self.has_commit and not is_committed:
                 return  # Our vote is not needed any more, and a slow link must not fetch the chunks twice.
             if self._are_coming(missing, began):
-                await self._changed.wait(self.silence * CHUNK_RETRY)
+                await self._changed.wait(waits.RETRY(self.silence))
                 continue
             voters = list(proposal.votes) if proposal is not None else []
             ordered = [*voters, *(m for m in range(len(self.members)) if m not in voters)]
@@ -403,7 +403,7 @@ class Voting(Checking):
                 for entry, data in zip(body.chunks, await around.fetch(body, donors, self.held.get), strict=True):
                     self.held[entry.hash] = data
             except TransportError:
-                await self._changed.wait(self.silence * CHUNK_RETRY)
+                await self._changed.wait(waits.RETRY(self.silence))
         chunks = [self.held[entry.hash] for entry in body.chunks]
         await around.transport.offload(
             check_all, body, chunks, around.layout, around.replica.codec, around.manifest.merging

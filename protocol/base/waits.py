@@ -53,6 +53,8 @@ COMPANY = Wait(3)
 """A peer that was heard in this time is shown as present."""
 LONG_GONE = Wait(30)
 """A peer that has been silent for so long is the first to be forgotten."""
+IN_CONTACT = Wait(6)
+"""In a crowd, a peer that was heard in this time is told of commits. The first candidates hear all that train."""
 STALL = Wait(part=2)
 """A longer gap between two looks at the clock means that this process, and not the others, was held up."""
 
@@ -62,6 +64,10 @@ BRIEF = Wait(part=5)
 """For something that a healthy peer does at once, and that a round can do without."""
 LATENCY = Wait(part=10)
 """A difference in time that latency alone can explain."""
+COLD_START = Wait(0.5)
+"""A shorter transfer is easily distorted, for example by a new connection, so its rate needs a second reading."""
+RETRY = Wait(0.2)
+"""Between two attempts to reach a reducer or a serving peer. Several fit into the time for which others wait."""
 REPEAT = Wait(part=2)
 """Before a message is repeated or an answer is given up. It leaves time for a second attempt within the timeout."""
 EXCHANGE = Wait(2)
@@ -126,5 +132,12 @@ FIRST_DISTRUST, LONGEST_DISTRUST = Wait(8), Wait(64)
 """For which the signers of a false or unavailable commit cannot end a round with another one."""
 LONGEST_DOUBT = Wait(60)
 """The most for which a peer's claims of a head are ignored after they could not be verified."""
+UNPROVEN_LOG = Wait(120)
+"""For the state of a log that a stranger may have fabricated, if this peer has no head. If the log is true, that is
+time for its donor to restart, or for the server's next anchor to prove it."""
+STOPPED_CHAIN = Wait(4)
+"""A chain has stopped if it has not grown for this time and a few of our own rounds. One fault can take so long."""
+ADVICE = Wait(12)
+"""Before a peer that lacks a quorum or a state advises its user. Both usually return with a restart."""
 PROGRESS_NOTE = Wait(2)
 """Between two notes on a download."""

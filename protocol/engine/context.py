@@ -40,8 +40,7 @@ from .past_rosters import PastRosters
 
 CROWD = 16
 """If a peer knows more others than this, and than fit in a group, it no longer sends anything to all of them."""
-IN_CONTACT = 6
-"""The failure timeouts for which a peer that was heard still counts as in contact."""
+IN_CONTACT = waits.IN_CONTACT.times  # The released name.
 
 
 @dataclass(eq=False, kw_only=True)
@@ -172,7 +171,8 @@ class Context:
         """
         if not self.is_crowded:
             return list(self.directory.known)
-        since, candidates = self.transport.now() - IN_CONTACT * self.silence, set(self.directory.candidates())
+        since = self.transport.now() - waits.IN_CONTACT(self.silence)
+        candidates = set(self.directory.candidates())
         return [
             peer for peer in self.directory.known
             if self.messenger.heard(peer) > since or (peer not in candidates and self.is_direct(peer))

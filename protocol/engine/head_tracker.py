@@ -15,10 +15,6 @@ from atoll.protocol.wire.transport import PeerId
 from .context import Context
 from .split_watch import SplitWatch
 
-UNPROVEN_WAIT = 120
-"""Failure timeouts for which a peer without a head waits for the state of a log that a stranger may have fabricated.
-If the log is true, that is time for its donor to restart, or for the server's next anchor to prove it."""
-
 
 class HeadTracker:
     """The heads that other peers claim, and how far this peer trusts each claim."""
@@ -162,8 +158,9 @@ class HeadTracker:
             self._core.events(
                 "warning",
                 message=f"nobody has delivered the state of the rounds that this peer was shown within "
-                f"{UNPROVEN_WAIT * self._silence:.0f} s, and in an open run without an anchor they may be fabricated. "
-                "It now joins rounds without that state, and still switches to a heavier chain if it can fetch one",
+                f"{waits.UNPROVEN_LOG(self._silence):.0f} s, and in an open run without an anchor they may be "
+                "fabricated. It now joins rounds without that state, and still switches to a heavier chain if it can "
+                "fetch one",
             )
         return self._has_given_up
 
@@ -173,7 +170,8 @@ class HeadTracker:
         A long download thus does not use up the wait, and further logs, from whichever identity, do not extend it.
         """
         if self._lacks_shown_state():
-            self._gives_up_at = min(self._gives_up_at, self._core.transport.now() + UNPROVEN_WAIT * self._silence)
+            limit = self._core.transport.now() + waits.UNPROVEN_LOG(self._silence)
+            self._gives_up_at = min(self._gives_up_at, limit)
 
     def owe(self, head: Head) -> None:
         """Record that this peer once had ``head`` and has lost its state."""

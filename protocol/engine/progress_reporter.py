@@ -27,9 +27,7 @@ TRAINS: tuple[State, ...] = ("training", "waiting", "starting")
 """The states of a peer that is in no round. Which one applies depends on its island."""
 FIRST = 3
 """The number of candidates that receive reports."""
-PATIENCE = 12
-"""Failure timeouts for which a peer searches for a missing state before it advises the user. The wait quadruples after
-each warning."""
+PATIENCE = waits.ADVICE.times  # The released name.
 
 
 class ProgressReporter:
@@ -54,7 +52,7 @@ class ProgressReporter:
         """Set this to send a report early, after a change that others should know about."""
         self._lacking: float | None = None
         """The time since which a state that this peer once had, or was shown, has been missing. None if none is."""
-        self._patience = PATIENCE * core.silence
+        self._patience = waits.ADVICE(core.silence)
         self._idle_since: float | None = None
         """The time since which this peer has had no samples, across commits. None while it has some."""
         self._told_all_at = float("-inf")
@@ -164,7 +162,7 @@ class ProgressReporter:
             self._short_since = None
         elif self._short_since is None:
             self._short_since = now
-        elif now - self._short_since > PATIENCE * self._silence:
+        elif now - self._short_since > waits.ADVICE(self._silence):
             self._short_since = math.inf
             remedy = quorum_remedy(here)
             message = f"nothing is committed, because only {below_quorum(here, quorum)}; start more nodes, or {remedy}"
@@ -229,7 +227,7 @@ class ProgressReporter:
         for ever, so the user must decide.
         """
         if not self._heads.owes() or self._core.has_ended:
-            self._lacking, self._patience = None, PATIENCE * self._silence
+            self._lacking, self._patience = None, waits.ADVICE(self._silence)
             return
         self._lacking = self._lacking if self._lacking is not None else now
         if now - self._lacking < self._patience or self._heads.ahead or self._heads.plan is not None:
@@ -241,6 +239,8 @@ class ProgressReporter:
         anew = "stop all peers, delete the folder store/ in the state folder of each, and start them"
         if self._heads.owed == GENESIS:
             anew = "restart the peers that show this warning"
+            if not self._core.fetcher.is_progress_proven:
+                anew += f", or wait until they give up after {waits.UNPROVEN_LOG(self._silence):.0f} s"
         self._events(
             "warning",
             message=f"nobody has {self._lacked()}: none of the {heard} peers in contact has offered it "

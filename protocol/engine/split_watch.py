@@ -6,14 +6,16 @@ and every switch costs a download, its leases and its uncommitted steps.
 
 from __future__ import annotations
 
+from atoll.protocol.base import waits
 from atoll.protocol.sync.fetcher import Plan
 from atoll.protocol.wire.messages import Head, better
 from atoll.protocol.wire.transport import PeerId
 
 from .context import Context
 
-ROUNDS, TIMEOUTS = 3, 4
-"""A chain counts as stopped if it has not grown for this many of our own rounds plus this many failure timeouts."""
+ROUNDS = 3
+"""A chain counts as stopped if it has not grown for this many of our own rounds plus :data:`.waits.STOPPED_CHAIN`."""
+TIMEOUTS = waits.STOPPED_CHAIN.times  # The released name.
 
 
 class SplitWatch:
@@ -42,7 +44,7 @@ class SplitWatch:
         if any(better(plan.offered[peer], core.head) and self._may_train(peer) for peer in holders):
             return False
         now, known = core.transport.now(), self._other
-        patience = self._rounds * period + TIMEOUTS * core.silence
+        patience = self._rounds * period + waits.STOPPED_CHAIN(core.silence)
         if core.elapsed() > patience:
             return False
         if known is None or known[0] != plan.head:

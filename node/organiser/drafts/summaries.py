@@ -48,7 +48,16 @@ def model_lines(manifest: Manifest, tables: Tables) -> list[str]:
         budget = manifest.round.every * manifest.budget.rounds if manifest.round.by == "tokens" else 0
         length = f", about {budget:,.0f} tokens" if budget else ""
         lines.append(f"training: {inner.optimizer} with a peak learning rate of {rate:g}, batch {inner.batch}{length}")
-    return lines + describe_protection(manifest)
+    return lines + _pause_lines(manifest) + describe_protection(manifest)
+
+
+def _pause_lines(manifest: Manifest) -> list[str]:
+    """Name the setting that keeps the nodes of a run with a token budget from training through long rounds."""
+    if manifest.budget.by != "tokens" or manifest.is_elastic:
+        return []
+    causes = {"stages.count": manifest.whole.stages.count > 1, "outer.period": manifest.outer.period > 1}
+    cause = next((name for name, is_set in causes.items() if is_set), "codec.window")
+    return [f"rounds: with {cause}, they keep their length, so nodes pause whenever one outlasts round.overlap"]
 
 
 def data_line(tables: Tables) -> str:

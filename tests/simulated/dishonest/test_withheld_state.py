@@ -7,7 +7,7 @@ import math
 
 import pytest
 
-from atoll.protocol.engine.head_tracker import UNPROVEN_WAIT
+from atoll.protocol.base import waits
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.transport import Admission, Transport
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 AUTHORS = ("x", "y")
 NEWCOMERS = ("a", "b")
 IDS = {name: Ed25519Signer.from_seed(name.encode() * 32).peer_id for name in (*AUTHORS, *NEWCOMERS)}
-WAIT = UNPROVEN_WAIT * owned().round.silence
+WAIT = waits.UNPROVEN_LOG(owned().round.silence)
 
 
 async def withhold(swarm: Swarm) -> Peer:
