@@ -25,8 +25,11 @@ from .peer_progress import PeerProgress
 ALONE, LOOKING = waits.ALONE.times, waits.LOOKING.times  # The released names.
 LATE_COMMITS = 2
 """The most commits by which a peer that is waited for may seem to be behind. Its record can be a commit old."""
+CATCHING_UP = 8
+"""The same where nodes train through rounds. If rounds follow each other at once, a slow downlink gains on the run only
+while they wait for it."""
 LONGEST_TRANSFER = 3
-"""The most that a round's duration counts for in that wait, in ideal transfers. The rest of it was a fault."""
+"""The most that a round's duration counts for in the wait for such a peer, in ideal transfers. The rest was a fault."""
 MEETING = PUBLISH_EVERY + 2 * READ_EVERY[1]
 """Extra seconds that a peer without state waits before it restarts a run that others say exists. This gives peers
 behind NAT time to read its record and connect to it."""
@@ -305,12 +308,13 @@ class RoundTrigger:
         core, head = self._core, self._core.head
         if self._flights.several or not self._rules.nodes or len(live) >= self._rules.max_group:
             return False
+        behind = CATCHING_UP if core.manifest.trains_through else LATE_COMMITS
         late = (
             peer
             for peer in self._directory.recent(self._messenger.unreachable())
             if (claimed := self._heads.claimed.get(peer)) is not None
             and peer not in live
-            and head.height - LATE_COMMITS <= claimed.height < head.height
+            and head.height - behind <= claimed.height < head.height
         )
         if not any(late):
             return False

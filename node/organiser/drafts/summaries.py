@@ -52,11 +52,15 @@ def model_lines(manifest: Manifest, tables: Tables) -> list[str]:
 
 
 def _pause_lines(manifest: Manifest) -> list[str]:
-    """Name the setting that keeps the nodes of a run with a token budget from training through long rounds."""
-    if manifest.budget.by != "tokens" or manifest.is_elastic:
+    """Name the setting that keeps nodes from training through long rounds; see ``Manifest.is_elastic``."""
+    causes = {
+        "stages.count": manifest.whole.stages.count > 1,
+        "outer.period": manifest.outer.period > 1,
+        "codec.window": manifest.codec.window > 0,
+    }
+    cause = next((name for name, is_set in causes.items() if is_set), None)
+    if cause is None or not manifest.round.nodes:
         return []
-    causes = {"stages.count": manifest.whole.stages.count > 1, "outer.period": manifest.outer.period > 1}
-    cause = next((name for name, is_set in causes.items() if is_set), "codec.window")
     return [f"rounds: with {cause}, they keep their length, so nodes pause whenever one outlasts round.overlap"]
 
 

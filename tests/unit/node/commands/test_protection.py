@@ -29,3 +29,11 @@ def test_a_protection_without_robust_merging_gets_a_warning(setting, tmp_path, m
     monkeypatch.chdir(tmp_path)
     assert run(["manifest", "new", "--data", "private", "--no-robust", "--set", setting]) == 0
     assert f"{setting.partition('=')[0]} has no effect without round.robust" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("options", "causes"), [("", []), ("--set stages.count=2", ["stages.count"])])
+def test_new_names_a_setting_that_makes_nodes_pause(options, causes, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert run(["manifest", "new", "--data", "private", "--nodes", "4", *options.split()]) == 0
+    lines = [line for line in capsys.readouterr().out.splitlines() if line.startswith("rounds: with ")]
+    assert all(cause in line for cause, line in zip(causes, lines, strict=True))
