@@ -121,9 +121,10 @@ def show(
     paths = given.values["data.path"]
     table, seen = sharded_table(paths, val_data, given.values.get("data.text_field")) | given.data_fields(), {}
     with reporting():
+        tokenizer = None if given.wants_bytes else tokenizer
         if (model or tokenizer) and chat_template:
             tokenizer = with_markers(given, given.model_table()).get("tokenizer")
-        if model or tokenizer:
+        if model or tokenizer or given.wants_bytes:
             survey, config, folder, context = checks.survey_for(table, model, tokenizer, context)
             assert survey is not None
             seen = view(survey, config, load_tokenizer(folder), context, examples)

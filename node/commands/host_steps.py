@@ -157,6 +157,8 @@ class Host:
             raise folder.other_run(held, "which `atoll host` did not start. To serve that one, give its --manifest")
         if stored is not None and wanted is None:
             planned = (stored.planned or {}) | ({"data": given.get("data")} if _needs_copy(stored) else {})
+            if self._planned.get("tokenizer") == "bytes" and "tokenizer" not in load_signed(folder.manifest).model:
+                planned["tokenizer"] = "bytes"  # It only states what the run does, however it came to that.
             if name := next((name for name, value in self._planned.items() if planned.get(name) != value), None):
                 raise folder.other_run(held, f"which was made with another {flags[name]}. To resume it, leave that out")
         return stored is None
@@ -290,17 +292,18 @@ class Host:
             raise UsageError("choose the model with one of --model NAME, --preset 150m and --init-from PATH")
         if given.values.get("access.admit") == "list" and folder.peer_id() not in given.values.get("access.peers", ()):
             raise UsageError(f"access.peers must list this server, which is {folder.peer_id()}; or use --admit ticket")
-        full = resolved(given)
-        shape = planned_shape(full, parameters=None) if full.model.model else given_settings.shape(full, None)
-        self._check_machine(shape, full.model.stages or 1)
         if name is None and "name" not in given.values:
             name = Path(str(named[0])).name[:64] or "run"
         if name is not None:
             values["settings"] = [*values.get("settings", ()), f"name={name}"]
+        options = PlanOptions.read(values).with_tokenizer()
+        full = resolved(options.given)
+        shape = planned_shape(full, parameters=None) if full.model.model else given_settings.shape(full, None)
+        self._check_machine(shape, full.model.stages or 1)
         self._settings.planned = self._planned
         folder.save(self._settings)  # Without a run id, it marks the manifest as unfinished.
         with reporting():
-            plan = plan_for_host(PlanOptions.read(values))
+            plan = plan_for_host(options)
             print_notes(Notes(plan.lines(), plan.warnings), self._say)
             if (draft := write_plan(plan)) is None:
                 return ResourceError.exit_code

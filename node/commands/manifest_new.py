@@ -137,9 +137,12 @@ def new(
     arguments = dict(locals())
     from atoll.node.organiser.drafts.new_draft import DraftOptions, check_output, write_draft
     from atoll.node.organiser.drafts.run_settings import RunSettings
+    from atoll.node.organiser.drafts.tokenizer_choice import bytes_notes
 
     check_output(output, force)
+    given = RunSettings.read(arguments, settings)
     with reporting():
-        draft = write_draft(output, DraftOptions(RunSettings.read(arguments, settings), tokens, peers, epochs))
+        draft = write_draft(output, DraftOptions(given, tokens, peers, epochs))
+    draft.notes.lines.extend(bytes_notes(given))
     print_draft(draft, output)
     return 0

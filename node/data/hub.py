@@ -122,7 +122,9 @@ def survey_hub(config: DataConfig, tokenizer: Tokenizer | None, adjust: Adjust =
         shards.append(Shard(len(members), max(int(tokens), 2), parts, is_validation))
     likely = list(range(len(shards))) if config.columns or (has_answers and not config.text_field) else []
     report = Report(notes=selection.notes)
-    return Survey(selection, Index(1, files, shards), revision=info.sha, report=report, example_shards=likely)
+    survey = Survey(selection, Index(1, files, shards), revision=info.sha, report=report, example_shards=likely)
+    survey.listed_columns = _listed_columns(info.card_data) or frozenset()
+    return survey
 
 
 def _check_listing(config: DataConfig, files: Sequence[Candidate], *, is_gated: bool) -> None:
@@ -145,13 +147,19 @@ def _folder_to_list(path: str) -> str:
     return "/".join(components[:stop])
 
 
+def _listed_columns(card: Any) -> frozenset[str] | None:
+    """Return the columns in a data set's card, or None if it has no such list."""
+    try:
+        return frozenset(column_key(feature["name"]) for feature in card["dataset_info"]["features"])
+    except (KeyError, TypeError):
+        return None
+
+
 def _check_card(name: str, card: Any, config: DataConfig) -> bool:
     """Return whether the data set's card lists answers, or raise :class:`DataError` if its columns cannot be used."""
-    try:
-        features = card["dataset_info"]["features"]
-        columns = {column_key(feature["name"]) for feature in features}
-    except (KeyError, TypeError):
+    if (columns := _listed_columns(card)) is None:
         return False
+    features = card["dataset_info"]["features"]
     check_features(name, features, config)
     answers = {name for role in ("messages", "output", "chosen") for name in NAMES[role]}
     return bool(answers & columns) or needs_rows(features, config)

@@ -50,6 +50,8 @@ class Survey:
     """The beginning of the first training document."""
     revision: str | None = None
     """The commit of a Hub data set."""
+    listed_columns: frozenset[str] = frozenset()
+    """The columns that the card of a Hub data set lists."""
     report: Report = field(default_factory=Report)
     """The columns that are not used, and the rows that are left out."""
     example_shards: list[int] = field(default_factory=list)

@@ -13,6 +13,8 @@ from atoll.node.organiser.drafts.flags import EXAMPLE_FLAGS
 from atoll.node.organiser.drafts.new_draft import Draft, DraftOptions, check_output, write_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.scaling import TOKENS_PER_PARAMETER
+from atoll.node.organiser.drafts.summaries import Notes
+from atoll.node.organiser.drafts.tokenizer_choice import with_tokenizer
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
@@ -41,6 +43,7 @@ class PlanOptions:
         machine: The options that are :data:`.machines.FIELDS`.
         machines: Unequal machines, or their file.
         server: The caps of the server of ``atoll host``, and whether it helps.
+        tokenizer_notes: What to say about the tokenizer, or None until it has been chosen.
     """
 
     given: RunSettings
@@ -63,6 +66,7 @@ class PlanOptions:
     helper_rate: str | None = None
     relayed: float | None = None
     server: Caps | None = None
+    tokenizer_notes: Notes | None = None
 
     @classmethod
     def read(cls, arguments: Mapping[str, Any]) -> PlanOptions:
@@ -71,6 +75,13 @@ class PlanOptions:
         machine = {key: values[name] for key in FIELDS if (name := "nodes" if key == "count" else key) in values}
         own = {field.name: values[field.name] for field in fields(cls) if field.name in values}
         return cls(RunSettings.read(values, values.get("settings")), machine, **own)
+
+    def with_tokenizer(self) -> PlanOptions:
+        """Return these options with the run's tokenizer. It is chosen once, because the Hub may come and go."""
+        if self.tokenizer_notes is not None:
+            return self
+        given, notes = with_tokenizer(self.given)
+        return replace(self, given=given, tokenizer_notes=notes)
 
     @property
     def has_data(self) -> bool:
@@ -102,7 +113,8 @@ class Plan:
     def lines(self) -> list[str]:
         """Return the report. A draft states the epochs itself."""
         epochs = [] if self.epoch is None or self.is_written else describe_epochs(self.found.job.tokens, self.epoch)[0]
-        return report.to_text(self.found) + epochs
+        tokenizer = self.options.tokenizer_notes or Notes()
+        return tokenizer.lines + report.to_text(self.found) + epochs
 
     def draft_options(self) -> DraftOptions:
         """Return the settings of the planned run, for ``make_draft``."""
@@ -132,6 +144,7 @@ def make_plan(options: PlanOptions) -> Plan:
     if options.is_tuned and options.tokens is None and options.epochs is None and "data.path" in options.given.values:
         options = replace(options, epochs=HOSTED_EPOCHS)
     _check(options, given_settings.fixed(options.given))
+    options = options.with_tokenizer()
     given, has_output = resolved(options.given), options.output is not None
     fixed, model, lora = given_settings.fixed(given), given.model.model, given.model.lora
     kinds = _machines(options)
@@ -165,6 +178,7 @@ def make_plan(options: PlanOptions) -> Plan:
     if "round.silence" not in given.values and found.slowest_up <= HOME_UP and found.round.transfer > job.silence:
         found = predict(replace(job, silence=min(math.ceil(2 * found.round.transfer), HOME_SILENCE)), found.settings)
     plan = Plan(options, found, epoch, [] if has_output else lost)
+    plan.warnings.extend((options.tokenizer_notes or Notes()).warnings)
     plan.warnings.extend(given_settings.check(given, plan.found, is_written=has_output))
     if epoch is not None and not plan.is_written:
         plan.warnings.extend(describe_epochs(job.tokens, epoch)[1])

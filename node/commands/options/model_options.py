@@ -30,7 +30,13 @@ InitFromOption = Annotated[
 ]
 TokenizerOption = Annotated[
     str | None,
-    option("--tokenizer", "A Hugging Face tokenizer.", "NAME|DIR", group=MODEL, default="the model's own, or bytes"),
+    option(
+        "--tokenizer",
+        "A Hugging Face tokenizer, or `bytes`.",
+        "NAME|DIR",
+        group=MODEL,
+        default="the model's own, or bytes; `plan` and `host` give SmolLM2's to presets from 60m with --data",
+    ),
 ]
 ContextOption = Annotated[int | None, setting("--context", group=MODEL, default="depends on the model")]
 LoraOption = Annotated[

@@ -34,6 +34,8 @@ from .stage_drafts import LAYERS_PROTOCOL, check_cuttable
 from .unused_settings import warn
 
 NAMED_DATA = ("stdlib", "private")
+BYTES = "bytes"
+"""The value of ``--tokenizer`` for a model without one."""
 EXAMPLES_PROTOCOL = lowest_version({"data": {"examples": True}})
 READER_PROTOCOL = lowest_version({"data": {"reader": 2}})
 STEERING_PROTOCOL = lowest_version({"access": {"steerable": True}})
@@ -53,11 +55,13 @@ class RunSettings:
         values: The values by key. Paths of data are lists.
         assigned: The keys that were given with ``--set``.
         lr: The value of ``--lr``, whose key depends on the optimizer.
+        wants_bytes: Whether ``--tokenizer bytes`` was given. A manifest says that by naming no tokenizer.
     """
 
     values: Mapping[str, Any] = field(default_factory=dict)
     assigned: frozenset[str] = frozenset()
     lr: float | None = None
+    wants_bytes: bool = False
 
     @classmethod
     def read(cls, arguments: Mapping[str, Any], words: Iterable[str] | None = None) -> RunSettings:
@@ -88,7 +92,13 @@ class RunSettings:
             values.setdefault("stages.count", values["model.cuts"].count(",") + 2)
         if not 1 <= values.get("protocol", 1) <= NEWEST_PROTOCOL:
             raise UsageError(f"protocol {values['protocol']}: this atoll speaks versions 1 to {NEWEST_PROTOCOL}")
-        return cls(values, frozenset(assigned), arguments.get("lr"))
+        # A folder of that name is a tokenizer like any other.
+        wants_bytes = values.get("model.tokenizer") == BYTES and not os.path.isdir(BYTES)
+        if wants_bytes:
+            if values.keys() & {"model.name", "model.init_from"}:
+                raise UsageError("--tokenizer bytes is only for a new built-in model; leave it out, or give --preset")
+            del values["model.tokenizer"]
+        return cls(values, frozenset(assigned.keys() & values.keys()), arguments.get("lr"), wants_bytes)
 
     def flags(self, *names: str) -> dict[str, Any]:
         """Return the values that the named flags stand for, without those that were not given."""

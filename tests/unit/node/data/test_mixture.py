@@ -104,7 +104,8 @@ def test_show_and_plan_state_shares_and_epochs(capsys):
     x, y = json.loads(capsys.readouterr().out)["sources"]
     assert (x["name"], x["share"], y["share"]) == ("x", 0.25, 0.75)
     assert (x["epochs"], y["epochs"]) == pytest.approx((1 / 6, 1), rel=0.02)
-    assert run(["plan", "--preset", "150m", "--up", "1Gbit", "--epochs", "2", *mixed("x:1", "y:3"), "--json"]) == 0
+    model = ["--preset", "150m", "--tokenizer", "bytes"]
+    assert run(["plan", *model, "--up", "1Gbit", "--epochs", "2", *mixed("x:1", "y:3"), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["sources"][1]["epochs"] == pytest.approx(2, rel=0.01)
 
 

@@ -3,17 +3,21 @@
 import json
 import os
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
 
 import atoll
 from atoll.__main__ import run
+from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.models import export
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.models.huggingface import hf
 from atoll.node.organiser.drafts.new_draft import make_draft
+from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.organiser.drafts.tokenizer_choice import with_tokenizer
 from atoll.node.planning.machines import GPUS, Machine
 from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.protocol.membership.names import read_names
@@ -90,3 +94,15 @@ def test_the_cache_of_model_files_needs_no_installed_atoll(monkeypatch):
     """The image of ``--service compose`` has only its sources."""
     monkeypatch.setattr("importlib.metadata.version", {"transformers": "5", "peft": "1"}.__getitem__)
     assert hf._versions.__wrapped__() == [atoll.__version__, "5", "1"]
+
+
+@pytest.mark.hub
+def test_the_chosen_tokenizer_is_on_the_hub_and_reads_several_bytes_a_token(tmp_path, monkeypatch):
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+    text = "Volunteers train one language model together, and any of them may leave at any time."
+    (tmp_path / "text.txt").write_text(text)
+    given, notes = with_tokenizer(RunSettings.read({"preset": "60m", "data": [str(tmp_path / "text.txt")]}))
+    assert not notes.warnings
+    tokenizer = load_tokenizer(Path(given.model.tokenizer))
+    assert tokenizer.size == 49_152
+    assert 3 * len(tokenizer.encode(text)) < len(text)
