@@ -102,6 +102,7 @@ class ShapedRun:
         self.server = self._start(0, "server", ["host", *words, *plan], {})
         joining = re.compile(r"^    atoll node (\S+)", re.MULTILINE)
         address = self.server.wait("its address", lambda: joining.findall(self.server.out.read_text()))[0]
+        self._address = address
         self.manifest = Manifest.load(self.server.state / "run.toml")
         self.nodes = [self._start_node(host, volunteer, address) for host, volunteer in enumerate(volunteers, 1)]
 
@@ -122,6 +123,11 @@ class ShapedRun:
         words += ["--listen", f"{self._internet.addresses[host]}:31337"]
         variables = {DIARY: str(self._diary(volunteer.name)), UNIT_SECONDS: str(volunteer.step_seconds / BATCH)}
         return self._start(host, volunteer.name, words, variables)
+
+    def restart(self, number: int) -> None:
+        """Start a node that has ended again, on its state folder."""
+        self.nodes[number].close()
+        self.nodes[number] = self._start_node(number + 1, self._volunteers[number], self._address)
 
     def _diary(self, name: str) -> Path:
         return self._here.folder / f"{name}.diary"
@@ -188,7 +194,7 @@ class ShapedRun:
         }
 
     def _node(self, node: Process, volunteer: Volunteer) -> Row:
-        diary = _json_lines(self._diary(node.name))
+        diary = json_lines(self._diary(node.name))
         if not any(word == "stepped" for _, word, _ in diary):
             raise Failed(f"{node.name} has made no step\n{node.story()}")
         if not Path(imported := diary[0][2]).is_relative_to(self._source):
@@ -202,11 +208,11 @@ class ShapedRun:
         }
 
     def _losses(self) -> list[tuple[int, float]]:
-        events = _json_lines(self.server.state / "observer" / EVENT_FILE)
+        events = json_lines(self.server.state / "observer" / EVENT_FILE)
         return [(event["outer_step"], event["val_loss"]) for event in events if event["event"] == "evaluation"]
 
 
-def _json_lines(path: Path) -> list[Any]:
+def json_lines(path: Path) -> list[Any]:
     """Return the complete lines of a file that may not exist, or is still being written."""
     if not path.exists():
         return []
