@@ -73,7 +73,7 @@ def measure(case: Case, logs: Path) -> Row:
                 for process in here.processes:
                     _kill(process)
                 _keep_logs(folder, logs)
-        return record | _pace(course, folder) | {"losses": _losses(team, course, record["began"])}
+        return record | pace(course, folder) | {"losses": _losses(team, course, record["began"])}
 
 
 def _links(case: Case) -> Internet:
@@ -137,7 +137,7 @@ def _keep_logs(folder: Path, logs: Path) -> None:
             shutil.copy(path, logs / "-".join(path.relative_to(folder).parts))
 
 
-def _pace(course: Course, folder: Path) -> Row:
+def pace(course: Course, folder: Path) -> Row:
     """Return the tokens that were trained, and by which share their steps took longer than they were meant to."""
     tokens = 0
     planned = 0.0

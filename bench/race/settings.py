@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from atoll.node.models.config import InnerConfig
 
@@ -18,6 +18,9 @@ class Settings:
         lr: The peak rate of Muon.
         adamw_lr: The peak rate of the embeddings and the norms.
         momentum: Muon's momentum.
+        beta2: The decay of AdamW's average of squares.
+        weight_decay: The decoupled weight decay.
+        warmup: The share of the budget in which the rates rise. They then fall linearly to 0.
         inner_steps: The steps of an average node between two averages of the same weights.
         outer_lr: The rate of the outer SGD with Nesterov momentum.
         outer_momentum: Its momentum.
@@ -28,19 +31,44 @@ class Settings:
 
     lr: float = 0.02
     adamw_lr: float = 0.01
-    momentum: float = 0.95
+    momentum: float = 0.85
+    beta2: float = 0.99
+    weight_decay: float = 0.1
+    warmup: float = 0.1
     inner_steps: int = 20
     outer_lr: float = 0.7
     outer_momentum: float = 0.9
     fragments: int = 2
-    delay: int = 5
-    alpha: float = 0.0
+    delay: int = 7
+    alpha: float = 0.5
 
     @property
     def inner(self) -> InnerConfig:
-        table = {"optimizer": "muon", "lr": self.lr, "adamw_lr": self.adamw_lr, "momentum": self.momentum}
-        return InnerConfig.from_table(table | {"warmup": 0.05, "decay": "linear", "final_lr": 0.0})
+        names = ("lr", "adamw_lr", "momentum", "beta2", "weight_decay", "warmup")
+        table = {name: getattr(self, name) for name in names}
+        return InnerConfig.from_table(table | {"optimizer": "muon", "decay": "linear", "final_lr": 0.0})
+
+    def check(self, system: str) -> None:
+        """Raise :class:`ValueError` or :class:`ManifestError` if the system would refuse these settings."""
+        _ = self.inner
+        if self.inner_steps < 1 or self.fragments < 1:
+            raise ValueError("inner_steps and fragments must be at least 1")
+        if system == "hivemind":
+            return
+        if self.inner_steps % self.fragments or self.delay >= self.inner_steps // self.fragments:
+            raise ValueError("torchft needs fragments that divide inner_steps, and a delay below their quotient")
+
+
+# torchft's delay covers the all-reduce of a fragment on the slowest link, and its round is the shortest that allows it.
+TUNED = {
+    ("torchft", "equal"): Settings(inner_steps=20, delay=7),
+    ("torchft", "unequal"): Settings(inner_steps=24, delay=11),
+    ("torchft-balanced", "unequal"): Settings(inner_steps=56, delay=27),
+    ("hivemind", "equal"): Settings(inner_steps=40),
+    ("hivemind", "unequal"): Settings(inner_steps=60),
+}
 
 
 def tuned(system: str, condition: str) -> Settings:
-    return replace(Settings())
+    """Return the settings with which an alternative races. docs/dev/race.md says how they were chosen."""
+    return TUNED[system, condition]

@@ -12,6 +12,10 @@ from urllib.parse import urlsplit
 import torch
 from torch import nn
 from torch.distributed import TCPStore
+
+from . import torchft_telemetry  # noqa: F401 (it must come before torchft)
+
+# isort: split
 from torchft import Manager, ProcessGroupGloo
 from torchft.checkpointing.http_transport import HTTPTransport
 from torchft.coordination import LighthouseServer

@@ -46,6 +46,10 @@ TINY = {
     "plan churn": ("", "bench.CHURN = bench.CHURN[:1]"),
     "plan links": ("--seconds 25", "bench.LINKS = bench.LINKS[1:2]"),
     "plan optimizer": ("--presets demo", ""),
+    "race": (
+        "--tokens 50000 --conditions equal --systems hivemind",
+        "from bench.race import command as bench; sys.argv += ['--folder', MODEL]",
+    ),
     "reduction": ("--peers 3 --params 300000 --repeats 1", 'bench.CLOSEST["int8"] = ["uniform8"]'),
     "simulated_gpu memory": ("", "bench.compare_memory = lambda at, rows=bench.compare_memory: [next(rows(at))]"),
     "simulated_gpu step": ("", "bench.compare_steps = lambda at, rows=bench.compare_steps: [next(rows(at))]"),
@@ -70,7 +74,7 @@ TINY = {
 """For each benchmark, the options that make it tiny, and code that shrinks what has no option."""
 SHAPED = {
     "homes", "volunteers.goodput", "volunteers.rehearsal", "link", "pace links", "plan links", "stages link",
-    "utilisation",
+    "utilisation", "race",
 }  # fmt: skip
 TEMPLATE = (
     "{% for turn in messages %}{{ turn.role }}: {{ turn.content }}<|endoftext|>{% endfor %}"
