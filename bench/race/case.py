@@ -87,6 +87,7 @@ def _links(case: Case) -> Internet:
 def _race(team: Team, course: Course, internet: Internet, folder: Path) -> Row:
     """Kill and restart the nodes on schedule, and count their traffic, from the first step to the end."""
     began = team.nodes[0].wait("the first step of any node", lambda: _first_step(folder))
+    assert began is not None
     limit = PATIENCE * course.ideal_seconds + GRACE
     faults = course.faults(limit)
     killed: list[Process] = []

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 import torch
 from torch import nn
-from torch.distributed import TCPStore
+from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from . import torchft_telemetry  # noqa: F401 (it must come before torchft)
 
