@@ -59,7 +59,7 @@ class Settings:
             raise ValueError("torchft needs fragments that divide inner_steps, and a delay below their quotient")
 
 
-# torchft's delay covers the all-reduce of a fragment on the slowest link, and its round is the shortest that allows it.
+# torchft's delay covers the all-reduce of a fragment on the slowest link, and its round is just long enough for that.
 TUNED = {
     ("torchft", "equal"): Settings(inner_steps=20, delay=7),
     ("torchft", "unequal"): Settings(inner_steps=24, delay=11),

@@ -65,11 +65,17 @@ def split(parameters: list[nn.Parameter], count: int) -> list[nn.ParameterList]:
 
 
 def collective_timeout(orders: Orders, parameters: int) -> timedelta:
-    """Return a timeout that the slowest link can meet. A longer one would only prolong the wait after a kill."""
+    """Return a timeout that the slowest link can meet.
+
+    The others wait within the all-reduce while a restarted node downloads the state. With the 10 s of torchft's example
+    they would give up first, and the round would fail again and again.
+    """
     slowest = min(volunteer.up for volunteer in orders.course.volunteers()) * 1e6 / 8
     # A ring all-reduce sends each float32 value at most twice.
-    seconds = 2 * 4 * parameters / orders.settings.fragments / slowest
-    return timedelta(seconds=max(1.5 * seconds, LEAST_TIMEOUT))
+    reducing = 2 * 4 * parameters / orders.settings.fragments / slowest
+    # The state has the local weights, the global weights and the outer momentum.
+    healing = 3 * 4 * parameters / slowest
+    return timedelta(seconds=max(1.5 * (reducing + healing), LEAST_TIMEOUT))
 
 
 def make_manager(orders: Orders, trainee: Trainee, store: TCPStore) -> Manager:
