@@ -23,7 +23,7 @@ from ..support.network import Unavailable
 from ..support.options import above_zero, at_least
 from . import report
 from .case import Case, measure
-from .course import CONDITIONS, Course
+from .course import CONDITIONS, DOWN_SECONDS, KILL_EVERY, Course
 from .settings import SYSTEMS, Settings, tuned
 
 
@@ -36,6 +36,7 @@ def parse(words: list[str] | None = None) -> argparse.Namespace:
     add("--tokens", type=at_least(50_000), default=600_000, help="the budget of each case")
     add("--step-seconds", type=above_zero, default=0.25, help="the time of an average node's step")
     add("--mbit", type=above_zero, default=4.0, help="the rate of an uplink")
+    add("--kill-every", type=at_least(2 * DOWN_SECONDS, float), default=KILL_EVERY, metavar="SECONDS")
     add("--seed", type=at_least(0), default=0)
     add("--loss", type=above_zero, help="the loss to reach; by default 1 %% above the worst final loss")
     add("--set", action="append", default=[], metavar="KEY=A,B", help="try each value of a setting, for tuning")
@@ -50,7 +51,7 @@ def parse(words: list[str] | None = None) -> argparse.Namespace:
 
 
 def course_of(options: argparse.Namespace, condition: str) -> Course:
-    return Course(condition, options.tokens, options.step_seconds, options.mbit, options.seed)
+    return Course(condition, options.tokens, options.step_seconds, options.mbit, options.seed, options.kill_every)
 
 
 def cases_of(options: argparse.Namespace) -> list[Case]:

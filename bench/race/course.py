@@ -32,6 +32,7 @@ class Course:
         step_seconds: The time of a step of ``BATCH`` sequences on an average node.
         mbit: The rate of an uplink.
         seed: The seed of the initial weights and of the order of the data.
+        kill_every: The seconds between two kills in the unequal condition.
     """
 
     condition: str
@@ -39,6 +40,7 @@ class Course:
     step_seconds: float
     mbit: float
     seed: int
+    kill_every: float = KILL_EVERY
 
     @property
     def model(self) -> ModelConfig:
@@ -67,8 +69,8 @@ class Course:
         if self.condition == "equal":
             return []
         faults = []
-        for number in range(int(seconds / KILL_EVERY)):
-            at = (number + 1) * KILL_EVERY
+        for number in range(int(seconds / self.kill_every)):
+            at = (number + 1) * self.kill_every
             node = KILL_ORDER[number % NODES]
             faults.append(Fault(at, node, is_kill=True))
             faults.append(Fault(at + DOWN_SECONDS, node, is_kill=False))

@@ -27,6 +27,8 @@ class Settings:
         fragments: The parts of the model that are averaged in turn.
         delay: The steps that a node trains while a fragment is averaged.
         alpha: The share of its own weights that a node keeps when the average arrives.
+        timeout: The seconds for which a node waits within an all-reduce. A short one ends the wait for a killed node
+            sooner, and a long one lets a restarted node finish its download.
     """
 
     lr: float = 0.02
@@ -41,6 +43,7 @@ class Settings:
     fragments: int = 2
     delay: int = 7
     alpha: float = 0.5
+    timeout: float = 10.0
 
     @property
     def inner(self) -> InnerConfig:

@@ -26,8 +26,6 @@ from .trainee import Trainee, read_orders
 
 LIGHTHOUSE_PORT = 29510
 JOIN_TIMEOUT_MS = 10_000
-LEAST_TIMEOUT = 10.0
-"""The seconds for a collective in torchft's example."""
 HEALING_TIMEOUT = timedelta(seconds=60)
 
 
@@ -64,25 +62,10 @@ def split(parameters: list[nn.Parameter], count: int) -> list[nn.ParameterList]:
     return fragments
 
 
-def collective_timeout(orders: Orders, parameters: int) -> timedelta:
-    """Return a timeout that the slowest link can meet.
-
-    The others wait within the all-reduce while a restarted node downloads the state. With the 10 s of torchft's example
-    they would give up first, and the round would fail again and again.
-    """
-    slowest = min(volunteer.up for volunteer in orders.course.volunteers()) * 1e6 / 8
-    # A ring all-reduce sends each float32 value at most twice.
-    reducing = 2 * 4 * parameters / orders.settings.fragments / slowest
-    # The state has the local weights, the global weights and the outer momentum.
-    healing = 3 * 4 * parameters / slowest
-    return timedelta(seconds=max(1.5 * (reducing + healing), LEAST_TIMEOUT))
-
-
 def make_manager(orders: Orders, trainee: Trainee, store: TCPStore) -> Manager:
     weights = nn.ParameterList(trainee.parameters)
-    parameters = sum(parameter.numel() for parameter in trainee.parameters)
     return Manager(
-        pg=ProcessGroupGloo(timeout=collective_timeout(orders, parameters)),
+        pg=ProcessGroupGloo(timeout=timedelta(seconds=orders.settings.timeout)),
         state_dict=weights.state_dict,
         load_state_dict=weights.load_state_dict,
         min_replica_size=1,
