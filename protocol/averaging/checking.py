@@ -279,7 +279,9 @@ class Checking(RoundState):
                 # Averages that are still arriving share the links with the evidence.
                 since, patience = max(began, self._held_at, around.messenger.epoch), self._evidence_seconds()
                 is_late = around.transport.now() > since + patience
-                if not self._alive(reducer) and (is_late or not self.outcome.done()):
+                # A reducer that has left the round still delivers, unless it has restarted.
+                is_gone = reducer in self._gone and around.transport.now() > since + self.silence
+                if (is_gone or self._silent(reducer) > self.silence) and (is_late or not self.outcome.done()):
                     raise PeerUnreachable(f"nothing from its reducer in {self.silence:.1f} s")
                 if is_late:
                     raise PeerSlow(f"no evidence in {patience:.1f} s")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
@@ -70,9 +71,9 @@ class Reducer:
             ``LOCAL`` if the member had less than ``silence`` seconds. :meth:`accept` raises protocol violations
             instead.
         floor: Returns the time before which silence is ignored, because this process itself was stalled.
-        silent: Returns the seconds since anything was heard from a member. A member silent for ``silence`` seconds
-            counts as dead and is not awaited. Otherwise a partition taken over from a dead reducer would wait a second
-            time, for that reducer's own contribution.
+        silent: Returns the seconds since anything was heard from a member, or infinity if it has left. A member silent
+            for ``silence`` seconds counts as dead and is not awaited. Otherwise a partition taken over from a dead
+            reducer would wait a second time, for that reducer's own contribution.
         witness: An audit hook that is told of each average.
         course: The order of the partition, if the round has slow members.
         on_burst: Called with a member and the bytes that it sent before it first had to wait for this reducer.
@@ -276,7 +277,9 @@ class Reducer:
                     waited = now - max(since, self._delivered[member], self._floor())
                     silent = self._silent(member)
                     patience = self._silence + self._travel
-                    if waited > patience:
+                    if silent == math.inf:
+                        self._drop(member)  # It has said that it leaves, perhaps because the round cannot commit.
+                    elif waited > patience:
                         self._leave_out(member, f"no chunk {index} in {patience:.1f} s")
                     elif silent > self._silence:
                         self._leave_out(member, f"nothing from it in {self._silence:.1f} s, chunk {index} is due")

@@ -117,7 +117,7 @@ class RoundTrigger:
                 ready = max(ready, self._core.elsewhere_until)
                 if not self._core.penalties.has(peer, Role.CANDIDATE):
                     return self._reached(ready + waits.TAKE_OVER(self._silence) + self._grace(live))
-                if not self._reached(ready + waits.BRIEF(self._silence) + self._grace(live)):
+                if not self._reached(ready + waits.LATENCY(self._silence)):
                     return False
         return True
 

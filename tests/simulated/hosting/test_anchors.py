@@ -249,7 +249,7 @@ def test_an_anchor_older_than_every_log_is_reported_and_has_no_effect() -> None:
 
     swarm.network.run(main())
     assert swarm.violations == []
-    assert len(swarm.commits) == 41
+    assert sum(bool(commit.body.chunks) for commit in swarm.commits.values()) == 40
     assert not any(fields["held"] for _, _, fields in swarm.named("anchor"))
     assert [f for _, _, f in swarm.named("commit") if f["contributors"].get("sim-late", 0) > 0], (
         "it joined all the same"

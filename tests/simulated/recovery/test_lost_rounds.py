@@ -112,7 +112,7 @@ def test_reducers_do_not_wait_for_a_member_that_has_restarted():
 
     play(swarm, main())
     reasons = [fields["reason"] for _, _, fields in swarm.named("refused") if fields["peer"] == "sim-p3"]
-    assert [reason for reason in reasons if reason.startswith("nothing from it")]
+    assert [reason for reason in reasons if reason.startswith("its part")]
     assert [reason for reason in reasons if reason.startswith("no chunk")] == []
 
 
