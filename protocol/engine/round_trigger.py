@@ -257,8 +257,11 @@ class RoundTrigger:
 
         A round for leases takes no transfer time, and the others train meanwhile.
         """
-        if not self._core.manifest.is_elastic or self._flights or self._core.winding_up:
+        manifest = self._core.manifest
+        if not manifest.is_elastic or self._flights:
             return False
+        if self._core.head.outer_step + self._rules.fragments >= manifest.regular_steps > self._rules.fragments:
+            return False  # Near the end, peers run out of samples because the budget does.
         if self._fruitless:
             return False  # Calls on this base have failed, and the regular round must not wait for more of them.
         now = self._transport.now()
