@@ -103,7 +103,7 @@ churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set o
 	$(CHURN) --scenario slow-links --rounds 3 --expect 0:budget
 	$(CHURN) --scenario qlora --rounds 6
 	$(CHURN) --scenario day-and-night --rounds 1
-	$(CHURN) --peers 4..6 --rounds 6 --step-time 0.5 --seeds 1,3,4 --expect 3:budget
+	$(CHURN) --peers 4..6 --rounds 6 --step-time 0.5 --seeds 1,3,4
 	$(CHURN) --tickets --archive --unequal --peers 4..5 --rounds 8 --step-time 0.5 --vary --computing 2 \
 	    --faults all,hang,lost-disk,full-disk --seeds 3,4
 	$(CHURN) --changes 2 --unequal --peers 4 --vary --step-time 0.5 --seeds 3,5
