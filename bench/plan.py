@@ -1,8 +1,9 @@
-"""Checks the predictions of ``atoll plan`` against measurements: ``python -m bench.plan links|churn|optimizer``.
+"""Checks the predictions of ``atoll plan`` against measurements: ``python -m bench.plan CHECK``.
 
 - ``links`` runs real nodes on two shaped links, as ``bench.utilisation`` does. It needs root.
 - ``churn`` runs the simulated swarm while its peers lose power and return.
 - ``optimizer`` measures the optimizer's share of an inner step at the default batch of a preset.
+- ``traffic`` counts the bytes that a token moves in device memory, which bound the planned speed of a GPU.
 
 The predictions are given the measured time of an inner step, as ``--step-time`` gives it, so they test the model of
 rounds and failures and not the assumed speed of a device.
@@ -114,9 +115,21 @@ def optimizer(presets: list[str], peers: int) -> Iterator[Row]:
         yield {"preset": preset, "batch": batch, "share": update / (update + batch * sequence)}
 
 
+def traffic(presets: list[str]) -> Iterator[Row]:
+    """Yield the bytes that a token moves for each unit of a layer's width, and for each logit."""
+    from .support.memory_traffic import bytes_per_token
+
+    for preset in presets:
+        shape = ModelShape.from_preset(preset)
+        one_layer = bytes_per_token(preset, layers=1)
+        layer = bytes_per_token(preset, layers=2) - one_layer
+        logits = bytes_per_token(preset, layers=1, vocab=2 * shape.vocab) - one_layer
+        yield {"preset": preset, "block": layer / shape.width, "logit": logits / shape.vocab}
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("check", choices=["links", "churn", "optimizer"])
+    parser.add_argument("check", choices=["links", "churn", "optimizer", "traffic"])
     parser.add_argument("--seconds", type=float, default=45, help="seconds on each link")
     parser.add_argument("--seeds", type=int, default=2, help="seeds of each simulated case")
     parser.add_argument("--presets", nargs="+", default=["10m", "60m", "150m", "400m", "1b"])
@@ -125,6 +138,10 @@ def main() -> int:
     if options.check == "optimizer":  # Many peers give the smallest default batch.
         columns = [("preset", "preset", "s"), ("batch", "batch", "d"), ("share", "optimizer's share", ".1%")]
         print(table(list(optimizer(options.presets, peers=256)), columns))
+        return 0
+    if options.check == "traffic":
+        columns = [("preset", "preset", "s"), ("block", "a layer, per width", ".0f"), ("logit", "a logit", ".0f")]
+        print(table(list(traffic(options.presets)), columns))
         return 0
     with tempfile.TemporaryDirectory(prefix="atoll-plan-") as name:
         try:

@@ -94,7 +94,7 @@ def register(app: typer.Typer, bootstrap: Command) -> None:
     planned = ("parameters", "layers", "width", "output", "force", "as_json", "relay_rate", "helper_rate")
     _inherited[:] = [
         Inherited(
-            inherit(host, plan, without=planned),
+            inherit(host, plan, without=(*planned, "address", "timeout")),
             inherit(host, bootstrap, without=roles),
             inherit(host, observe, without=(*own, "max_upload", "max_download")),
         )

@@ -341,6 +341,7 @@ class Host:
             local=local,
             has_tickets=manifest.access.admit == "ticket",
             key=summary.key,
+            is_tunable=manifest.access.steerable and not manifest.stage_manifests,
         )
 
         def on_serving(served: dict[str, Any]) -> None:
@@ -351,7 +352,7 @@ class Host:
             else:
                 self._say_all([*summary.lines(fields), ""])
 
-        return run_to_end(serve(server, on_serving, print_warning), service=True)
+        return run_to_end(serve(server, on_serving, print_warning, self._say), service=True)
 
     def _say_all(self, lines: list[str]) -> None:
         for line in lines:

@@ -13,10 +13,11 @@ from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.planning import DEFAULT_NODES, DOWNTIME, RTT
 from atoll.node.planning import MAX_TICKET_GROUP as MAX_TICKET_GROUP
 from atoll.options import JsonOption, option
-from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.errors import ResourceError, UsageError
 
 from .data import ChatTemplateOption, ColumnsOption, LossOnOption, ValDataOption, reporting
 from .manifest_output import print_draft, print_notes
+from .options.arguments import QueryTimeoutOption, print_json, warn_unused
 from .options.counts import parse_count
 from .options.model_options import (
     MODEL,
@@ -43,7 +44,38 @@ def _fixed(names: str, help: str = "") -> Any:
     return setting(names, help, "Settings to keep fixed", "planned")
 
 
+def _plan_live(ctx: typer.Context, address: str, timeout: float, *, as_json: bool) -> int:
+    from atoll.node.planning.live.commands import plan_live
+    from atoll.node.runtime.joining import read_address
+    from atoll.protocol.base.disk import temporary_folder
+    from atoll.protocol.base.shutdown import run_to_end
+
+    for parameter in ctx.command.params:
+        is_given = getattr(ctx.get_parameter_source(parameter.name or ""), "name", "") == "COMMANDLINE"
+        if is_given and parameter.name not in ("address", "timeout", "as_json"):
+            raise UsageError(
+                f"{parameter.opts[0]} describes a new run, but a word without an option is the address of a live "
+                "one, which is measured; leave out one of them"
+            )
+    text = read_address(address)
+
+    async def work(folder: Path) -> int:
+        verdict = await plan_live(text, folder, timeout, quiet=as_json)
+        print_notes(Notes([] if as_json else verdict.lines, verdict.warnings))
+        if as_json:
+            print_json({"run_id": verdict.phase.first.run_id.hex()} | verdict.fields)
+        return 0
+
+    with temporary_folder("atoll-plan-") as folder:
+        return run_to_end(work(folder))
+
+
 def plan(
+    ctx: typer.Context,
+    address: Annotated[
+        str | None,
+        typer.Argument(metavar="[ADDRESS]", help="Plan the rest of this live run, from its measured volunteers."),
+    ] = None,
     preset: PresetOption = None,
     model: ModelOption = None,
     parameters: Annotated[
@@ -116,11 +148,14 @@ def plan(
     relayed: Annotated[
         float | None, _machine("--relayed", "The share of the pairs behind NAT that cannot punch a hole.", "SHARE", "1")
     ] = None,
+    timeout: QueryTimeoutOption = 20.0,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 
     The plan has the inner steps, fragments, overlap, codec and stages that reach 95 % utilisation at the least cost in
     learning, or else names the bottleneck. The exit code is 7 if the model does not fit the machines.
+
+    With the address of a live run, it measures the volunteers instead, and shows what `atoll run tune` would change.
 
     Examples:
 
@@ -129,8 +164,13 @@ def plan(
       atoll plan --parameters 12B --nodes 4 --gpu h100 --gpus 8 --up 2Gbit --mtbf 12h
 
       atoll plan --model HuggingFaceTB/SmolLM2-135M --nodes 4 --gpu t4 --up 20Mbit --set round.quorum=3
+
+      atoll plan @address
     """
     arguments = dict(locals())
+    if address is not None:
+        return _plan_live(ctx, address, timeout, as_json=as_json)
+    warn_unused(ctx, "without a run address", "timeout")
     from atoll.node.organiser.drafts.data_checks import source_uses
     from atoll.node.planning import report
     from atoll.node.planning.planner import PlanOptions, make_plan, write_plan
@@ -144,5 +184,6 @@ def plan(
     if as_json:
         epochs = planned.epoch and planned.found.job.tokens / planned.epoch
         more = {"epochs": epochs, "sources": source_uses(planned.found.job.tokens, planned.epoch)}
+        more |= {"optimizer": planned.found.job.optimizer, "learning_rates": planned.learning_rates}
         print(json.dumps(report.to_json(planned.found) | {"manifest": draft and str(output)} | more))
     return 0 if planned.found.fits else ResourceError.exit_code

@@ -25,11 +25,14 @@ if TYPE_CHECKING:
     from atoll.node.organiser.steering import Steering
     from atoll.node.organiser.steering.changes import Change
     from atoll.node.organiser.steering.proposal import Message, Proposal, Upload
+    from atoll.node.planning.live.commands import Verdict
+
+    Outcome = Proposal | Message | Upload | Verdict
 
 WAIT = 60.0
 
 run_app = typer.Typer(
-    help="Change, extend, pause, stop or rewind a live run, or ban peers. Its nodes follow by themselves.",
+    help="Change, tune, extend, pause, stop or rewind a live run, or ban peers. Its nodes follow by themselves.",
     no_args_is_help=True,
 )
 
@@ -55,9 +58,10 @@ DryRunOption = Annotated[bool, option("--dry-run", "Show what would change, and 
 WaitOption = Annotated[float, option("--wait", "The longest wait for the nodes to follow.", "SECONDS", min=0)]
 
 
-def _steer(arguments: dict[str, Any], propose: Callable[[Steering], Awaitable[Proposal | Message | Upload]]) -> int:
+def _steer(arguments: dict[str, Any], propose: Callable[[Steering], Awaitable[Outcome]]) -> int:
     """Show a proposal, ask for confirmation, carry it out and report. ``arguments`` are those of the command."""
     from atoll.node.organiser.steering import open_steering
+    from atoll.node.organiser.steering.proposal import Message, Proposal, Upload
     from atoll.protocol.base.disk import temporary_folder
 
     address, as_json = read_address(arguments["address"]), arguments["json"]
@@ -75,14 +79,17 @@ def _steer(arguments: dict[str, Any], propose: Callable[[Steering], Awaitable[Pr
             for warning in proposal.warnings:
                 typer.echo(printable(f"atoll: warning: {warning}"), err=True)
             fields = proposal.to_json() | {"dry_run": arguments["dry_run"], "signed": False}
-            is_confirmed = not arguments["dry_run"] and (arguments["yes"] or await aside(_confirm))
-            if is_confirmed:
+            is_declined = False
+            if arguments["dry_run"] or not isinstance(proposal, Proposal | Message | Upload):
+                say("nothing was signed")
+            elif arguments["yes"] or await aside(_confirm):
                 fields |= {"signed": True} | await steering.carry_out(proposal, arguments.get("wait", 0.0), say)
             else:
+                is_declined = True
                 say("nothing was signed")
         if as_json:
             print_json(fields)
-        return 0 if is_confirmed or fields["dry_run"] else 1
+        return 1 if is_declined else 0
 
     with temporary_folder("atoll-run-") as folder:
         return run_to_end(work(folder))
@@ -164,6 +171,37 @@ def set_settings(
     if not (change := _change(arguments := locals())):
         raise UsageError("name what should change, such as inner.lr=0.01, --data DIR or --peer MULTIADDR")
     return _steer(arguments, lambda steering: steering.set(change))
+
+
+@run_app.command()
+def tune(
+    address: AddressArgument,
+    key: KeyOption = DEFAULT_KEY,
+    keep_budget: Annotated[
+        bool, option("--keep-budget", "With more seats, finish sooner instead of training more tokens.")
+    ] = False,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+    json: JsonOption = False,
+    wait: WaitOption = WAIT,
+    timeout: QueryTimeoutOption = 20.0,
+) -> int:
+    """Measure a run, and propose the settings with which it learns fastest.
+
+    It may change the codec, the overlap, the length of the rounds and the number of seats, and it names what only the
+    server can mend. If nothing is worth changing, or the run has too few rounds to be measured, it says so and exits
+    with code 0, so it can run every hour.
+
+    Examples:
+
+      atoll run tune @address --key owner.key
+
+      atoll run tune @address --key owner.key --yes --keep-budget
+    """
+    arguments = locals()
+    from atoll.node.planning.live.commands import propose_tuning
+
+    return _steer(arguments, lambda steering: propose_tuning(steering, keeps_budget=keep_budget))
 
 
 @run_app.command()

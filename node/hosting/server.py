@@ -19,6 +19,7 @@ from atoll.protocol.base.errors import AtollError, ResourceError
 from atoll.protocol.phases.log import FILE, FOLDER
 from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
 
+from .adviser import keep_advising, tune_command
 from .folder import HostFolder
 
 LEAVE_WITHIN = 12.0
@@ -28,6 +29,7 @@ RESTART_AFTER = (10.0, 1800.0)
 TICKET_SECONDS, TICKET_TIMEOUT = 10 * 365 * 86400.0, 20.0
 """How long the observer's ticket lasts, and the seconds for the bootstrap peer to answer."""
 LOOK_EVERY = 2.0
+PLAN_WITHIN = 300.0
 STDERR = 2
 """Where the observer prints, because standard output may hold JSON."""
 
@@ -47,15 +49,23 @@ class Server:
     has_tickets: bool
     key: Path | None
     """The owner's key, if it is on this machine."""
+    is_tunable: bool = False
+    """Whether ``atoll run tune`` can change the run."""
 
 
-async def serve(server: Server, on_serving: Callable[[dict[str, Any]], None], warn: Callable[[str], None]) -> int:
+async def serve(
+    server: Server,
+    on_serving: Callable[[dict[str, Any]], None],
+    warn: Callable[[str], None],
+    say: Callable[[str], None] = print,
+) -> int:
     """Run the server until it is cancelled or its bootstrap peer fails, and return that peer's exit code.
 
     Args:
         server: What to start.
         on_serving: Receives the output of ``atoll bootstrap --json``.
         warn: Prints a warning.
+        say: Prints a line of advice.
 
     Raises:
         ResourceError: Another process has stopped or killed the bootstrap peer, which never finishes by itself.
@@ -68,13 +78,19 @@ async def serve(server: Server, on_serving: Callable[[dict[str, Any]], None], wa
             if server.observer is not None:
                 await _invite_observer(server, address, warn)
             on_serving(fields)
-            observing = asyncio.create_task(_observe(server, address, warn))
+            duties = [asyncio.create_task(_observe(server, address, warn))]
+            if server.is_tunable:
+                shown = tune_command(fields["address"], server.key)
+                advising = keep_advising(server.folder.path, partial(_plan_once, server, address), shown, say)
+                duties.append(asyncio.create_task(advising))
             try:
                 await bootstrap.wait()
             finally:
-                observing.cancel()
-                with contextlib.suppress(asyncio.CancelledError):
-                    await observing
+                for duty in duties:
+                    duty.cancel()
+                for duty in duties:
+                    with contextlib.suppress(asyncio.CancelledError):
+                        await duty
         if (code := await bootstrap.wait()) <= 0:
             raise ResourceError(f"the bootstrap peer {_cause(code)}; start `atoll host` again")
         return code
@@ -125,6 +141,22 @@ async def _observe_once(server: Server, address: RunAddress) -> str | None:
     return None if report != earlier and report.get("finished") else f"the observer {_cause(code)}"
 
 
+async def _plan_once(server: Server, address: RunAddress) -> bytes:
+    """Return the JSON of the planner for the live run, or nothing if it cannot get into the run."""
+    folder = server.folder
+    with contextlib.suppress(AtollError, TimeoutError):
+        words = ["plan", str(address)]
+        if server.has_tickets and server.key is not None and server.key.exists():
+            words = ["run", "tune", str(address), f"--key={server.key}", "--dry-run"]
+        elif server.has_tickets:
+            invited = RunAddress.parse(read_address(f"@{folder.invitation}"))
+            text = RunAddress(address.run_id, address.peers, invited.invitation).with_secret()
+            words = ["plan", f"@{folder.write('planner-address', text, is_secret=True)}"]
+        async with _running(server, [*words, "--json"], subprocess.PIPE, subprocess.DEVNULL) as process:
+            return (await asyncio.wait_for(process.communicate(), PLAN_WITHIN))[0]
+    return b""
+
+
 def _cause(code: int) -> str:
     return exit_text(code, "") if code else "was stopped by another process"
 
@@ -141,13 +173,16 @@ def _phases_written(folder: HostFolder) -> int:
 
 
 @contextlib.asynccontextmanager
-async def _running(server: Server, words: Sequence[str], output: int) -> AsyncIterator[asyncio.subprocess.Process]:
+async def _running(
+    server: Server, words: Sequence[str], output: int, errors: int | None = None
+) -> AsyncIterator[asyncio.subprocess.Process]:
     """Run an atoll command during the block. It has a session of its own, so that only this process gets Ctrl-C."""
     try:
         process = await asyncio.create_subprocess_exec(
             *command("atoll", *words),
             stdin=subprocess.DEVNULL,
             stdout=output,
+            stderr=errors,
             env=server.environment,
             start_new_session=True,
             preexec_fn=die_with_parent,

@@ -41,11 +41,14 @@ if TYPE_CHECKING:
     from atoll.protocol.rules.offenders import Riding
     from atoll.protocol.rules.phases import Phase
     from atoll.protocol.watch.follower import Follower
+    from atoll.protocol.watch.messages import Status
     from atoll.protocol.watch.updates import AnnouncementRow
     from atoll.protocol.wire.anchor import Anchor
     from atoll.protocol.wire.identity import Signer
     from atoll.protocol.wire.peer_records import Record
     from atoll.protocol.wire.transport import Transport
+
+    from .survey import Survey, Surveyor
 
 TRAINERS = ("joining", "training", "averaging", "waiting", "finished", "leaving", "starting", "standby")
 """The states of nodes, as opposed to bootstrap peers and observers."""
@@ -118,6 +121,8 @@ class Snapshot:
     """For each peer that answered, whether it can be dialled, or None if nobody has tested that."""
     full_disks: Sequence[str] = ()
     """A warning for each server whose disk is full."""
+    survey: Survey | None = None
+    """The measurement of the recent rounds, if the run trains without stages and its nodes tell of a whole round."""
 
     def connection_of(self, record: Record) -> Connection:
         """Return how others connect to a peer."""
@@ -189,6 +194,7 @@ class Snapshot:
         fields = self._own_json(now) | {"state": self.state, "announcement": msgspec.to_builtins(self.announcement)}
         fields |= {"phase": self.phase and self.phase.number, "restorable": self.restorable}
         fields["full_disks"] = list(self.full_disks)
+        fields["compute"] = self.survey and self.survey.use.to_json()
         fields |= {"suspects": self.suspects, "banned": self.phase and list(self.phase.manifest.access.banned)}
         if self.census is not None:
             stages = [stage._own_json(now) for stage in self.stages]
@@ -263,6 +269,7 @@ class RunClient:
         """Whether the user has been warned that the manifest is unavailable."""
         self._log: PhaseLog | None = None
         self._follower: Follower | None = None
+        self._surveyor: Surveyor | None = None
         self._followed = b""
         """The run id of the follower's chain."""
         self._clock = ClockWatch(
@@ -479,7 +486,7 @@ class RunClient:
 
     async def _with_reports(self, snapshot: Snapshot) -> Snapshot:
         """Add what only the peers themselves know: why they wait, how their links keep up, and any divergence."""
-        from atoll.protocol.watch.messages import GetReport, GetStatus, Status, public_reason
+        from atoll.protocol.watch.messages import GetReport, GetStatus, public_reason
         from atoll.protocol.watch.poller import ask_report
 
         found: dict[str, Status] = {}
@@ -497,12 +504,22 @@ class RunClient:
         rests = {peer: one.details.rest for peer, one in found.items() if one.details and one.details.rest}
         return replace(
             snapshot,
+            survey=await self._survey(snapshot, present, found),
             reachable={peer: known_reachability(status, None) for peer, status in found.items()},
             rests={peer: printable(state) for peer, (state, _) in rests.items()},
             divergences={peer: public_reason(status.divergence) for peer, status in found.items()},
             reasons={peer: public_reason(rests.get(peer, ("", one.reason))[1]) for peer, one in found.items()},
             links={peer: one.details.link for peer, one in found.items() if one.details and one.details.link},
         )
+
+    async def _survey(self, snapshot: Snapshot, present: list[Record], found: dict[str, Status]) -> Survey | None:
+        is_halted = self._log is not None and self._log.newest.state != "running"
+        if self._surveyor is None or is_halted or snapshot.over:
+            return None
+        phase = 0 if self._log is None else self._log.newest.number
+        admitted = [record for record in present if record.peer in (*(snapshot.admitted or ()), *self.bootstrap)]
+        statuses = {peer: status for peer, status in found.items() if status.phase == phase}
+        return await self._surveyor.survey(admitted, statuses, self.bootstrap)
 
     async def _ask_time(self) -> None:
         """Compare clocks with other peers. With a clock that is half a minute off, all records look invalid."""
@@ -515,6 +532,8 @@ class RunClient:
         from atoll.protocol.rules.group_share import capacity
         from atoll.protocol.sync.anchor_gossip import newest_anchor
         from atoll.protocol.watch.follower import Follower
+
+        from .survey import Surveyor
 
         if (manifest := self._manifest) is None:
             if not self._told:
@@ -532,6 +551,8 @@ class RunClient:
             transport = transport if manifest.stage_manifests else chain_transports(transport, manifest)[0]
         if self._follower is None or self._followed != manifest.run_id:
             self._follower, self._followed = Follower(transport, manifest, self._signer), manifest.run_id
+            if manifest.whole.stages.count == 1:
+                self._surveyor = Surveyor(self._transport, manifest, self._follower)
         follower, snapshot = self._follower, replace(snapshot, start=manifest.start.head)
         best = snapshot.best
         anchor, sealed = self._newest(snapshot.records, manifest)

@@ -28,6 +28,7 @@ from atoll.protocol.watch.suspects import describe_suspects
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.peer_records import is_helper
 
+from .compute_bar import compute_bar
 from .console import (
     ALONE,
     BELOW_QUORUM,
@@ -181,7 +182,9 @@ def _render_chain(snapshot: Snapshot, now: float, label: str) -> RenderableType:
         )
     title = Text(f"{label}: {several(nodes, 'node')}, {training} of them training now, {head}")
     clipped = (Text(printable(line), "yellow") for line in describe_offenders(snapshot.offenders or ()))
-    return Group(title, *(Text(printable(line), "yellow") for line in shortcomings(snapshot, now)), table, *clipped)
+    bar = [] if snapshot.survey is None else [compute_bar(snapshot.survey.use)]
+    problems = (Text(printable(line), "yellow") for line in shortcomings(snapshot, now))
+    return Group(title, *bar, *problems, table, *clipped)
 
 
 def _table(snapshot: Snapshot, now: float) -> RenderableType:

@@ -6,9 +6,11 @@ from collections.abc import Iterator
 from dataclasses import fields, replace
 from typing import Any
 
-from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
+from atoll.node.models.presets import DEFAULT_PRESET, INNER, PRESETS
+from atoll.node.organiser.drafts import scaling
 from atoll.node.organiser.drafts.data_checks import broken_rows, epoch_tokens, survey_for, survey_warnings
 from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
+from atoll.node.organiser.drafts.model_pins import inner_defaults
 from atoll.node.organiser.drafts.model_turns import with_markers
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.settings import read_value
@@ -111,6 +113,21 @@ def check(given: RunSettings, found: Prediction, *, is_written: bool) -> Iterato
             yield f"the prediction ignores {key}, so the run's speed and memory may differ from it"
         elif not is_written and key != "access.admit" and not (key.startswith("data.") and "data.path" in given.values):
             yield f"{key} has no effect without -o"
+
+
+def learning_rates(given: RunSettings, found: Prediction) -> dict[str, float]:
+    """Return the peak rates that a plan's manifest gets, by their keys in ``[inner]``. No model is loaded for that."""
+    job, choice = found.job, given.model
+    # A model of --parameters has no table of its own, and counts as the built-in one.
+    model = replace(choice, lora=None, base_dtype=None, context=None).table()
+    if choice.lora is not None:
+        model["lora_rank"] = choice.lora
+    rates = INNER | inner_defaults(model)
+    if scaling.is_pretraining(model) and "lora_rank" not in model:
+        steps = max(job.tokens / (found.settings.batch * job.shape.context * found.replicas), 1)
+        rates |= scaling.learning_rates(job.shape, job.tokens, steps, job.optimizer)
+    keys = ("lr", "adamw_lr") if job.optimizer == "muon" else ("adamw_lr",)
+    return {key: given.values.get(f"inner.{key}", rates[key]) for key in keys}
 
 
 def planned(given: RunSettings, found: Prediction, *, is_counted: bool = True) -> tuple[RunSettings, int | None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -32,49 +33,51 @@ class Gpu:
     tflops: float
     """The peak dense TFLOP/s in ``precision`` with float32 accumulation."""
     precision: Precision = "bfloat16"
+    bandwidth: float = math.inf
+    """The bytes per second of its memory, or infinity if that is unknown."""
 
 
 GPUS = {
     gpu.name: gpu
     for gpu in (
         Gpu("cpu", 16, 0.2, "float32"),  # This stands for a few cores; measure yours and pass --step-time.
-        Gpu("t4", 15, 65, "float16"),
-        Gpu("v100", 16, 125, "float16"),
-        Gpu("rtx2060", 6, 26, "float16"),
-        Gpu("rtx2070", 8, 30, "float16"),
-        Gpu("rtx2080", 8, 40, "float16"),
-        Gpu("rtx2080ti", 11, 54, "float16"),
-        Gpu("rtx3050", 8, 18),
-        Gpu("rtx3060", 12, 25.5),
-        Gpu("rtx3060ti", 8, 32),
-        Gpu("rtx3070", 8, 41),
-        Gpu("rtx3080", 10, 60),
-        Gpu("rtx3080ti", 12, 68),
-        Gpu("rtx3090", 24, 71),
-        Gpu("rtx4060", 8, 30),
-        Gpu("rtx4060ti", 16, 44),
-        Gpu("rtx4070", 12, 58),
-        Gpu("rtx4070super", 12, 71),
-        Gpu("rtx4070ti", 12, 80),
-        Gpu("rtx4080", 16, 97),
-        Gpu("rtx4090", 24, 165),
-        Gpu("rtx5060", 8, 38),
-        Gpu("rtx5060ti", 16, 47),
-        Gpu("rtx5070", 12, 62),
-        Gpu("rtx5070ti", 16, 88),
-        Gpu("rtx5080", 16, 113),
-        Gpu("rtx5090", 32, 209),
-        Gpu("a10", 22.5, 125),
-        Gpu("l4", 22.5, 121),
-        Gpu("l40s", 45, 362),
-        Gpu("a6000", 48, 155),
-        Gpu("a100-40gb", 40, 312),
-        Gpu("a100", 80, 312),
-        Gpu("a800", 80, 312),
-        Gpu("h100", 80, 989),
-        Gpu("h200", 140, 989),
-        Gpu("b200", 179, 2250),
-        Gpu("mi300x", 192, 1307),
+        Gpu("t4", 15, 65, "float16", bandwidth=320e9),
+        Gpu("v100", 16, 125, "float16", bandwidth=900e9),
+        Gpu("rtx2060", 6, 26, "float16", bandwidth=336e9),
+        Gpu("rtx2070", 8, 30, "float16", bandwidth=448e9),
+        Gpu("rtx2080", 8, 40, "float16", bandwidth=448e9),
+        Gpu("rtx2080ti", 11, 54, "float16", bandwidth=616e9),
+        Gpu("rtx3050", 8, 18, bandwidth=224e9),
+        Gpu("rtx3060", 12, 25.5, bandwidth=360e9),
+        Gpu("rtx3060ti", 8, 32, bandwidth=448e9),
+        Gpu("rtx3070", 8, 41, bandwidth=448e9),
+        Gpu("rtx3080", 10, 60, bandwidth=760e9),
+        Gpu("rtx3080ti", 12, 68, bandwidth=912e9),
+        Gpu("rtx3090", 24, 71, bandwidth=936e9),
+        Gpu("rtx4060", 8, 30, bandwidth=272e9),
+        Gpu("rtx4060ti", 16, 44, bandwidth=288e9),
+        Gpu("rtx4070", 12, 58, bandwidth=504e9),
+        Gpu("rtx4070super", 12, 71, bandwidth=504e9),
+        Gpu("rtx4070ti", 12, 80, bandwidth=504e9),
+        Gpu("rtx4080", 16, 97, bandwidth=717e9),
+        Gpu("rtx4090", 24, 165, bandwidth=1008e9),
+        Gpu("rtx5060", 8, 38, bandwidth=448e9),
+        Gpu("rtx5060ti", 16, 47, bandwidth=448e9),
+        Gpu("rtx5070", 12, 62, bandwidth=672e9),
+        Gpu("rtx5070ti", 16, 88, bandwidth=896e9),
+        Gpu("rtx5080", 16, 113, bandwidth=960e9),
+        Gpu("rtx5090", 32, 209, bandwidth=1792e9),
+        Gpu("a10", 22.5, 125, bandwidth=600e9),
+        Gpu("l4", 22.5, 121, bandwidth=300e9),
+        Gpu("l40s", 45, 362, bandwidth=864e9),
+        Gpu("a6000", 48, 155, bandwidth=768e9),
+        Gpu("a100-40gb", 40, 312, bandwidth=1555e9),
+        Gpu("a100", 80, 312, bandwidth=2039e9),
+        Gpu("a800", 80, 312, bandwidth=2039e9),
+        Gpu("h100", 80, 989, bandwidth=3350e9),
+        Gpu("h200", 140, 989, bandwidth=4800e9),
+        Gpu("b200", 179, 2250, bandwidth=8000e9),
+        Gpu("mi300x", 192, 1307, bandwidth=5300e9),
     )
 }
 DEFAULT_GPU = "rtx3090"
@@ -95,6 +98,8 @@ class Machine:
     ram: int | None = None
     """The host memory in bytes, or None if it is assumed to suffice."""
     is_behind_nat: bool = False
+    speed: float = 1.0
+    """Its measured speed, as a multiple of the one that a job's ``step_time`` describes."""
 
 
 def find_gpu(name: str, field: str) -> Gpu:
@@ -144,7 +149,9 @@ def make_machine(values: Mapping[str, Any], names: Mapping[str, str]) -> Machine
         tflops = values["tflops"]
         if type(tflops) not in (int, float) or not 0.001 <= tflops <= 1e6:
             raise UsageError(f"{names['tflops']}: expected a number from 0.001 to 1000000, found {str(tflops)[:40]}")
-        gpu = replace(gpu, name=gpu.name if "gpu" in values else "custom GPU", tflops=float(tflops))
+        gpu = replace(gpu, tflops=float(tflops))
+        if "gpu" not in values:
+            gpu = replace(gpu, name="custom GPU", bandwidth=math.inf)
     ram = read_bytes(str(values["ram"]), names["ram"]) if "ram" in values else None
     if "gpu_memory" in values:
         gpu = replace(gpu, gigabytes=read_bytes(str(values["gpu_memory"]), names["gpu_memory"]) / 2**30)

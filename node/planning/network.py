@@ -59,6 +59,8 @@ class Round:
     is_relayed: bool = False
     helped: float = 0.0
     """The share of the fragment that the helper reduces."""
+    server: float = 0.0
+    """The seconds for which this group alone keeps the relay and the helper busy. All groups share them."""
 
     @property
     def seconds(self) -> float:
@@ -159,6 +161,11 @@ def predict_round(
     messages = routes.relayed(awaited) * len(hidden) * control / max(members - 1, 1) / routes.relay.rate
     limits += [(shared[RELAY] * (1 + sample / 2) + messages, "relay")]
     limits += [(shared[len(roster)] * (1 + sample), "helper")] if helped else []
+    server = max(seconds for seconds, link in limits if link in ("relay", "helper"))
+    if helped and groups > 1:
+        # Nodes behind NAT fetch the other groups' averages through the link that the helper uses too.
+        fetched = routes.relayed(awaited) * (groups - 1) * average * LINK_OVERHEAD
+        server = max(server, shared[len(roster)] * (1 + sample) + fetched / max(relay, helper))
     busy = max(busy, max(shared.values()) * len(roster) / len(awaited))
     transfer, limit = max(limits)
     if any(portion < 1 for portion in portions.values()):
@@ -177,6 +184,7 @@ def predict_round(
         busy=max(busy, transfer),
         is_relayed=is_relayed,
         helped=helped,
+        server=server,
     )
 
 

@@ -99,10 +99,15 @@ class Plan:
     def is_written(self) -> bool:
         return self.options.output is not None and self.found.fits
 
+    @property
+    def learning_rates(self) -> dict[str, float]:
+        """The peak rates of the planned run, by their keys in ``[inner]``."""
+        return given_settings.learning_rates(self.options.given, self.found)
+
     def lines(self) -> list[str]:
         """Return the report. A draft states the epochs itself."""
         epochs = [] if self.epoch is None or self.is_written else describe_epochs(self.found.job.tokens, self.epoch)[0]
-        return report.to_text(self.found) + epochs
+        return report.to_text(self.found, self.learning_rates) + epochs
 
     def draft_options(self) -> DraftOptions:
         """Return the settings of the planned run, for ``make_draft``."""
@@ -150,7 +155,7 @@ def make_plan(options: PlanOptions) -> Plan:
         silence=given.values.get("round.silence", Job.silence),
         pace=given.values.get("round.pace", Job.pace if given.allows("round.pace") else "slowest"),
         relay=relay, helper=helper, relayed=1.0 if options.relayed is None else options.relayed,
-        is_pretrained=model is not None or lora is not None, mfu=options.mfu or MFU,
+        is_pretrained=model is not None or lora is not None, mfu=options.mfu or MFU, is_mfu_fixed=bool(options.mfu),
         rtt=units.read_seconds(options.rtt, "--rtt", may_be_zero=True),
         step_time=None if options.step_time is None else units.read_seconds(options.step_time, "--step-time"),
         mtbf=math.inf if options.mtbf is None else units.read_seconds(options.mtbf, "--mtbf"),

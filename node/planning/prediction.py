@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
@@ -19,15 +19,24 @@ from atoll.node.sizing.device import DEVICE_CODECS, Fit
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT, with_density
 from atoll.protocol.rules.counting.work import OPEN_SPEED
-from atoll.protocol.rules.manifest import rounds_in_flight
-from atoll.protocol.rules.pace import Slack, window_of
+from atoll.protocol.rules.manifest import Manifest, rounds_in_flight
+from atoll.protocol.rules.pace import Slack, advised_download, window_of
 
 from .lanes import Pipeline, as_nodes, cuts_on_link, stage_of, stages_of, working_shares
-from .machines import Machine
+from .machines import Gpu, Machine
 from .network import LINK_OVERHEAD, Round, join_seconds, predict_round
 
 MFU = 0.35
 """The assumed share of a GPU's peak speed that training reaches."""
+BLOCK_TRAFFIC = 400
+"""The bytes that a token moves in device memory outside the matrix products, for each unit of width in each layer.
+
+Counted for the uncompiled forward and backward pass by ``python -m bench.plan traffic``.
+"""
+LOGIT_TRAFFIC = 48
+"""The same for each logit."""
+REACHED = 0.8
+"""The assumed share of a GPU's peak speed, or of its memory bandwidth, that a single large operation reaches."""
 MUON_OPERATIONS = 25
 """The operations of Muon's orthogonalisation, per parameter and unit of the model's width."""
 COPY_RATE = 10e9
@@ -39,6 +48,8 @@ STARTUP = 30.0
 MACHINE_GPUS = 8
 """A node with more GPUs is taken to span several machines."""
 BISECTIONS = 30
+SETTLING = 4
+"""How often the portions of slow members and the length of a round are derived from each other."""
 FLOAT32_SLOWDOWN = 8
 """How much slower a card without bfloat16 is in float32 than in float16."""
 
@@ -82,6 +93,8 @@ class Job:
     """Whether the nodes divide one batch by speed, if they fit into one group."""
     counts_tokens: bool = False
     """Whether a run with a divided batch gets ``budget.by = "tokens"``, so that its rounds may grow longer."""
+    is_mfu_fixed: bool = False
+    """Whether ``mfu`` holds as given. Otherwise a card's memory bandwidth can lower it."""
 
     @property
     def nodes(self) -> int:
@@ -153,6 +166,8 @@ class Needs:
     """The part of a step that does not grow with the batch."""
     size: float = 1.0
     """Its batch as a multiple of the planned one."""
+    arrived: float = 1.0
+    """The share of its work that arrives, in a run whose batch and rounds count only that."""
 
     @property
     def fits(self) -> bool:
@@ -186,6 +201,10 @@ class Prediction:
     """The share of all the nodes' compute that reaches the model. Unlike in ``goodput``, fast cards weigh more."""
     stretch: float = 1.0
     """How many times its planned tokens a round holds, because the nodes train on while the links are busy."""
+    delay: float = 0.0
+    """The share of a round for which the nodes train on before an average arrives."""
+    advised_down: float = 0.0
+    """Like ``sufficient_down``, but with room for a newcomer to catch up."""
 
     def is_behind(self, kind: int) -> bool:
         """Return whether the machines with this index download the averages more slowly than they are made."""
@@ -304,13 +323,34 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
 def stage_seconds(job: Job, settings: Settings, machine: Machine) -> list[float]:
     """Return the seconds that each stage, or else the whole model, computes for one sequence on a kind of machine."""
     if job.step_time:
-        return [job.step_time / settings.batch] * settings.stages
+        return [job.step_time / machine.speed / settings.batch] * settings.stages
     peer = as_nodes(machine, settings.stages)
     seconds = {
-        stage: _passes(stage, fit) * _forward_operations(job.shape, stage) / _speed(job, peer, fit)
+        stage: _passes(stage, fit) * _forward_operations(job.shape, stage) / _pass_speed(job, stage, peer, fit)
         for stage, fit in _device_fits(job, settings, peer).items()
     }
     return [seconds[stage] for stage in stages_of(job.shape, settings.stages)]
+
+
+def reachable_mfu(job: Job, gpu: Gpu, stage: ModelShape | None = None) -> float:
+    """Return the share of a card's peak speed that the passes through a stage, or else the whole model, reach.
+
+    Norms, activations and the loss wait for the memory between the matrix products. Their bytes grow with the width
+    and the products with its square, so a narrow model cannot keep a card with much arithmetic busy.
+    """
+    if job.is_mfu_fixed:
+        return job.mfu
+    stage = stage or job.shape
+    traffic = BLOCK_TRAFFIC * stage.layers * stage.width + LOGIT_TRAFFIC * stage.vocab
+    waiting = traffic * stage.context / gpu.bandwidth
+    computing = 3 * _forward_operations(job.shape, stage) / (gpu.tflops * 1e12)
+    return min(job.mfu, REACHED * computing / (computing + waiting))
+
+
+def _pass_speed(job: Job, stage: ModelShape, peer: Machine, device: Fit) -> float:
+    """Like :func:`_speed`, within what the memory allows the passes through ``stage``."""
+    within_memory = peer.gpus * peer.gpu.tflops * 1e12 * reachable_mfu(job, peer.gpu, stage)
+    return min(_speed(job, peer, device), within_memory)
 
 
 def _speed(job: Job, peer: Machine, device: Fit) -> float:
@@ -377,16 +417,35 @@ def _divided(needs: list[Needs], counts: list[float], settings: Settings, allowa
     low, high = 0.0, max(kind.step_seconds for kind in needs) * settings.nodes * settings.stages
     for _ in range(BISECTIONS):
         kinds = at(middle := (low + high) / 2)
-        total = sum(count * kind.size * kind.counted for count, kind in zip(counts, kinds, strict=True))
+        total = sum(count * kind.size * kind.counted * kind.arrived for count, kind in zip(counts, kinds, strict=True))
         low, high = (middle, high) if total < settings.nodes * settings.stages else (low, middle)
     return kinds
 
 
 def predict(job: Job, settings: Settings) -> Prediction:
     """Return the prediction for a job. There must be at least as many GPUs as stages."""
+    arrived = [1.0] * len(job.machines)
+    found = whole = _predict(job, settings, arrived)
+    if not may_train_through(job, settings):
+        return found
+    # Only what arrives makes a round due. Slow members so lengthen the round, in which they can then send more.
+    for _ in range(SETTLING):
+        shares = [found.share(kind) for kind in range(len(arrived))]
+        if shares == arrived:
+            break
+        arrived = shares
+        found = _predict(job, settings, arrived)
+    # With sufficient links everything would arrive, and so the rounds would be shorter.
+    one = replace(found.round, sufficient_up=whole.round.sufficient_up)
+    return replace(found, round=one, advised_down=whole.advised_down)
+
+
+def _predict(job: Job, settings: Settings, arrived: Sequence[float]) -> Prediction:
+    """Return the prediction if these shares of each kind's work count towards the batch and the budget."""
     stages, fragments = settings.stages, settings.fragments
     machines = [as_nodes(machine, stages) for machine in job.machines]
     needs = [needs_of(job, settings, machine) for machine in job.machines]
+    needs = [replace(kind, arrived=share) for kind, share in zip(needs, arrived, strict=True)]
     nodes = sum(machine.count for machine in machines)
     replicas = nodes // stages
     # A lane is as slow as its slowest node, and lanes between machines form without regard to speed.
@@ -417,10 +476,12 @@ def predict(job: Job, settings: Settings) -> Prediction:
         for seconds, machine in zip(hidden, machines, strict=True)
     ]
     work = (settings.nodes * stages or math.fsum(working)) * settings.inner_steps
-    unpaused = (work + sum(map(math.prod, zip(rates, pauses, strict=True)))) / sum(rates)
+    arriving = [rate * kind.arrived for rate, kind in zip(rates, needs, strict=True)]
+    unpaused = (work + sum(map(math.prod, zip(arriving, pauses, strict=True)))) / sum(arriving)
     # However much is overlapped, the links and the host must keep up, and the groups commit one after another.
     activations = settings.inner_steps / fragments * max(kind.link_seconds for kind in needs)
     shortest = fragments * max(one.busy + activations, groups * one.host, groups * one.own_seconds * (groups > 1))
+    shortest = max(shortest, fragments * groups * one.server)
     cycle = max(unpaused, shortest, is_through * fragments * one.seconds)
     stretch = min(cycle / unpaused, max(CAP_ROUNDS, LEASE_ROUNDS * settings.nodes)) if is_through else 1.0
     steps = [max(stretch * unpaused - pause, 0) / cycle * rate for pause, rate in zip(pauses, rates, strict=True)]
@@ -444,15 +505,21 @@ def predict(job: Job, settings: Settings) -> Prediction:
     # A node that falls behind never reaches a round, so the others have to train its tokens.
     present = [kind for kind in range(len(needs)) if not found.is_behind(kind)]
     good = {kind: found.share(kind) * needs[kind].counted * busy[kind] * kept for kind in present}
-    power = [machine.gpus * machine.gpu.tflops for machine in machines]
+    power = [machine.gpus * machine.gpu.tflops * machine.speed for machine in machines]
     usual = statistics.fmean(power, [machine.count for machine in machines])
+    counted_steps = sum(steps[kind] * needs[kind].arrived for kind in present)
+    # A stretched round skips outer steps, and so reaches the next checkpoint in fewer commits.
+    commits = max(Manifest.SUGGESTED["state"]["checkpoint_every"] / stretch, 1)
+    checkpoint_seconds = commits * cycle / fragments / groups
     return replace(
         found,
         goodput=sum(good.values()),
         compute_share=sum(share * power[kind] / usual for kind, share in good.items()),
-        tokens_per_second=sum(steps[kind] for kind in present) / stages * settings.batch * job.shape.context * kept,
+        tokens_per_second=counted_steps / stages * settings.batch * job.shape.context * kept,
         join=join(present),
         stretch=stretch,
+        delay=statistics.fmean(hidden, working) / cycle,
+        advised_down=advised_download(sufficient / LINK_OVERHEAD, averages, 8 * parameters, checkpoint_seconds),
     )
 
 

@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import asdict
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 from atoll.node.monitor.console import several
+from atoll.node.organiser.drafts import scaling
 from atoll.protocol.archive.quota import checkpoints_within, kept_steps, wanted_budget
 from atoll.protocol.base.units import format_rate, human_bytes
 from atoll.protocol.rules.counting.work import OPEN_SPEED
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
 
-from .prediction import Needs, Prediction
-from .search import TARGET, bottleneck, curve
+from .prediction import Job, Needs, Prediction, reachable_mfu
+from .search import TARGET, bottleneck, curve, fits_in
 from .units import count, duration
 
 FEW_ROUNDS = 40
 """With fewer outer steps, the outer momentum and the averaging have too little time to pay off."""
+LARGE_BATCH = 4
+"""A batch of all nodes that exceeds the one for the token budget by more than this factor brings a warning."""
 BAR = 40
 """The width of a full bar in characters."""
 
@@ -60,6 +64,7 @@ def to_json(found: Prediction) -> dict[str, Any]:
             "disk": kind.disk, "step_seconds": kind.step_seconds, "bytes_sent_per_round": round(sent),
             "repeated": round(kind.repeated, 4), "counted": round(kind.counted, 4),
             "batch": round(kind.size * found.settings.batch, 2),
+            "mfu": None if job.step_time else round(reachable_mfu(job, kind.machine.gpu), 4),
             "nat": kind.machine.is_behind_nat, "slow": index in one.portions, "share": round(found.share(index), 4),
             "behind": found.is_behind(index), "sets_pace": index == found.pacer,
         }
@@ -73,12 +78,68 @@ def to_json(found: Prediction) -> dict[str, Any]:
         "bytes_per_round": round(max(_sent(found))), "seconds_per_round": round(found.cycle, 3),
         "averaging_seconds": round(fragments * one.seconds, 3), "tokens_per_second": round(found.tokens_per_second, 1),
         "seconds_to_join": _finite(found.join), "seconds_to_finish": _finite(found.finish), "warnings": warnings(found),
-        "sufficient_up": round(8 * one.sufficient_up), "sufficient_down": round(8 * found.sufficient_down),
+        "sufficient_up": round(8 * acceptable(one.sufficient_up)), "sufficient_down": round(8 * found.advised_down),
+        "open_ports": _open_ports(job),
         "relay_rate": 8 * job.relay if one.is_relayed and math.isfinite(job.relay) else None,
         "compute_share": round(found.compute_share, 4), "useful_nodes": _useful(found),
         "helper_share": round(one.helped, 4), "stretch": round(found.stretch, 2),
         "curve": [{"up": round(8 * up), "utilisation": round(value, 4)} for up, value in curve(found)],
     }  # fmt: skip
+
+
+def _open_ports(job: Job) -> int:
+    return sum(machine.count for machine in job.machines if not machine.is_behind_nat)
+
+
+def _describe_ports(job: Job) -> str:
+    if not (opened := _open_ports(job)):
+        return "all nodes are assumed to be behind NAT"
+    if opened < job.nodes:
+        return f"{opened} of the {job.nodes} nodes are assumed to have an open port"
+    return "every node is assumed to have an open port; for homes behind NAT, add --relay-rate 100Mbit"
+
+
+def _describe_optimizer(job: Job, rates: Mapping[str, float]) -> str:
+    if "lr" in rates:
+        return f"Muon with a peak learning rate of {rates['lr']:g}, and {rates['adamw_lr']:g} for its AdamW part"
+    name = "AdamW" if job.optimizer == "adamw" else job.optimizer
+    return f"{name} with a peak learning rate of {rates['adamw_lr']:g}"
+
+
+def _describe_speed(job: Job) -> str:
+    """Say which speed of the cards the plan assumes."""
+    if job.step_time:
+        return "your --step-time"
+    shares = {machine.gpu.name: reachable_mfu(job, machine.gpu) for machine in job.machines}
+    bounded = ", ".join(f"{share:.0%} on {name}" for name, share in shares.items() if share < job.mfu)
+    limits = f", or what the memory bandwidth allows: {bounded}" if bounded else ""
+    return f"{job.mfu:.0%} of the peak speed{limits} (see --mfu and --step-time)"
+
+
+def _large_batch(found: Prediction) -> list[str]:
+    """Return a warning if the nodes together take far more tokens in a step than suits the budget."""
+    job = found.job
+    tokens = found.settings.batch * job.shape.context * found.replicas
+    suited = scaling.suited_batch(job.tokens)
+    # The rule was fitted to pre-training, and a few short sequences exceed it in any small run.
+    if job.is_pretrained or job.shape.trained <= scaling.SMALL or tokens <= LARGE_BATCH * suited:
+        return []
+    nodes = max(math.floor(found.replicas * LARGE_BATCH * suited / tokens), 1)
+    fewer = f"plan for at most {several(nodes * found.settings.stages, 'GPU')}, " if nodes < found.replicas else ""
+    return [
+        f"a step of all nodes has {count(tokens)} tokens, {tokens / suited:.0f} times as many as suit this budget, so "
+        f"each token teaches less; {fewer}lower --batch, or raise --tokens"
+    ]
+
+
+def _four_bits(found: Prediction) -> list[str]:
+    """Return a hint if frozen weights of four bits would spare a LoRA run its stages, or make it fit."""
+    job = found.job
+    if not job.shape.frozen or job.shape.frozen_dtype == "nf4" or fits_in(job, 1):
+        return []
+    if not fits_in(replace(job, shape=replace(job.shape, frozen_dtype="nf4")), 1):
+        return []
+    return ["with --base-dtype nf4, which holds the frozen weights in four bits, every node would hold the whole model"]
 
 
 def _actual_rounds(found: Prediction) -> int:
@@ -88,7 +149,7 @@ def _actual_rounds(found: Prediction) -> int:
 
 def warnings(found: Prediction) -> list[str]:
     """Return what an organiser should know before relying on the plan."""
-    notes = []
+    notes = [*_four_bits(found), *_large_batch(found)]
     if found.settings.codec == "sparse":
         notes.append(
             "the sparse codec raised the loss by about 6 % in small trials with density 64, and by 1 % with 256; "
@@ -125,8 +186,8 @@ def warnings(found: Prediction) -> list[str]:
     return notes
 
 
-def to_text(found: Prediction) -> list[str]:
-    """Return the lines of the report."""
+def to_text(found: Prediction, rates: Mapping[str, float] | None = None) -> list[str]:
+    """Return the lines of the report. ``rates`` are the run's peak learning rates, by their keys in ``[inner]``."""
     job, settings, one, limit = found.job, found.settings, found.round, bottleneck(found)
     frozen = f" and {count(job.shape.frozen)} frozen" if job.shape.frozen else ""
     lines = [
@@ -142,7 +203,8 @@ def to_text(found: Prediction) -> list[str]:
             )
     if not found.fits and limit is not None:
         cut = f" in {settings.stages} stages" if settings.stages > 1 else ""
-        return [*lines, "", f"The model does not fit{cut}: {limit[1]}."]
+        hints = [f"However, {hint}." for hint in _four_bits(found)]
+        return [*lines, "", f"The model does not fit{cut}: {limit[1]}.", *hints]
     failures = "no failures are assumed; see --mtbf"
     if math.isfinite(job.mtbf):
         failures = f"each node fails every {duration(job.mtbf)} and is away for {duration(job.downtime)}"
@@ -158,8 +220,10 @@ def to_text(found: Prediction) -> list[str]:
     rows = {
         "settings": f"batch {settings.batch}, {settings.inner_steps} inner steps, "
         f"{several(settings.fragments, 'fragment')}, overlap {settings.overlap}, {settings.codec}{density}{layout}",
+        **({"optimizer": _describe_optimizer(job, rates)} if rates else {}),
         "round": f"{duration(found.cycle)}, with {duration(settings.fragments * one.seconds)} of averaging; a node "
         f"sends up to {human_bytes(max(_sent(found)))}",
+        "ports": _describe_ports(job),
         **({"relay": f"the nodes behind NAT share its cap of {format_rate(job.relay)}"} if one.is_relayed else {}),
         **({"helper": f"averages {one.helped:.0%} within {format_rate(job.helper)}"} if one.helped else {}),
         "utilisation": f"{found.utilisation:.1%}{repeats}",
@@ -184,8 +248,7 @@ def to_text(found: Prediction) -> list[str]:
     if found.stretch * TARGET > 1:
         lines.append(f"Rounds hold {found.stretch:.1f} times their planned tokens, so each token teaches less.")
     lines += [f"Warning: {note}." for note in warnings(found)]
-    speed = "your --step-time" if job.step_time else f"{job.mfu:.0%} of the peak speed (see --mfu and --step-time)"
-    return [*lines, f"These figures are calculated, and assume {speed}."]
+    return [*lines, f"These figures are calculated, and assume {_describe_speed(job)}."]
 
 
 def _rewind(found: Prediction) -> str:
@@ -215,10 +278,10 @@ def _link(found: Prediction, kind: int) -> list[str]:
     """Return a line about the part that a kind of machine plays among unequal ones, if it has a special one."""
     peers = found.needs[kind].peers
     if found.is_behind(kind):
-        enough = format_rate(peers * found.sufficient_down)
+        enough = format_rate(peers * found.advised_down)
         return [f"  slow link: none of its work arrives; it needs {enough} down to keep up"]
     if found.share(kind) < 1:
-        enough = format_rate(peers * found.round.sufficient_up)
+        enough = format_rate(peers * acceptable(found.round.sufficient_up))
         return [f"  slow link: {100 * found.share(kind):.2g}% of its work arrives; {enough} up would carry all of it"]
     if kind in found.round.portions:
         return ["  slow link: rounds do not wait for its download, and all of its work arrives"]

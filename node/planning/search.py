@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -17,6 +17,7 @@ from atoll.protocol.rules.stages import MAX_STAGES
 from atoll.protocol.wire.messages import MAX_MEMBERS
 
 from .lanes import as_nodes
+from .learning import learning_speed
 from .prediction import Job, Needs, Prediction, Settings, may_train_through, needs_of, predict
 from .units import duration
 
@@ -56,8 +57,19 @@ def choose(job: Job, fixed: Mapping[str, Any], *, may_cut: bool = True) -> Predi
         UsageError: The fixed settings contradict each other or the job.
     """
     _check(job, fixed)
+    densities = [fixed["density"]] if "density" in fixed else DENSITIES[::-1]
+    found = _choose_among(job, fixed, may_cut, densities)
+    if found.settings.codec != "sparse" or "codec" in fixed:
+        return found
+    # The sparse codec raises the loss, so its gain in speed must be worth more than that.
+    milder = [densities[:count] for count in range(densities.index(found.settings.density) + 1)]
+    return max([*(_choose_among(job, fixed, may_cut, some) for some in milder), found], key=learning_speed)
+
+
+def _choose_among(job: Job, fixed: Mapping[str, Any], may_cut: bool, densities: Sequence[int]) -> Prediction:
+    """Like :func:`choose`, by utilisation alone and with only these densities of the sparse codec."""
     # Longer rounds are a cost in learning, so the search asks what the links allow at the planned length.
-    best = _search(_at_planned_length(job), fixed, may_cut)
+    best = _search(_at_planned_length(job), fixed, may_cut, densities)
     settings = best.settings
     if "overlap" not in fixed and may_train_through(job, settings):
         through = predict(job, replace(settings, overlap=settings.inner_steps // settings.fragments))
@@ -75,10 +87,10 @@ def _is_harder(needs: Needs, before: Needs) -> bool:
     return needs.compute_seconds / needs.size > before.compute_seconds / before.size / TARGET
 
 
-def _search(job: Job, fixed: Mapping[str, Any], may_cut: bool) -> Prediction:
+def _search(job: Job, fixed: Mapping[str, Any], may_cut: bool, densities: Sequence[int]) -> Prediction:
     stages = fixed.get("stages") or (_best_stages(job, fixed) if may_cut else 1)
     best: Prediction | None = None
-    for settings in _candidates(job, fixed, stages):
+    for settings in _candidates(job, fixed, stages, densities):
         found = predict(job, settings)
         if found.utilisation >= TARGET:
             best = found
@@ -116,32 +128,36 @@ def _most_stages(job: Job) -> int:
     return min(job.gpus, job.shape.layers, MAX_STAGES)
 
 
+def fits_in(job: Job, stages: int) -> bool:
+    """Return whether every machine can hold the model if it is cut into so many stages."""
+    settings = Settings(batch=MICRO_BATCHES_PER_STAGE * (stages - 1) or 1, inner_steps=1, stages=stages)
+    return all(needs_of(job, settings, machine).fits for machine in job.machines)
+
+
 def _best_stages(job: Job, fixed: Mapping[str, Any]) -> int:
     """Return the fastest number of stages that fits every machine, or 1 if the whole model does.
 
     If no number fits, return the largest, so that the report shows which machines are still too small.
     """
 
-    def fits(stages: int) -> bool:
-        settings = Settings(batch=MICRO_BATCHES_PER_STAGE * (stages - 1) or 1, inner_steps=1, stages=stages)
-        return all(needs_of(job, settings, machine).fits for machine in job.machines)
-
-    if fits(1):
+    if fits_in(job, 1):
         return 1
-    if not (counts := list(filter(fits, range(2, _most_stages(job) + 1)))):
+    if not (counts := [stages for stages in range(2, _most_stages(job) + 1) if fits_in(job, stages)]):
         return _most_stages(job)
     # With a second lane, each stage's state has a second copy, and training survives the loss of a machine.
     counts = [stages for stages in counts if 2 * stages <= job.gpus] or counts
     box = max(machine.gpus for machine in job.machines)
     best, fastest = counts[0], 0.0
     for stages in [stages for stages in counts if stages % box == 0 or box % stages == 0] or counts:
-        speed = predict(job, next(_candidates(job, fixed, stages))).tokens_per_second
+        speed = predict(
+            job, next(_candidates(job, fixed, stages, [fixed.get("density", max(DENSITIES))]))
+        ).tokens_per_second
         if speed > fastest * STAGE_GAIN:
             best, fastest = stages, speed
     return best
 
 
-def _candidates(job: Job, fixed: Mapping[str, Any], stages: int) -> Iterator[Settings]:
+def _candidates(job: Job, fixed: Mapping[str, Any], stages: int, densities: Sequence[int]) -> Iterator[Settings]:
     """Yield settings in the order of their cost in learning, as measured in docs/reference/results.md."""
     replicas = sum(as_nodes(machine, stages).count for machine in job.machines) // stages
     batch = fixed.get("batch") or scaling.batch_size(job.shape, job.tokens, replicas, job.optimizer)
@@ -161,7 +177,6 @@ def _candidates(job: Job, fixed: Mapping[str, Any], stages: int) -> Iterator[Set
     plan = [(length, codec, KEPT) for length in lengths for codec in codecs if codec != "sparse"]
     if "sparse" in codecs:
         lengths = [length for length in lengths if "codec" in fixed or steps / length >= SPARSE_ROUNDS]
-        densities = [fixed["density"]] if "density" in fixed else DENSITIES[::-1]
         plan += [(length, "sparse", density) for density in densities for length in lengths]
     for length, codec, density in plan:
         for size in sizes:
@@ -189,6 +204,28 @@ def curve(found: Prediction) -> list[tuple[float, float]]:
     return [(slowest * factor, predict(job.with_links(factor), found.settings).utilisation) for factor in CURVE]
 
 
+def _enough(job: Job, settings: Settings) -> float | None:
+    """Return the smallest factor on the nodes' links that reaches :data:`TARGET`, or None if none does."""
+    factors = (2 ** (exponent / 4) for exponent in range(1, 57))
+    return next((factor for factor in factors if predict(job.with_links(factor), settings).utilisation >= TARGET), None)
+
+
+def _beyond_links(found: Prediction) -> str:
+    """Return the remedy for a run that slow links hold back, although faster ones alone would not reach the target."""
+    job = found.job
+    if any(machine.is_behind_nat for machine in job.machines):
+        opened = replace(job, machines=tuple(replace(machine, is_behind_nat=False) for machine in job.machines))
+        if enough := _enough(replace(opened, helper=0.0), found.settings):
+            return (
+                f"; links with {format_rate(found.slowest_up * enough)} of upload reach {TARGET:.0%}, but only with "
+                "open ports or a higher --relay-rate too"
+            )
+    return (
+        f"; faster links help, but {TARGET:.0%} also needs more training between two rounds: raise --tokens or "
+        "--inner-steps, or plan for fewer --nodes"
+    )
+
+
 def bottleneck(found: Prediction) -> tuple[str, str] | None:
     """Return the name of what keeps the run from its target and a sentence about it, or None if nothing does."""
     if short := next((kind for kind in found.needs if not kind.device.fits), None):
@@ -206,16 +243,20 @@ def bottleneck(found: Prediction) -> tuple[str, str] | None:
         return None
     found = predict(_at_planned_length(found.job), found.settings)
     job, one, stages = found.job, found.round, found.settings.stages
-    factors = (2 ** (exponent / 4) for exponent in range(1, 57))
-    enough = next((f for f in factors if predict(job.with_links(f), found.settings).utilisation >= TARGET), None)
+    enough = _enough(job, found.settings)
     remedy = f"; links with {format_rate(found.slowest_up * enough)} of upload reach {TARGET:.0%}" if enough else ""
     busy = min(kind.compute_seconds / kind.step_seconds for kind in found.needs)
     if stages > 1 and busy**2 < found.utilisation * 1.01:
         if job.is_behind_nat and any(kind.link_seconds for kind in found.needs):
             remedy += f"; all lanes share the relay's cap of {format_rate(job.relay)}"
+        if not enough:
+            remedy += "; a larger --batch shortens the waits, and GPUs with more memory need fewer stages"
         return "pipeline", f"a stage computes for only {busy:.0%} of a step, and waits for its neighbours{remedy}"
     if stages > 1 and (spare := job.gpus % stages) and not enough:
-        return "spare nodes", f"{spare} of the GPUs are left over from lanes of {stages}, and only stand by"
+        return "spare nodes", (
+            f"{spare} of the GPUs are left over from lanes of {stages}, and only stand by; add {stages - spare} more, "
+            "or choose other --stages"
+        )
     if one.transfer >= max(one.latency, found.groups * one.host) and one.limit == "relay":
         return "relay", (
             f"a round needs {duration(one.transfer)} to pass the relay's cap of {format_rate(job.relay)}; raise "
@@ -228,6 +269,7 @@ def bottleneck(found: Prediction) -> tuple[str, str] | None:
         )
     if one.transfer >= max(one.latency, found.groups * one.host) and one.limit != "daemon":
         link = "the link that sets the pace" if one.portions else "the slowest link"
+        remedy = remedy or _beyond_links(found)
         return one.limit, f"{link} needs {duration(one.transfer)} for each {one.limit} of a round{remedy}"
     if one.latency >= max(one.transfer, found.groups * one.host):
         return "latency", f"a round needs {duration(one.latency)} for round trips alone; raise --batch or --tokens"

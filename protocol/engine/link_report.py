@@ -13,7 +13,7 @@ from atoll.protocol.membership.bandwidth import Rates
 from atoll.protocol.rules.commits import contributed, number_of
 from atoll.protocol.rules.cost import Load, Relay, Routes, busy_seconds, links_of, shares_of
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.pace import SPARE, sufficient_upload
+from atoll.protocol.rules.pace import SPARE, acceptable, advised_download, sufficient_upload
 from atoll.protocol.wire.messages import Body, Member, Seal, size_of
 
 RECENT = 4
@@ -22,6 +22,8 @@ NOTABLE = 0.1
 """A link sets the pace only if transfers take at least this share of the time between rounds."""
 SLOWER = 2 / 3
 """It must also be below this share of the median link that rounds wait for."""
+STATE_BYTES = 8
+"""The bytes of a checkpoint for each parameter: the weights and the outer momentum."""
 CHOKED = 2.0
 """A download shows nothing if the uplink needs more than the inverse of this share of the free time for messages."""
 
@@ -43,6 +45,8 @@ class LinkReport:
         """The newest rounds of the run, each with its number and the time at which this peer first learned of it."""
         self._newest = 0, 0
         """The outer step and the height of the last of them."""
+        self._steps_per_round = 1.0
+        """The outer steps by which the last of them has advanced the run."""
         self._seal: Seal | None = None
         """The roster of the newest of them."""
         self._shares: deque[float] = deque(maxlen=RECENT)
@@ -60,6 +64,7 @@ class LinkReport:
             # A commit may skip outer steps, and one that only grants leases takes none.
             rounds = max(min(body.outer_step - step, body.height - height), 1)
             self._seen.append((rounds + (self._seen[-1][0] if self._seen else 0), self._now()))
+            self._steps_per_round = (body.outer_step - step) / rounds if step else 1.0
             self._newest = body.outer_step, body.height
             self._seal = body.seal
 
@@ -93,6 +98,14 @@ class LinkReport:
         elif done >= total:
             self._fetched = 0.0
 
+    def _advised_download(self, in_rounds: float, load: Load, period: float) -> float:
+        """Return the download rate to advise, given the one that a member needs. 0 means that it is unknown."""
+        if not period:
+            return 0.0
+        state = self._manifest.state
+        rounds = max(state.checkpoint_every / self._steps_per_round, 1)
+        return advised_download(in_rounds, load.average / period, STATE_BYTES * state.parameters, rounds * period)
+
     def _tell(self) -> None:
         if (seal := self._seal) is None:
             return
@@ -124,8 +137,9 @@ class LinkReport:
             slow=self._is_slow,
             upload=self._rates.upload,
             download=0.0 if is_choked else self._fetched or self._rates.download,
-            needed_upload=sufficient_upload(load, seconds, spare) if seconds else 0.0,
-            needed_download=0.0 if is_choked else needed,
+            needed_upload=acceptable(sufficient_upload(load, seconds, spare)) if seconds else 0.0,
+            needed_download=0.0 if is_choked else self._advised_download(needed, load, period),
             behind=is_behind,
+            relayed=routes.relay.share if routes.relay.peer else None,
             pacer=seal.members[pacer].peer if is_notable and seal.members[pacer].upload else None,
         )

@@ -22,6 +22,7 @@ from .cost import Link as Link
 from .cost import Load as Load
 from .cost import completed as completed
 from .cost import ideal_time as ideal_time
+from .deadline import SLOWEST
 
 SPARE = 0.03
 """The share of the training time between two rounds that a round may spend waiting for slow members."""
@@ -31,6 +32,10 @@ TOLERATED = 0.25, 0.1
 """A member is not slow if it delays the round by at most this share of the transfer time, or of the failure timeout."""
 MARGIN = 0.9
 """The share of its stated upload rate that a slow member is expected to reach."""
+HEADROOM = 1.25
+"""A link's rate as a multiple of the payload that it can be relied on to carry."""
+CHECKPOINTS = 2
+"""The intervals between checkpoints in which a newcomer should get the state. Its donors keep only the last two."""
 _ROTATION, _SHIFT = 0x9E3779B9, 0x6A09E667
 """The fractional parts of the golden ratio and of √2, times 2³². Their multiples spread evenly at every scale, so a
 member's chunks cover the model whatever its share is, and whichever rounds it misses."""
@@ -64,6 +69,25 @@ class Pacing(NamedTuple):
 def sufficient_upload(load: Load, seconds: float, spare: float) -> float:
     """Return the upload rate that carries a whole contribution in a round of this transfer time and spare time."""
     return load.contribution / (MARGIN * (seconds + spare))
+
+
+def advised_download(in_rounds: float, averages: float, state: float, checkpoint_seconds: float) -> float:
+    """Return a download rate with which a newcomer catches up and then stays in the rounds.
+
+    Args:
+        in_rounds: The rate at which a member gets each round's averages before the next round begins.
+        averages: The bytes of averages that the run makes in a second.
+        state: The bytes of a checkpoint.
+        checkpoint_seconds: The time between two checkpoints.
+    """
+    # While a newcomer fetches the state, the run goes on, so only what exceeds the new averages brings it closer.
+    catching_up = averages + max(state / (CHECKPOINTS * checkpoint_seconds), averages)
+    return acceptable(HEADROOM * max(in_rounds, catching_up))
+
+
+def acceptable(rate: float) -> float:
+    """Raise an advised rate to the lowest cap that a node accepts. 0 means that there is no advice, and stays."""
+    return max(rate, SLOWEST) if rate else 0.0
 
 
 def choose_pace(

@@ -14,11 +14,13 @@ from typing import Any, NamedTuple
 import msgspec
 
 from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
-from atoll.protocol.base.units import format_rate, human_bytes
 from atoll.protocol.rules.offenders import Standing, offenders
 from atoll.protocol.rules.shares import LIMITS
 from atoll.protocol.wire.connection import connection_of
 
+from .compute.advice import Advice
+from .compute.use import ComputeUse, compute_use
+from .compute.window import RecentCommits
 from .credits import Credits
 from .curves import DIVERGED_FACTOR as DIVERGED_FACTOR
 from .curves import DIVERGED_NATS as DIVERGED_NATS
@@ -27,7 +29,7 @@ from .history import Contributor, History
 from .lies import LieRow
 from .links import link_fields, pace_setter
 from .named_metrics import MAX_METRICS
-from .recruiting import describe_hardware
+from .recruiting import describe_bandwidth, describe_hardware
 from .suspects import Suspect, suspects
 from .updates import AnnouncementRow, CommitRow, PeerRow, PhaseRow, RelayRow, RunInfo, Update
 
@@ -82,17 +84,21 @@ class Board:
         on_scalars: Called once with each new value that belongs in TensorBoard or Weights & Biases.
         clock: Returns the Unix time.
         credits: Returns the tokens and names that the peer has saved.
+        advice: Returns what the server's planner advises, if anything.
     """
 
     def __init__(
         self, run: RunInfo, history: History, on_scalars: Scalars = lambda step, values: None,
         clock: Callable[[], float] = time.time, credits: Callable[[], Credits] = Credits,
+        advice: Callable[[], Advice | None] = lambda: None,
     ) -> None:  # fmt: skip
         self.run = run
         self.history = history
         self._on_scalars = on_scalars
         self._clock = clock
         self._credits = credits
+        self._advice = advice
+        self._recent = RecentCommits()
         self._relay: RelayRow | None = None
         self._anchor: int | None = None
         self._peers: list[PeerRow] = []
@@ -123,6 +129,7 @@ class Board:
         self.run = update.run or self.run
         if self.history.follow(update.phases):
             self._restore_pace()
+            self._recent.clear()
             self._reports = {key: one for key, one in self._reports.items() if self._is_stored(*key)}
             self._curve_version = self._metric_version = self._clock()
         chains = [*update.chains, *(chain for _, chain in update.stages)]
@@ -131,6 +138,7 @@ class Board:
         for stage, chain in update.stages:
             self._add_chain(chain, stage)
         for chain in update.chains:
+            self._recent.add(chain)
             for commit in self._add_chain(chain):
                 if self._advance(_Step(commit.time, commit.outer_step, commit.tokens)):
                     values = {"tokens": commit.tokens, "members": len(commit.members), "seconds": commit.seconds}
@@ -290,6 +298,7 @@ class Board:
         for row in peers:
             share, limit = self._counted.get(row["peer"], (None, ""))
             row |= {"counted": share, "limit": LIMITS.get(limit)}
+        use = self._compute_use() if state == "training" else None
         pacer = pace_setter(peer.link for peer in live)
         self._leaders = _leaderboard(contributors, found, banned, {one.peer: one.box for one in self._peers if one.box})
         latest = {name: self.history.curves.last(METRIC + name) for name in self.history.curves.metrics}
@@ -311,7 +320,8 @@ class Board:
             "leaderboard": self._leaders[:LEADERS],  "rounds": self._rounds(),
             "leaderboard_complete": sum(one.tokens for one in contributors.values()) >= last.tokens,
             "unit": run.unit, "tokens_per_sample": _rounded(self.history.tokens_per_sample),
-            "about": self._about(live, step_seconds),
+            "about": self._about(live, use), "compute": use and use.to_json(),
+            "advice": self._current_advice() if state == "training" else None,
             "pace_setter": next(({"peer": one.peer, "name": one.name} for one in live if one.peer == pacer), None),
             "slow_nodes": sum(peer.link is not None and peer.link.is_slow for peer in live),
             "relay": msgspec.to_builtins(self._relay), "anchored_step": self._anchor, "restorable": self._restorable,
@@ -323,6 +333,18 @@ class Board:
             "announcement": msgspec.to_builtins(self._announcement),
             "curve_version": self._curve_version, "updated": round(self._updated, 1),
         }  # fmt: skip
+
+    def _compute_use(self) -> ComputeUse | None:
+        window = None if self.run.rules is None else self._recent.window(self.run.rules)
+        if window is None:
+            return None
+        return compute_use(window, (peer.volunteer for peer in self._peers if peer.volunteer is not None))
+
+    def _current_advice(self) -> dict[str, Any] | None:
+        advice = self._advice()
+        if advice is None or advice.phase != len(self.history.phases) or advice.expires < self._clock():
+            return None
+        return {"gain": _rounded(advice.gain), "summary": advice.summary, "command": self.run.tune}
 
     def _protection(self, present: int) -> str | None:
         """Return a sentence if a quarter of the planned nodes would be more than a quarter of those present."""
@@ -347,7 +369,7 @@ class Board:
         names |= {peer.peer: peer.name for peer in self._peers if peer.name}
         return {peer: row._replace(name=names.get(peer, "")) for peer, row in found.items()}
 
-    def _about(self, live: list[PeerRow], step_seconds: float | None) -> dict[str, Any]:
+    def _about(self, live: list[PeerRow], use: ComputeUse | None) -> dict[str, Any]:
         """Return what the page tells volunteers, with the needs that the present nodes report."""
         about = self.run.about
         hardware, bandwidth = about.hardware, None
@@ -355,16 +377,8 @@ class Board:
             typical = describe_hardware(*map(statistics.median_low, zip(*needs, strict=True)))
             hardware = f"{typical}, going by the present nodes"
         if about.round_bytes is not None:
-            bandwidth = f"Up to {human_bytes(about.round_bytes)} in each direction per round"
-            needed = [(one.link.needed_upload, one.link.needed_download) for one in live if one.link is not None]
-            if needed := list(filter(all, needed)):
-                up, down = (format_rate(statistics.median(rates)) for rates in zip(*needed, strict=True))
-                bandwidth += f"; {up} up and {down} down keep up with the other nodes"
-            elif step_seconds:
-                bandwidth += f", which averages {format_rate(about.round_bytes / step_seconds)} at the present pace"
-            if step_seconds:
-                daily = human_bytes(2 * about.round_bytes * 86400 / step_seconds)
-                bandwidth += f". That is up to {daily} a day; --max-traffic caps a month"
+            links = [peer.link for peer in live if peer.link is not None]
+            bandwidth = describe_bandwidth(about.round_bytes, links, use, self._rates()[0])
             if any(peer.stage is not None for peer in live):
                 bandwidth += ". The activations between the stages come on top"
         return msgspec.structs.asdict(about) | {"hardware": hardware, "bandwidth": bandwidth}

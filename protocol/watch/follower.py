@@ -21,6 +21,7 @@ from atoll.protocol.wire.messages import GENESIS, Body, Commit, Head, better, de
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId, Transport
 
+from .compute.work import work_in
 from .messages import Commits
 from .updates import CommitRow
 
@@ -66,8 +67,7 @@ class Follower:
         """
 
         async def source(above: int) -> list[CommitRow]:
-            # Rounds wait for the threads of the transport, so the default pool is used.
-            return await asyncio.to_thread(self._verify, await page(above), self._transport.wall())
+            return await self.rows_of(await page(above))
 
         if self._is_watching or not better(claimed, self.tip):
             return []
@@ -79,6 +79,11 @@ class Follower:
         if not rows or not better(_head(rows[-1]), before):
             raise PeerMisbehaved("no commits for the head that it claims")
         return self._adopt(rows, before)
+
+    async def rows_of(self, page: Commits) -> list[CommitRow]:
+        """Verify a page that has just arrived, without following it. Raises :class:`PeerMisbehaved`."""
+        # Rounds wait for the threads of the transport, so the default pool is used.
+        return await asyncio.to_thread(self._verify, page, self._transport.wall())
 
     async def sync(self, records: Sequence[Record], patience: float, depth: int) -> list[CommitRow]:
         """Move with ``sync/1`` to the head of the first record whose peer serves its log, and return the new commits.
@@ -183,6 +188,7 @@ class Follower:
             body.height, commit_id.hex(), body.parent.hex(), body.round, body.outer_step, body.tokens, body.weight,
             time, seconds, {member.peer: count for member, count in zip(body.seal.members, tokens, strict=True)},
             judged_of(body, self._manifest.round.inner_steps), idle, boxes, {**counted_of(body, self._manifest)},
+            work_in(body, self._manifest),
         )  # fmt: skip
 
 

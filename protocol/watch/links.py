@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.wire.messages import Peer, Ratio
 
 
@@ -27,6 +28,8 @@ class Link(msgspec.Struct, frozen=True):
     """Whether the last roster listed the node as a slow member, which is not waited for."""
     pacer: Peer | None = None
     """The member whose link sets the pace of the rounds, if any does."""
+    relayed: Annotated[float, msgspec.Meta(ge=0, le=1)] | None = None
+    """The share of the pairs behind NAT in its last round that needed the relay, or None if none uses a relay."""
 
     @property
     def is_slow(self) -> bool:
@@ -48,7 +51,7 @@ def link_fields(link: Link | None, upload: float, download: float, *, has_work: 
     told = link or Link()
     has_share = link is not None and (has_work or told.share < 1)
     rates = {"upload": told.upload or upload, "download": told.download or download}
-    rates |= {"needed_upload": told.needed_upload, "needed_download": told.needed_download}
+    rates |= {"needed_upload": acceptable(told.needed_upload), "needed_download": acceptable(told.needed_download)}
     fields: dict[str, Any] = {name: round(rate) or None for name, rate in rates.items()}
     return fields | {
         "averaged_share": round(told.share, 3) if has_share else None,

@@ -32,6 +32,7 @@ from atoll.protocol.wire.peer_records import Record, is_helper
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from . import messages
+from .compute.volunteers import volunteer_of
 from .feed import Feed
 from .follower import Follower
 from .messages import Commits, Details, GetCommits, GetReport, GetStatus, Loss, Request, Status, public_reason
@@ -289,8 +290,7 @@ class Poller:
     async def _page(self, peer: PeerId, above: int) -> Commits:
         if self._feed is not None and peer == self._transport.peer_id:
             return await self._feed.commits(above)
-        limit = messages.PAGE_BYTES + message_limit(max(chain.layout.count for chain in self._manifest.chains))
-        return await ask(self._transport, peer, GetCommits(above), Commits, limit)
+        return await ask_commits(self._transport, peer, above, self._manifest)
 
     def _take(self) -> Update:
         update, self._update = self._update, Update()
@@ -338,6 +338,7 @@ class Poller:
         if record is not None:
             row = replace(row, tokens=record.tokens, version=record.version, is_relayed=has_relay(record.addresses))
             row = replace(row, upload=record.upload, download=record.download, is_helper=is_helper(record))
+            row = replace(row, volunteer=volunteer_of(record, status))
         if status is None:
             return row
         details = status.details or Details()
@@ -361,6 +362,12 @@ async def ask_report(transport: Transport, peer: PeerId, request: GetReport, pla
         return await ask(transport, peer, request, Status, messages.STATUS_LIMIT)
     except StreamClosed:
         return await ask(transport, peer, plain, Status, messages.STATUS_LIMIT)
+
+
+async def ask_commits(transport: Transport, peer: PeerId, above: int, manifest: Manifest) -> Commits:
+    """Return a peer's newest commits above a height, which are not verified yet. It raises like :func:`ask`."""
+    limit = messages.PAGE_BYTES + message_limit(max(chain.layout.count for chain in manifest.chains))
+    return await ask(transport, peer, GetCommits(above), Commits, limit)
 
 
 async def ask(transport: Transport, peer: PeerId, request: Request, kind: type[T], limit: int) -> T:

@@ -22,6 +22,7 @@ from atoll.protocol.base.child_process import line as encode
 from atoll.protocol.base.printable import printable
 
 from .board import Board
+from .compute.advice import read_advice
 from .credits import read_credits
 from .history import History
 from .loggers import Loggers, Notify
@@ -46,7 +47,10 @@ async def serve(notify: Notify) -> None:
 
     folder = Path(os.fsdecode(settings.folder))
     history, loggers = History.open(folder, settings.run.run_id, warn), Loggers(settings, notify)
-    board, has_warned = Board(settings.run, history, loggers.write, credits=lambda: read_credits(folder)), False
+    board = Board(
+        settings.run, history, loggers.write, credits=lambda: read_credits(folder), advice=lambda: read_advice(folder)
+    )
+    has_warned = False
     board.view()  # Read the stored curves before the first viewer asks.
     async with _page(board, settings.listener):
         while (line := await lines.readline()).endswith(b"\n"):

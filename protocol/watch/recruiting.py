@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import statistics
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
 from importlib import metadata
@@ -13,11 +15,14 @@ from urllib.parse import urlsplit
 
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import harmless, printable, repair_text
-from atoll.protocol.base.units import human_bytes
+from atoll.protocol.base.units import format_rate, human_bytes
 
 if TYPE_CHECKING:
     from atoll.protocol.rules.manifest import Manifest
     from atoll.protocol.wire.address import RunAddress
+
+    from .compute.use import ComputeUse
+    from .links import Link
 
 LIMITS = {"description": 2000, "contact": 200, "hardware": 300, "install": 500, "invitation": 4000}
 """The most characters of each option."""
@@ -152,6 +157,43 @@ def describe_data(manifest: Manifest, *, is_data_shared: bool) -> str:
         more = f", and {', '.join(names)} on the Hugging Face Hub" if names and source == "files" else ""
         return printable(f"The organiser's files, {how}{more}", 300)
     return "Your own files, which stay on your machine" if source == "private" else "Python's standard library"
+
+
+def describe_traffic(round_bytes: int, use: ComputeUse | None, step_seconds: float | None) -> str:
+    """Say what a node moves in a day, in both directions together.
+
+    Args:
+        round_bytes: What a member of a balanced round sends.
+        use: The measurement of the recent rounds, if there is one.
+        step_seconds: The time between two outer steps, if it is known.
+    """
+    from atoll.protocol.rules.pace import HEADROOM
+
+    # A node that the others can dial averages a larger part for them, above all if they are behind NAT.
+    more = "a node with an open port or a faster link can move several times as much"
+    if use is None and not step_seconds:
+        return f"about {human_bytes(2 * round_bytes)} a round, and {more}"
+    if use is None:
+        return f"about {human_bytes(2 * round_bytes * 86400 / (step_seconds or 1))} a day, and {more}"
+    usual, most = (human_bytes(HEADROOM * size) for size in (use.usual_traffic, use.most_traffic))
+    if use.most_traffic > HEADROOM * use.usual_traffic:
+        return f"about {usual} a day, and {most} for the busiest node, which averages a larger part for the others"
+    return f"about {most} a day, and {more}"
+
+
+def describe_bandwidth(
+    round_bytes: int, links: Sequence[Link], use: ComputeUse | None, step_seconds: float | None
+) -> str:
+    """Say which link a node needs. ``links`` are those of the present nodes; see :func:`describe_traffic` too."""
+    from atoll.protocol.rules.pace import acceptable
+
+    traffic = describe_traffic(round_bytes, use, step_seconds)
+    text = f"Both directions together carry {traffic}; --max-traffic caps a month"
+    if not (told := [link for link in links if link.needed_upload and link.needed_download]):
+        return text
+    up = acceptable(statistics.median_high(link.needed_upload for link in told))
+    down = acceptable(statistics.median_high(link.needed_download for link in told))
+    return f"{format_rate(up)} up and {format_rate(down)} down suffice to join and to keep up. {text}"
 
 
 def describe_hardware(device_memory: float, memory: float, disk: float) -> str:

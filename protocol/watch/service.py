@@ -30,6 +30,7 @@ from atoll.protocol.wire.messages import Member
 from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.transport import PeerId, Transport
 
+from .compute.window import rules_of
 from .feed import Feed
 from .lies import LieRow, earliest, lies_by_peer, read_lies
 from .options import WatchOptions, listen, url_of
@@ -295,6 +296,9 @@ def describe_run(
         counts_steps=manifest.round.by not in ("time", "tokens"),
         seats=manifest.round.max_group if manifest.has_seats else 0,
         export=f"atoll export {shlex.quote(address) if admits else 'ADDRESS'} -o my-model",
+        rules=None if manifest.stage_manifests else rules_of(manifest),
+        tune=f"atoll run tune {shlex.quote(address) if admits else 'ADDRESS'} --key owner.key"
+        if manifest.access.steerable else None,
     )  # fmt: skip
 
 

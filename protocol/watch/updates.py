@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from .compute.volunteers import Volunteer
+from .compute.work import Work
 from .lies import LieRow
 from .links import Link
 
@@ -21,6 +23,16 @@ class About(msgspec.Struct, frozen=True):
     hardware: str | None = None
     invitation: str | None = None
     install_tested: str | None = None
+
+
+class RoundRules(msgspec.Struct, frozen=True):
+    """What the measurement of a chain's compute needs to know of its manifest."""
+
+    fragments: int
+    max_group: int
+    has_seats: bool
+    first_step: int
+    """The outer step from which the chain's phase continues."""
 
 
 class RunInfo(msgspec.Struct, frozen=True):
@@ -54,6 +66,10 @@ class RunInfo(msgspec.Struct, frozen=True):
     """The most nodes that train at once while further ones stand by, or 0 if none stands by."""
     export: str | None = None
     """The command that exports the model."""
+    rules: RoundRules | None = None
+    """None in a run with stages, whose compute is not measured."""
+    tune: str | None = None
+    """The command with which the owner tunes the run, if it can be steered."""
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -101,6 +117,8 @@ class PeerRow(msgspec.Struct, frozen=True):
     box: str | None = None
     """The id of its box, unless it is the box's first node or in no box."""
     is_helper: bool = False
+    volunteer: Volunteer | None = None
+    """What it says of its machine, if it is a node with a record."""
 
 
 class CommitRow(msgspec.Struct, frozen=True):
@@ -126,6 +144,7 @@ class CommitRow(msgspec.Struct, frozen=True):
     """The box of each member that is in one."""
     counted: dict[str, tuple[float, str]] = {}
     """The share of each contributor's work that counts, and what limits it (:mod:`atoll.protocol.rules.shares`)."""
+    work: dict[str, Work] = {}
 
     @property
     def credits(self) -> dict[str, int]:

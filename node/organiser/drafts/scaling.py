@@ -45,12 +45,17 @@ TESTED_GROUP = 64
 WARMUP_STEPS, MIN_WARMUP, MAX_WARMUP = 40, 0.02, 0.2
 
 
+def suited_batch(tokens: int) -> float:
+    """Return the tokens in one step of all peers that suit a token budget."""
+    return min(0.58 * math.pow(tokens, 0.571), tokens / USEFUL_STEPS)
+
+
 def batch_size(shape: ModelShape, tokens: int, peers: int, optimizer: str) -> int:
     """Return the sequences in one step of one peer.
 
     All peers together take the batch of the Step Law (arXiv:2503.04715), which depends only on the token budget.
     """
-    each = min(0.58 * tokens**0.571, tokens / USEFUL_STEPS) / peers
+    each = suited_batch(tokens) / peers
     sequences = round(each / shape.context)
     if optimizer == "muon" and shape.trained > SMALL:
         least = min(MUON_TOKENS_PER_WIDTH * shape.width, tokens // (MIN_STEPS * peers))

@@ -99,7 +99,7 @@ class Steering:
     ) -> None:
         self.client, self._transport = client, client.transport
         self._address, self._owner, self._log = address, owner, log
-        self._folder, self._timeout = folder, timeout
+        self.folder, self.timeout = folder, timeout
         self._records: list[list[Record]] = []
         """The records of the peers that are present in each chain of the newest phase."""
         self._finder = BaseFinder(self._transport, log.newest, self.bootstrap(), [])
@@ -287,7 +287,7 @@ class Steering:
         """Say what a new list of bootstrap peers removes. A lost one that no list has named can only be banned."""
         listed, signed = set(map(peer_of, texts)), set(map(peer_of, proposal.phase.bootstrap))
         peers = dict.fromkeys([*self.bootstrap(), *self.bootstrap(texts)])
-        heard = await fetch_phases(self._transport, self._log, peers, min(self._timeout, 10.0))
+        heard = await fetch_phases(self._transport, self._log, peers, min(self.timeout, 10.0))
         lost = [peer for peer in peers if peer not in (*heard, *listed, *signed)]
         banned = [peer for peer in (*settings.access.banned, *lost) if peer not in listed]
         proposal.settings = settings.replace(access={"banned": banned})
@@ -335,7 +335,7 @@ class Steering:
         """Return whether no peer shows a commit, and too few have left the run to have made one among themselves."""
         if any(record.head.height for record in self.records):
             return False
-        known = await fetch_names(self._transport, self.bootstrap(), min(self._timeout, 10.0))
+        known = await fetch_names(self._transport, self.bootstrap(), min(self.timeout, 10.0))
         absent = known.keys() - {record.peer for record in self.records} - {*self.bootstrap(), *self._distrusted}
         # A server that does not even know itself has lost its folder. Only a ban is too urgent to allow for that.
         return bool(known or self._distrusted) and len(absent) < self._log.newest.manifest.round.quorum
@@ -372,12 +372,12 @@ class Steering:
             return await self._tell(proposal, say)
         if isinstance(proposal, Upload):
             peers = self.bootstrap()
-            await hand_over(self._transport, self._owner, proposal.settings, peers, self._folder / "files", say)
+            await hand_over(self._transport, self._owner, proposal.settings, peers, self.folder / "files", say)
             return {"signed": False}
         if proposal.settings is not None and proposal.has_new_data:
             peers = self.bootstrap(proposal.bootstrap)
-            await hand_over(self._transport, self._owner, proposal.settings, peers, self._folder / "files", say)
-        await self.client.phases(self._timeout)
+            await hand_over(self._transport, self._owner, proposal.settings, peers, self.folder / "files", say)
+        await self.client.phases(self.timeout)
         if (phase := self._log.newest) is not proposal.phase:
             raise UsageError(f"the run has entered phase {phase.number} meanwhile, so nothing was signed; try again")
         now = self._transport.wall()
@@ -418,7 +418,7 @@ class Steering:
         """Give the transition first to peers that have its bases. The others would leave their chain and then wait."""
         for base in bases:
             holders = self._finder.holders(base)
-            if holders and not await fetch_phases(self._transport, self._log, holders, min(self._timeout, 10.0)):
+            if holders and not await fetch_phases(self._transport, self._log, holders, min(self.timeout, 10.0)):
                 raise NetworkError(
                     f"no peer that has the state of outer step {base.head.outer_step} has confirmed the change; "
                     "look at `atoll run history` before you try again"
@@ -426,7 +426,7 @@ class Steering:
 
     async def _publish(self) -> list[PeerId]:
         peers = [*self.bootstrap(), *self._others()]
-        held = await fetch_phases(self._transport, self._log, peers, min(self._timeout, 10.0))
+        held = await fetch_phases(self._transport, self._log, peers, min(self.timeout, 10.0))
         if given := [peer for peer, summary in held.items() if summary.phase == self._log.newest.id]:
             return given
         raise NetworkError(

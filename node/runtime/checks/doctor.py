@@ -56,6 +56,7 @@ from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import check_not_banned
 from atoll.protocol.watch.phase_rows import announcement_row, phase_row
+from atoll.protocol.watch.recruiting import describe_traffic
 from atoll.protocol.watch.service import _round_bytes
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity
@@ -430,16 +431,15 @@ async def _check_files(check: FileCheck, manifest: Manifest, options: NodeOption
 
 async def _check_traffic(client: RunClient, manifest: Manifest, timeout: float) -> Finding:
     """Say what a day costs, at the speed of the present nodes."""
-    each, rules, steps = 2 * _round_bytes(manifest), manifest.round, []
+    rules, steps, use = manifest.round, [], None
     with contextlib.suppress(AtollError):
         snapshot = await client.read(timeout)
         steps = sorted(r.step_time for one in (snapshot, *snapshot.stages) for r in one.records if r.step_time > 1e-6)
+        use = snapshot.survey.use if snapshot.survey else None
     seconds = manifest.schedule.seconds if rules.by == "time" else 0.0
     seconds = seconds or (steps[len(steps) // 2] * rules.inner_steps / rules.fragments if steps else 0.0)
-    day = f", or {human_bytes(each * 86400 / seconds)} a day" if seconds else ""
-    return Finding(
-        "traffic", "ok", f"up to {human_bytes(each)} a round{day}, both ways together; --max-traffic caps a month"
-    )
+    traffic = describe_traffic(_round_bytes(manifest), use, seconds)
+    return Finding("traffic", "ok", f"both directions together carry {traffic}; --max-traffic caps a month")
 
 
 async def _check_clock(transport: HivemindTransport) -> Finding:

@@ -8,6 +8,14 @@ const CURVE_BYTES_PER_SECOND = 2000; // before compression; a long curve is fetc
 const PAGE_SIZE = 15;
 const MORE_LEADERS = 100;
 const SERIES = { train: "training loss", validation: "validation loss" };
+const COMPUTE = {
+  merged: "reached the model",
+  paused: "paused for rounds",
+  slow_links: "lost to slow links",
+  standing_by: "standing by",
+  clipped: "clipped",
+  failures: "lost to failures",
+};
 
 let offset = 0;
 let leaders = 10;
@@ -69,6 +77,21 @@ function drawSummary(run) {
   setRows("pace", pace);
 }
 
+function drawCompute(run) {
+  $("compute").hidden = !run.compute;
+  if (!run.compute) return;
+  const { shares, rounds } = run.compute;
+  setText("compute-rounds", `in the last ${plural(rounds, "round")}`);
+  let left = 0;
+  setRows("compute-bar", Object.keys(COMPUTE).map((kind) => {
+    const part = svg("rect", { "data-kind": kind, x: 1000 * left, width: 1000 * shares[kind], height: 1 });
+    left += shares[kind];
+    return part;
+  }));
+  setRows("compute-kinds", Object.entries(COMPUTE).map(([kind, words]) =>
+    html("li", { "data-kind": kind }, `${percent(shares[kind])} ${words}`)));
+}
+
 const facts = (rows) =>
   rows.filter(([, value]) => value).flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, value)]);
 
@@ -111,7 +134,10 @@ function describeRewind(run) {
 }
 
 function drawOperations(run) {
-  const { relay } = run;
+  const { relay, advice } = run;
+  $("advice").hidden = !advice;
+  setText("advised", advice?.summary ?? "");
+  setText("tune", advice?.command ?? "");
   const traffic = relay?.limit ? `${rate(relay.rate ?? 0)} of ${rate(relay.limit)}` : null;
   const load = relay && [traffic, plural(relay.reservations, "peer"), plural(relay.circuits, "connection")];
   const behind = Math.max(0, run.outer_step - run.anchored_step);
@@ -290,7 +316,7 @@ async function refresh() {
     if (offset && !run.peers.length) return turnTo(0);
     if (run.phase !== shownPhase) for (const feed of feeds) feed.due = 0; // The curves may have been cut.
     [shownPhase, ownLoop] = [run.phase, run.about.own_loop];
-    const parts = [drawSummary, drawJoining, drawChanges, drawLeaderboard, drawSuspects, drawPeers, drawRounds, drawOperations];
+    const parts = [drawSummary, drawCompute, drawJoining, drawChanges, drawLeaderboard, drawSuspects, drawPeers, drawRounds, drawOperations];
     for (const draw of parts) draw(run);
     await Promise.all(feeds.map((feed) => follow(feed, run)));
     $("offline").hidden = true;

@@ -1,0 +1,54 @@
+"""Counts the bytes that the operations of a training step read and write, as an uncompiled step on a GPU would."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest import mock
+
+import torch
+from torch.nn import functional as F
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import ModelConfig
+
+PRODUCTS = ("mm", "attention")
+"""Parts of the names of the operations that are limited by arithmetic, and so are not counted."""
+
+
+class TrafficCounter(TorchDispatchMode):
+    """Adds up the sizes of the arguments and results of every operation that is neither a view nor a product."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.bytes = 0
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        name = func.__name__
+        if not func.is_view and "view" not in name and not any(part in name for part in PRODUCTS):
+            tensors = [leaf for leaf in tree_leaves((args, result)) if isinstance(leaf, torch.Tensor)]
+            self.bytes += sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+        return result
+
+
+def _fused_norm(x: torch.Tensor, shape: list[int], gain: torch.Tensor, eps: float) -> torch.Tensor:
+    """Stand in for RMSNorm, which is one kernel on a GPU and several on a CPU."""
+    return F.layer_norm(x, shape, gain, None, eps)
+
+
+def bytes_per_token(preset: str, **sizes: int) -> float:
+    """Return the bytes that one more token adds to a forward and backward pass in mixed precision."""
+    context = 16
+    spec = spec_of(ModelConfig.from_table({"preset": preset, "context": context, **sizes}))
+    network = spec.build(torch.from_numpy(spec.initial()))
+    totals = []
+    for batch in (1, 2):
+        network.zero_grad()
+        with mock.patch.object(F, "rms_norm", _fused_norm), TrafficCounter() as counter:
+            with torch.autocast("cpu", torch.bfloat16):
+                loss = network.loss(torch.zeros(batch, context + 1, dtype=torch.long))
+            loss.backward()
+        totals.append(counter.bytes)
+    return (totals[1] - totals[0]) / context

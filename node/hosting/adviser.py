@@ -1,0 +1,86 @@
+"""Looks now and then whether a hosted run is worth tuning, and tells the terminal and the page."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import msgspec
+
+from atoll.protocol.watch.compute.advice import Advice, write_advice
+
+NOTABLE = 0.1
+"""The least gain that the organiser is told about."""
+LOOK_EVERY = 600.0
+"""The seconds between two looks. A look starts a process, and asks three nodes for their recent commits."""
+FIRST_LOOK = 120.0
+"""The seconds before the first look. The pause doubles until it reaches :data:`LOOK_EVERY`."""
+LASTS = 3 * LOOK_EVERY
+"""The seconds for which the page shows advice that is not renewed."""
+REPEAT_AFTER = 86400.0
+"""The seconds after which the terminal repeats advice for the same phase."""
+
+
+class _Gain(msgspec.Struct):
+    gain: float
+
+
+class _Advised(_Gain):
+    summary: str
+    server: _Gain | None
+
+
+class _Measured(msgspec.Struct):
+    phase: int
+
+
+class _Report(msgspec.Struct):
+    """The part of the output of ``atoll plan ADDRESS --json`` that matters here."""
+
+    measured: _Measured | None
+    advice: _Advised
+
+
+def tune_command(address: str, key: Path | None) -> str:
+    """Return the command that the organiser is shown."""
+    return shlex.join(["atoll", "run", "tune", address, "--key", str(key or "owner.key")])
+
+
+def advice_in(output: bytes, now: float) -> Advice | None:
+    """Return the advice in a planner's JSON if it is notable. Raises :class:`ValueError` if that is no report."""
+    report = msgspec.json.decode(output, type=_Report)
+    advised = report.advice
+    gain = (1 + advised.gain) * (1 + (advised.server.gain if advised.server else 0.0)) - 1
+    if report.measured is None or gain < NOTABLE:
+        return None
+    return Advice(report.measured.phase, now + LASTS, gain, advised.summary)
+
+
+async def keep_advising(
+    folder: Path, plan: Callable[[], Awaitable[bytes]], command: str, say: Callable[[str], None]
+) -> None:
+    """Advise until cancelled.
+
+    Args:
+        folder: The server's state folder, from which the page reads the advice.
+        plan: Returns the planner's JSON for the run, or nothing if it has failed.
+        command: The command that applies the advice.
+        say: Prints a line.
+    """
+    pause = FIRST_LOOK
+    told: dict[int, float] = {}
+    while True:
+        await asyncio.sleep(pause)
+        pause = min(2 * pause, LOOK_EVERY)
+        try:
+            advice = advice_in(await plan(), time.time())
+        except ValueError:
+            continue  # No peer has answered. The last advice expires by itself.
+        write_advice(folder, advice)
+        if advice is not None and time.time() - told.get(advice.phase, 0.0) > REPEAT_AFTER:
+            told = {advice.phase: time.time()}
+            say(f"{advice.summary} For the details:")
+            say(f"    {command}")

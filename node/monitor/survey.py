@@ -1,0 +1,91 @@
+"""Measures a live run for ``atoll status``, ``atoll plan ADDRESS`` and ``atoll run tune``."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.watch.compute.use import ComputeUse, compute_use
+from atoll.protocol.watch.compute.volunteers import Volunteer, volunteer_of
+from atoll.protocol.watch.compute.window import commits_needed, rules_of
+from atoll.protocol.watch.compute.witnesses import Testimony, ask_witnesses
+from atoll.protocol.watch.follower import Follower
+from atoll.protocol.watch.messages import Status
+from atoll.protocol.watch.poller import ask_commits
+from atoll.protocol.watch.updates import CommitRow
+from atoll.protocol.wire.peer_records import Record, is_helper
+from atoll.protocol.wire.transport import PeerId, Transport
+
+
+@dataclass(frozen=True)
+class Survey:
+    """A run as it has been measured. Rates are in bytes per second."""
+
+    manifest: Manifest
+    testimony: Testimony
+    volunteers: Sequence[Volunteer]
+    use: ComputeUse
+    relay: float
+    """The cap of the relay on the run's server, or 0 if it has none."""
+    helper: float
+    """The rate at which the server helps with the averaging, or 0 if it does not."""
+    age: float
+    """The seconds since the newest measured commit."""
+
+
+class Surveyor:
+    """Measures the chain of ``manifest``. It asks for commits only if the chain has grown since it last did."""
+
+    def __init__(self, transport: Transport, manifest: Manifest, follower: Follower) -> None:
+        self._transport = transport
+        self._manifest = manifest
+        self._follower = follower
+        self._height = 0
+        self._testimony: Testimony | None = None
+
+    async def survey(
+        self, records: Sequence[Record], statuses: Mapping[str, Status], servers: Collection[str]
+    ) -> Survey | None:
+        """Return the measurement, or None if no node can tell of a whole round.
+
+        Args:
+            records: The records of the peers that are present.
+            statuses: The answers of those that could be asked.
+            servers: The ids of the run's bootstrap peers. The rates of other relays and helpers are not believed.
+        """
+        volunteers = [found for record in records if (found := volunteer_of(record, statuses.get(record.peer)))]
+        testimony = await self._hear(volunteers, statuses)
+        if testimony is None:
+            return None
+        own = [record for record in records if record.peer in servers]
+        return Survey(
+            self._manifest,
+            testimony,
+            volunteers,
+            compute_use(testimony.window, volunteers),
+            # A server's record states its relay's cap in place of its upload rate. It helps at that rate too.
+            relay=max((record.upload for record in own), default=0.0),
+            helper=sum(record.upload for record in own if is_helper(record)),
+            age=self._transport.wall() - testimony.window.commits[-1].time,
+        )
+
+    async def _hear(self, volunteers: Sequence[Volunteer], statuses: Mapping[str, Status]) -> Testimony | None:
+        heights = {peer: status.head.height for peer, status in statuses.items()}
+        witnesses = [one for one in volunteers if one.presence == "seated" and heights.get(one.peer)]
+        if not witnesses:
+            return None
+        # A slow node applies commits late, and its link should not carry them once more.
+        witnesses.sort(key=lambda volunteer: volunteer.is_slow)
+        height = statistics.median_low(heights[witness.peer] for witness in witnesses)
+        rules = rules_of(self._manifest)
+
+        async def commits_of(peer: str) -> list[CommitRow]:
+            above = max(height - commits_needed(rules), 0)
+            return await self._follower.rows_of(await ask_commits(self._transport, PeerId(peer), above, self._manifest))
+
+        if height != self._height or self._testimony is None:
+            self._testimony = await ask_witnesses([witness.peer for witness in witnesses], commits_of, rules)
+            self._height = height
+        return self._testimony

@@ -1,0 +1,139 @@
+"""The settings that ``atoll run tune`` may change, and the values that it considers for them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from itertools import product
+
+from atoll.node.organiser.drafts import scaling
+from atoll.protocol.codecs import DENSITIES
+from atoll.protocol.codecs.sparse import KEPT, with_density
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.versions import lowest_version
+
+from ..search import FRAGMENTS, MAX_INNER_STEPS
+
+FORMATS = ("float32", "float16", "int8", "int4", "sparse-256", "sparse-128", "sparse")
+"""The codecs with their densities, from the most bytes to the fewest."""
+LENGTHS = (1 / 4, 1 / 3, 1 / 2, 2 / 3, 1, 1.5, 2, 3, 4, 6)
+"""The factors on the length of a round."""
+MANY = 0.25
+"""Seats are added only for at least this share of further nodes, because a few come and go all the time."""
+
+
+@dataclass(frozen=True)
+class Choice:
+    """Values of the manifest fields with these names."""
+
+    codec: str
+    density: int
+    inner_steps: int
+    overlap: int
+    nodes: int
+    max_group: int
+
+    @classmethod
+    def of(cls, manifest: Manifest) -> Choice:
+        rules, codec = manifest.round, manifest.codec
+        density = codec.density if codec.name == "sparse" else KEPT
+        return cls(codec.name, density, rules.inner_steps, rules.overlap, rules.nodes, rules.max_group)
+
+    @property
+    def format(self) -> str:
+        return with_density(self.codec, self.density)
+
+    def directions_from(self, before: Choice) -> dict[str, int]:
+        """Return 1 for each thing that has grown since ``before``, and -1 for each that has shrunk."""
+        overlap = self.overlap - before.overlap * self.inner_steps / before.inner_steps
+        growth = {
+            "compression": _rank(self.format) - _rank(before.format),
+            "length": self.inner_steps - before.inner_steps,
+            # The overlap follows the length of a round, up to rounding.
+            "overlap": overlap if abs(overlap) > max(self.inner_steps / before.inner_steps, 1) else 0,
+            "seats": self.max_group - before.max_group,
+        }
+        return {name: 1 if value > 0 else -1 for name, value in growth.items() if value}
+
+    def values(self, manifest: Manifest) -> dict[str, int | float | str]:
+        """Return the settings of ``atoll run set`` that give a run these values, by key."""
+        rules, now = manifest.round, Choice.of(manifest)
+        values: dict[str, int | float | str] = {}
+        if self.codec != now.codec:
+            values["codec.name"] = self.codec
+        if self.codec == "sparse" and self.format != now.format:
+            values["codec.density"] = self.density
+        if self.inner_steps != now.inner_steps:
+            values["round.inner_steps"] = self.inner_steps
+        if self.inner_steps != now.inner_steps and rules.by == "time":
+            values["round.every"] = round(rules.every * self.inner_steps / now.inner_steps, 1)
+        if self.overlap != now.overlap:
+            values["round.overlap"] = self.overlap
+        if self.max_group != now.max_group:
+            values["round.max_group"] = self.max_group
+        if self.nodes != now.nodes:
+            # The default quorum would rise too, and then stop the run when the crowd has left.
+            values |= {"round.nodes": self.nodes, "round.quorum": rules.quorum}
+        return values
+
+
+def choices(manifest: Manifest, present: int) -> Iterator[Choice]:
+    """Yield the choices for a run with so many nodes. The current one is among them."""
+    now = Choice.of(manifest)
+    for (codec, density), (nodes, seats) in product(_codecs(manifest), _seats(manifest, present)):
+        for steps in _lengths(manifest, nodes):
+            for overlap in _overlaps(manifest, steps):
+                yield replace(
+                    now, codec=codec, density=density, inner_steps=steps, overlap=overlap, nodes=nodes, max_group=seats
+                )
+
+
+def _rank(name: str) -> int:
+    return FORMATS.index(name) if name in FORMATS else len(FORMATS)
+
+
+def _codecs(manifest: Manifest) -> list[tuple[str, int]]:
+    now = Choice.of(manifest)
+    # The nodes of an older run may not know the higher densities.
+    densities = [one for one in DENSITIES if lowest_version({"codec": {"density": one}}) <= manifest.first.protocol]
+    codecs = [(now.codec, now.density), ("int8", KEPT), ("int4", KEPT), *(("sparse", one) for one in densities)]
+    return list(dict.fromkeys(codecs))
+
+
+def _seats(manifest: Manifest, present: int) -> list[tuple[int, int]]:
+    """Return pairs of ``round.nodes`` and ``round.max_group``. No node is ever sent away."""
+    rules = manifest.round
+    found = [(rules.nodes, rules.max_group)]
+    if not manifest.has_seats:
+        return found
+    most = min(present, scaling.TESTED_GROUP)
+    for seats in sorted({round(math.sqrt(most * rules.max_group)), most}):
+        if seats >= (1 + MANY) * rules.max_group:
+            # The batch of all nodes grows with the seats. A smaller share of it would slow each node's steps.
+            nodes = next(
+                n for n in range(rules.nodes, seats + 1) if scaling.seats(n, int(manifest.inner["batch"])) >= seats
+            )
+            found.append((nodes, seats))
+    return found
+
+
+def _lengths(manifest: Manifest, nodes: int) -> list[int]:
+    """Return the inner steps of a round, within the limits that a new run would have."""
+    rules = manifest.round
+    steps = manifest.budget.rounds * rules.inner_steps
+    if nodes:
+        steps = steps * rules.nodes // nodes
+    shortest = max(scaling.inner_steps(steps), rules.fragments)
+    lengths = {round(rules.inner_steps * factor) for factor in LENGTHS}
+    return sorted({rules.inner_steps, *(length for length in lengths if shortest <= length <= MAX_INNER_STEPS)})
+
+
+def _overlaps(manifest: Manifest, steps: int) -> list[int]:
+    """Return the present share of a round, and the larger ones that keep a single round in flight."""
+    rules = manifest.round
+    most = steps // rules.fragments
+    if rules.overlap == rules.inner_steps // rules.fragments:
+        return [most]
+    kept = rules.overlap * steps // rules.inner_steps
+    return sorted({kept, *(overlap for overlap in (steps // FRAGMENTS, steps // 2, most) if kept < overlap <= most)})

@@ -1,0 +1,186 @@
+"""Predicts the rest of a live run with other settings. The planner's model is first fitted to what the run does now."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+
+from atoll.node.monitor.survey import Survey
+from atoll.node.sizing.shape import ModelShape
+
+from ..learning import loss_cost, token_value
+from ..prediction import Job, Prediction, Settings, predict
+from .choices import Choice
+from .swarm import Swarm
+
+MAX_LINK_ERROR = 8.0
+"""The most by which the measured time of the averaging may correct the stated rates, in either direction."""
+FITTING_STEPS = 10
+MAX_LOSS_ERROR = 2.0
+"""The most by which the measured loss of compute may scale the predicted one. Any further loss is taken to stay."""
+LATENCY_SHARE = 0.05
+"""A round trip is taken to last at most this share of the measured averaging, so that a local run has short ones."""
+
+
+@dataclass(frozen=True)
+class Server:
+    """The bytes per second that the run's server relays, and at which it helps."""
+
+    relay: float
+    helper: float
+
+
+@dataclass(frozen=True)
+class Forecast:
+    """The rest of a run with one choice of settings."""
+
+    choice: Choice
+    prediction: Prediction
+    speed: float
+    """The tokens per second that reach the model."""
+    merged_share: float
+    """The share of the compute of all present nodes that reaches the model."""
+    seconds_left: float
+    rounds_left: float
+    loss_cost: float
+    """See :func:`..learning.loss_cost`."""
+
+    @property
+    def tokens_left(self) -> float:
+        return self.speed * self.seconds_left
+
+    @property
+    def learning_speed(self) -> float:
+        return self.speed * token_value(self.loss_cost)
+
+
+class Forecaster:
+    """The planner's model of a surveyed run, which must have a node with a seat."""
+
+    def __init__(self, survey: Survey, swarm: Swarm) -> None:
+        self.survey = survey
+        self.swarm = swarm
+        self.manifest = survey.manifest
+        self.server = Server(survey.relay, survey.helper if survey.manifest.round.helpers else 0.0)
+        self._choice = Choice.of(self.manifest)
+        self._batch = int(self.manifest.inner["batch"])
+        context = self.manifest.model.get("context")
+        self._context = context if type(context) is int else 1  # A user's own loop counts samples.
+        self._link_factor = self._fit_links()
+        self._now = self._predict(self._choice, self.server, self._link_factor)
+        self.current = self.forecast(self._choice)
+
+    @property
+    def planned_rounds_left(self) -> float:
+        """The rounds that are left of the budget, at their planned length."""
+        steps = self.manifest.regular_steps - self.survey.testimony.window.commits[-1].outer_step
+        return max(steps, 0) / self.manifest.round.fragments
+
+    @property
+    def round_seconds(self) -> float:
+        """The measured length of a round."""
+        return self.survey.use.seconds / self.survey.use.rounds
+
+    def forecast(self, choice: Choice, server: Server | None = None) -> Forecast:
+        """Return the forecast for a choice. The server stays as it is, unless another is given."""
+        found = self._predict(choice, server or self.server, self._link_factor)
+        merged = self._merged_speed(found)
+        speedup = merged / self._merged_speed(self._now)
+        # A budget of tokens is used up by what counts, and a budget of rounds by all that is trained.
+        pace = speedup if self.manifest.is_elastic else found.tokens_per_second / self._now.tokens_per_second
+        seconds_left = self._seconds_left() / pace
+        rounds_left = seconds_left / (self.round_seconds * found.cycle / self._now.cycle)
+        rounds = rounds_left * self.manifest.budget.rounds / max(self.planned_rounds_left, 1)
+        return Forecast(
+            choice,
+            found,
+            speed=self.survey.use.merged_speed * speedup,
+            merged_share=merged / self.swarm.speed(len(self.swarm.nodes)),
+            seconds_left=seconds_left,
+            rounds_left=rounds_left,
+            loss_cost=loss_cost(found, rounds, rounds_left),
+        )
+
+    def _seconds_left(self) -> float:
+        """Return the time to the end of the budget at the measured pace."""
+        window = self.survey.testimony.window
+        counted = window.commits[-1].tokens - window.start.tokens
+        if self.manifest.is_elastic and counted > 0:
+            return self.planned_rounds_left * self.manifest.round_tokens * window.seconds / counted
+        return self.planned_rounds_left * self.round_seconds
+
+    def _merged_speed(self, found: Prediction) -> float:
+        """Return the tokens per second that reach the model, with the prediction's losses fitted to the measured."""
+        shares = self.survey.use.shares
+        seated = max(1 - shares["standing_by"], 1e-3)
+        measured = (shares["paused"] + shares["slow_links"]) / seated
+        predicted = max(1 - self._now.compute_share, 1e-3)
+        error = min(measured / predicted, MAX_LOSS_ERROR)
+        unexplained = measured - error * predicted
+        # Where the model foresees more loss than there is, it is still believed about any loss on top of that.
+        loss = max(1 - found.compute_share, 1e-3)
+        loss = unexplained + error * min(loss, predicted) + max(error, 1.0) * max(loss - predicted, 0.0)
+        # Failures and clipping take the same share with any settings.
+        kept = shares["merged"] / max(shares["merged"] + shares["clipped"] + shares["failures"], 1e-3)
+        return self.swarm.speed(found.job.nodes) * max(kept * (1 - loss), 1e-3)
+
+    def _fit_links(self) -> float:
+        """Return the factor on all stated rates with which the model's averaging takes the measured time."""
+        measured = self.survey.testimony.averaging
+        stated = self._predict(self._choice, self.server, 1.0)
+        # A round that stays open for slow members lasts as long as it may, whatever the other links are.
+        if not measured or any(portion < 1 for portion in stated.round.portions.values()):
+            return 1.0
+        low, high = 1 / MAX_LINK_ERROR, MAX_LINK_ERROR
+        for _ in range(FITTING_STEPS):
+            middle = math.sqrt(low * high)
+            if self._predict(self._choice, self.server, middle).round.seconds > measured:
+                low = middle
+            else:
+                high = middle
+        return math.sqrt(low * high)
+
+    def _predict(self, choice: Choice, server: Server, link_factor: float) -> Prediction:
+        rules = self.manifest.round
+        count = self.swarm.seated
+        if choice.max_group > rules.max_group:
+            count = min(choice.max_group, len(self.swarm.nodes))
+        shape = ModelShape.from_parameters(self.manifest.state.parameters, context=self._context)
+        job = Job(
+            shape,
+            self.swarm.machines(count),
+            tokens=1,  # The forecast has the length of the run from the measurement.
+            optimizer="adamw",
+            rtt=min(Job.rtt, LATENCY_SHARE * (self.survey.testimony.averaging or math.inf)),
+            step_time=self._batch * self._context,  # That of a machine with a speed of one token a second.
+            silence=rules.silence,
+            pace=rules.pace,
+            relay=link_factor * server.relay or math.inf,
+            contributors=rules.contributors,
+            is_checked=rules.is_checked,
+            relayed=self.swarm.relayed,
+            helper=link_factor * server.helper,
+            counts_tokens=self.manifest.is_elastic,
+        )
+        return predict(job.with_links(link_factor), self._settings(choice, count))
+
+    def _settings(self, choice: Choice, count: int) -> Settings:
+        """Return a choice as the planner's settings, whose inner steps are those that a node really takes."""
+        rules = self.manifest.round
+        settings = Settings(
+            self._batch,
+            choice.inner_steps,
+            choice.codec,
+            rules.fragments,
+            choice.overlap,
+            choice.max_group,
+            density=choice.density,
+            nodes=choice.nodes,
+        )
+        if rules.by == "steps" or (rules.by == "tokens" and rules.nodes):
+            return settings
+        # Such a round is due after its tokens or its time, however many nodes share them.
+        tokens = rules.every if rules.by == "tokens" else rules.every * self.swarm.speed(count)
+        tokens *= choice.inner_steps / rules.inner_steps
+        steps = tokens / (self._batch * self._context * (choice.nodes or count))
+        return replace(settings, inner_steps=max(round(steps), rules.fragments))

@@ -1,0 +1,253 @@
+"""Puts the measurement of a live run, and the change that it calls for, into words and into JSON."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+from typing import Any
+
+from atoll.node.monitor.compute_bar import compute_bar
+from atoll.node.monitor.console import several
+from atoll.node.organiser.drafts.scaling import TESTED_GROUP
+from atoll.protocol.base.units import format_rate
+from atoll.protocol.rules.pace import acceptable
+from atoll.protocol.watch.recruiting import unit_of
+
+from ..units import count, duration
+from .forecast import Forecast
+from .tuning import Tuning
+
+ENOUGH = 0.85
+"""With a lower share of the compute in the model, the report says why it stays so low."""
+NOTABLE = 0.05
+"""The smallest share of the compute that is named as a cause."""
+STRETCHED = 1.25
+"""Rounds that hold this multiple of their planned tokens are pointed out."""
+
+
+def describe_measurement(tuning: Tuning) -> list[str]:
+    """Return the lines about the run as it is."""
+    forecaster, current = tuning.forecaster, tuning.current
+    survey, swarm, unit = forecaster.survey, forecaster.swarm, unit_of(forecaster.manifest)
+    seated = swarm.nodes[: swarm.seated]
+    hidden = sum(node.is_behind_nat for node in seated)
+    speeds = [node.speed for node in seated]
+    rows = {
+        "nodes": f"{swarm.seated} with a seat, of which {hidden} behind NAT, and {swarm.standing_by} standing by",
+        "speed of a node": f"{count(min(speeds))} to {count(max(speeds))} {unit}/s",
+        "upload": _spread([node.up for node in seated]),
+        "download": _spread([node.down for node in seated]),
+        "round": duration(forecaster.round_seconds),
+    }
+    if averaging := survey.testimony.averaging:
+        rows["round"] += f", with {duration(averaging * forecaster.manifest.round.fragments)} of averaging"
+    if forecaster.server.relay and (load := _server_load(current)):
+        rows["server"] = f"about {load:.0%} of its {format_rate(forecaster.server.relay)} are in use"
+    rows["time to finish"] = f"{duration(current.seconds_left)} ({count(current.speed)} {unit}/s reach the model)"
+    return [*compute_bar(survey.use).plain.splitlines(), "", *(f"{name:<16}{text}" for name, text in rows.items())]
+
+
+def describe_advice(tuning: Tuning) -> list[str]:
+    """Return the sentences about what to change and what that gains, and about what no setting can mend."""
+    if tuning.values:
+        lines = [f"Change {_changes(tuning.best, tuning.current)}.", *_gains(tuning)]
+    elif tuning.is_held_back:
+        lines = ["Nothing is worth changing now: the best change would undo one of the last day, for a small gain."]
+    else:
+        lines = ["No setting is worth changing."]
+    return [*lines, *_limits(tuning), *_remedy(tuning)]
+
+
+def summary(tuning: Tuning) -> str:
+    """Return the advice in a sentence or two, for the page and the server's terminal."""
+    if not tuning.values:
+        return " ".join(_remedy(tuning))
+    change = (
+        f"The run would learn about {tuning.gain:.0%} faster if you changed {_changes(tuning.best, tuning.current)}."
+    )
+    return " ".join([change, *_remedy(tuning)])
+
+
+def to_json(tuning: Tuning) -> dict[str, Any]:
+    """Return the fields of ``--json``. Times are in seconds, and rates in bit/s."""
+    forecaster, remedy = tuning.forecaster, tuning.remedy
+    swarm = forecaster.swarm
+    measured = {
+        "phase": forecaster.manifest.phase,
+        "compute": forecaster.survey.use.to_json(),
+        "seated": swarm.seated,
+        "standing_by": swarm.standing_by,
+        "seconds_per_round": round(forecaster.round_seconds, 3),
+        "relay_rate": 8 * forecaster.server.relay or None,
+        "server_load": round(_server_load(tuning.current), 3),
+        "nodes": [
+            {
+                "speed": round(node.speed, 1),
+                "up": round(8 * node.up),
+                "down": round(8 * node.down),
+                "nat": node.is_behind_nat,
+            }
+            for node in swarm.nodes[: swarm.seated]
+        ],
+    }
+    advice = {
+        "settings": dict(tuning.values),
+        "gain": round(tuning.gain, 4),
+        "loss_change": round(tuning.best.loss_cost - tuning.current.loss_cost, 4),
+        "server": remedy
+        and {"relay_rate": 8 * remedy.server.relay, "helps": remedy.server.helper > 0, "gain": round(remedy.gain, 4)},
+        "summary": summary(tuning),
+        "explanation": describe_advice(tuning),
+    }
+    return {
+        "measured": measured,
+        "current": _outlook(tuning.current, tuning.current.seconds_left),
+        "tuned": _outlook(tuning.best, tuning.seconds_left),
+        "advice": advice,
+    }
+
+
+def _outlook(forecast: Forecast, seconds_left: float) -> dict[str, float]:
+    return {
+        "tokens_per_second": round(forecast.speed, 1),
+        "merged_share": round(forecast.merged_share, 4),
+        "seconds_to_finish": round(seconds_left, 1),
+        "tokens_left": round(forecast.speed * seconds_left),
+    }
+
+
+def _spread(rates: Sequence[float]) -> str:
+    # Rounds do not show how much faster a link could be.
+    usual = format_rate(statistics.median_low(rates))
+    return f"at least {usual} on the median node, and {format_rate(min(rates))} on the slowest"
+
+
+def _server_load(forecast: Forecast) -> float:
+    """Return the share of the time in which rounds keep the server's relay and helper busy."""
+    found = forecast.prediction
+    return min(found.settings.fragments * found.groups * found.round.server / found.cycle, 1.0)
+
+
+def _changes(forecast: Forecast, current: Forecast) -> str:
+    """Name the settings in which a forecast differs from the current one."""
+    choice, now = forecast.choice, current.choice
+    changed = choice.directions_from(now)
+    parts = []
+    if "compression" in changed:
+        density = f" with density {choice.density}" if choice.codec == "sparse" else ""
+        parts.append(f"the codec to {choice.codec}{density}")
+    if "length" in changed:
+        parts.append(f"the rounds to {choice.inner_steps} inner steps")
+    if "overlap" in changed or (not changed and choice.overlap != now.overlap):
+        parts.append(f"the overlap to {several(choice.overlap, 'step')}")
+    if "seats" in changed:
+        parts.append(f"the seats to {choice.max_group}")
+    return " and ".join(filter(None, [", ".join(parts[:-1]), *parts[-1:]]))
+
+
+def _gains(tuning: Tuning) -> list[str]:
+    best, current, manifest = tuning.best, tuning.current, tuning.forecaster.manifest
+    unit = unit_of(manifest)
+    done = tuning.forecaster.survey.testimony.window.commits[-1].tokens
+    before = done + current.tokens_left
+    after = done + best.tokens_left + tuning.added_tokens
+    tokens = f"with {count(after)} {unit} in all"
+    if count(after) != count(before):
+        tokens += f" instead of {count(before)}"
+    finish = f"in {duration(tuning.seconds_left)}"
+    if duration(tuning.seconds_left) == duration(current.seconds_left):
+        finish += " as before"
+    else:
+        finish += f" instead of {duration(current.seconds_left)}"
+    lines = [
+        f"Then {best.merged_share:.0%} of the compute reaches the model instead of {current.merged_share:.0%}, and the "
+        f"run finishes {finish}, {tokens}.",
+        f"Going by small trials, these settings {_loss_change(best, current)} for the same {unit}. All in all, the run "
+        f"learns about {tuning.gain:.0%} faster.",
+    ]
+    if tuning.added_tokens:
+        lines.append(f"With --keep-budget it would add no {unit}, and finish in {duration(best.seconds_left)}.")
+    return lines
+
+
+def _loss_change(forecast: Forecast, other: Forecast) -> str:
+    change = forecast.loss_cost - other.loss_cost
+    if abs(change) < 0.0005:
+        return "give the same loss"
+    return f"{'raise' if change > 0 else 'lower'} the loss by about {abs(change):.1%}"
+
+
+def _limits(tuning: Tuning) -> list[str]:
+    """Say why the proposed settings leave much compute unused, or the rounds longer than planned."""
+    best, fullest = tuning.best, tuning.fullest
+    lines = []
+    if best.prediction.stretch >= STRETCHED:
+        lines.append(
+            f"The links make the rounds {best.prediction.stretch:.1f} times as long as planned. The nodes train "
+            "through them, but each token teaches less."
+        )
+    if best.merged_share >= ENOUGH:
+        return lines
+    if causes := _causes(tuning):
+        lines.append(f"Only {best.merged_share:.0%} of the compute reaches the model, because {'; '.join(causes)}.")
+    if fullest.merged_share < best.merged_share + NOTABLE:
+        return [*lines, "No other setting that suits the rest of the run would bring much more."]
+    if fullest.learning_speed > best.learning_speed:
+        reason = "that gains too little to be worth a change"
+    else:
+        reason = f"that would {_loss_change(fullest, best)}, which outweighs the gain"
+    change = _changes(fullest, tuning.current) or "nothing"
+    return [*lines, f"Changing {change} would bring {fullest.merged_share:.0%}, but {reason}."]
+
+
+def _causes(tuning: Tuning) -> list[str]:
+    """Return a clause for each notable way in which compute is still lost with the proposed settings."""
+    found, swarm = tuning.best.prediction, tuning.forecaster.swarm
+    shares = tuning.forecaster.survey.use.shares
+    causes = []
+    if (waiting := len(swarm.nodes) - found.job.nodes) >= NOTABLE * len(swarm.nodes):
+        untested = f", and groups of more than {TESTED_GROUP} are untested" if found.job.nodes >= TESTED_GROUP else ""
+        causes.append(f"there is no seat for {several(waiting, 'node')}{untested}")
+    if slow := sum(machine.count for kind, machine in enumerate(found.job.machines) if found.share(kind) < 1):
+        up = format_rate(acceptable(found.round.sufficient_up))
+        down = format_rate(found.advised_down)
+        causes.append(f"the links of {several(slow, 'node')} are too slow, and would need {up} up and {down} down")
+    elif tuning.best.choice == tuning.current.choice and shares["slow_links"] >= NOTABLE:
+        causes.append(f"{shares['slow_links']:.0%} is lost on slow links, which `atoll status` names")
+    if 1 - found.utilisation >= NOTABLE:
+        causes.append(f"the nodes pause while each round waits for {_LIMITS[found.round.limit]}")
+    elif tuning.best.choice == tuning.current.choice and shares["paused"] >= NOTABLE:
+        causes.append(
+            f"the nodes do not train for {shares['paused']:.0%} of the time, which their links do not explain"
+        )
+    if shares["failures"] >= NOTABLE:
+        causes.append(f"{shares['failures']:.0%} is lost to nodes that fail and to aborted rounds")
+    if shares["clipped"] >= NOTABLE:
+        causes.append(f"{shares['clipped']:.0%} is clipped or above the allowance; see `atoll ticket issue --speed`")
+    return causes
+
+
+_LIMITS = {
+    "upload": "their uplinks",
+    "download": "their downlinks",
+    "daemon": "their hosts",
+    "relay": "the server's relay",
+    "helper": "the server's helper",
+}
+
+
+def _remedy(tuning: Tuning) -> list[str]:
+    if (remedy := tuning.remedy) is None:
+        return []
+    server = tuning.forecaster.server
+    options = []
+    if remedy.server.relay > server.relay:
+        options.append(f"--relay-rate {math.ceil(round(8e-6 * remedy.server.relay, 3))}Mbit")
+    if remedy.server.helper and not server.helper:
+        options.append("--helper")
+    further = "a further" if tuning.values else "about"
+    return [
+        f"If its link allows, start the server again with {' '.join(options)}, and the run learns {further} "
+        f"{remedy.gain:.0%} faster."
+    ]

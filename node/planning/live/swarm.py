@@ -1,0 +1,100 @@
+"""Turns the survey of a live run into the planner's machines, in a way that one lying node cannot steer."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from atoll.node.monitor.survey import Survey
+from atoll.protocol.rules.cost import Link, completed
+
+from ..machines import Gpu, Machine
+
+CARD = Gpu("measured", gigabytes=1e6, tflops=1.0)
+"""Stands for any card. The model fits it, since it trains, and its speed is that of its machine."""
+SAME_KIND = 1.3
+"""Nodes whose speeds and rates differ by less than this factor are planned as one kind of machine, to save time."""
+FASTEST_LINK = 1.25e9
+"""The bytes per second of a download that has never limited anything, and so is unknown."""
+
+
+class Node(NamedTuple):
+    """A volunteer as the planner believes it. ``speed`` is in tokens per second, and the rates in bytes per second."""
+
+    speed: float
+    up: float
+    down: float
+    is_behind_nat: bool
+
+
+@dataclass(frozen=True)
+class Swarm:
+    """The nodes that are present, those with a seat first."""
+
+    nodes: Sequence[Node]
+    seated: int
+    relayed: float
+    """The share of the pairs behind NAT that need the relay."""
+
+    @classmethod
+    def of(cls, survey: Survey) -> Swarm:
+        volunteers = [volunteer for volunteer in survey.volunteers if volunteer.presence != "away"]
+        rounds = survey.testimony.window.commits[-survey.manifest.round.fragments :]
+        contributors = {peer for row in rounds for peer in row.work}
+        volunteers.sort(key=lambda one: (one.presence != "seated", one.peer not in contributors, one.peer))
+        seated = sum(volunteer.presence == "seated" for volunteer in volunteers)
+        if survey.manifest.has_seats:
+            seated = min(seated, survey.manifest.round.max_group)
+        links = completed([Link(one.upload, one.download) for one in volunteers[:seated]])
+        ups = without_extremes([link.upload for link in links])
+        downs = without_extremes([min(link.download, FASTEST_LINK) for link in links])
+        nodes = [
+            Node(survey.use.speeds[volunteer.peer], up, down, not volunteer.is_reachable)
+            for volunteer, up, down in zip(volunteers, ups, downs, strict=False)
+        ]
+        # A node on standby has measured nothing, so it is taken to be like the median one with a seat.
+        if nodes:
+            usual = Node(*(statistics.median_low(values) for values in zip(*nodes, strict=True)))
+            nodes += [usual] * (len(volunteers) - seated)
+        told = [one.link.relayed for one in volunteers if one.link is not None and one.link.relayed is not None]
+        return cls(nodes, seated, statistics.median(told) if len(told) > 2 else max(told, default=1.0))
+
+    @property
+    def standing_by(self) -> int:
+        return len(self.nodes) - self.seated
+
+    def speed(self, count: int) -> float:
+        """Return the tokens per second that the first ``count`` nodes can compute."""
+        return sum(node.speed for node in self.nodes[:count])
+
+    def machines(self, count: int) -> tuple[Machine, ...]:
+        """Return the first ``count`` nodes by kind. A machine's ``speed`` is its tokens per second."""
+        kinds = defaultdict[tuple[int, ...], list[Node]](list)
+        for node in self.nodes[:count]:
+            classes = (round(math.log(value, SAME_KIND)) for value in (node.speed, node.up, node.down))
+            kinds[(*classes, node.is_behind_nat)].append(node)
+        return tuple(map(_machine_of, kinds.values()))
+
+
+def without_extremes(values: Sequence[float]) -> list[float]:
+    """Move the lowest and the highest value to their neighbours, so that each value is vouched for by a second node."""
+    if len(values) < 3:
+        return list(values)
+    ordered = sorted(values)
+    return [min(max(value, ordered[1]), ordered[-2]) for value in values]
+
+
+def _machine_of(nodes: Sequence[Node]) -> Machine:
+    return Machine(
+        count=len(nodes),
+        gpu=CARD,
+        gpus=1,
+        up=statistics.fmean(node.up for node in nodes),
+        down=statistics.fmean(node.down for node in nodes),
+        is_behind_nat=nodes[0].is_behind_nat,
+        speed=statistics.fmean(node.speed for node in nodes),
+    )

@@ -1,0 +1,187 @@
+"""Chooses the change with which a live run learns fastest, and finds what no setting can mend."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+
+from atoll.node.data.schedule import MANY_EPOCHS
+from atoll.node.monitor.survey import Survey
+from atoll.node.organiser.drafts.scaling import is_pretraining
+from atoll.node.organiser.steering.changes import revise
+from atoll.protocol.base.errors import ManifestError
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.watch.recruiting import has_own_loop
+
+from ..search import MIN_ROUNDS
+from .choices import Choice, choices
+from .forecast import Forecast, Forecaster, Server
+from .swarm import Swarm
+
+WORTH = 0.05
+"""The least gain for which a change is proposed."""
+WORTH_REVERSING = 0.3
+"""The same if it undoes a recent change. Measurements vary, and a run must not flip back and forth with them."""
+WORTH_A_SETTING = 0.01
+"""What each further setting in a change must gain, so that the smaller of two equal changes is taken."""
+SPARSE_ROUNDS = 30
+"""The fewest rounds for which the sparse codec is brought in. No shorter trial has measured what it costs."""
+SERVER_FACTORS = (2, 4, 8)
+NEARLY = 0.8
+"""The lowest server rate is named that brings this share of what the highest would gain."""
+
+Values = Mapping[str, int | float | str]
+
+
+@dataclass(frozen=True)
+class Remedy:
+    """Other rates of the server, and the share by which they would make the run learn faster."""
+
+    server: Server
+    gain: float
+
+
+@dataclass(frozen=True)
+class Tuning:
+    """What to do about a run."""
+
+    forecaster: Forecaster
+    best: Forecast
+    """The forecast for the proposed settings, which are the current ones if nothing is worth changing."""
+    values: Values
+    """The settings to change, by key."""
+    gain: float
+    """The share by which the run would learn faster, after the costs in learning and of the change itself."""
+    added_tokens: float
+    """The tokens that ``values`` add to the budget."""
+    fullest: Forecast
+    """The choice that would bring the most compute to the model, whatever it costs."""
+    is_held_back: bool
+    """Whether a change would gain something, but too little to undo a recent one."""
+    remedy: Remedy | None
+
+    @property
+    def current(self) -> Forecast:
+        return self.forecaster.current
+
+    @property
+    def seconds_left(self) -> float:
+        """The time to the end of the run with the proposed settings and budget."""
+        return self.best.seconds_left + self.added_tokens / self.best.speed
+
+
+def tune(
+    survey: Survey, recent: Sequence[Manifest] = (), epoch_tokens: Callable[[], int | None] = lambda: None
+) -> Tuning:
+    """Return the best change for a surveyed run, which must have a node with a seat and rounds left.
+
+    Args:
+        survey: The measurement.
+        recent: The settings that the run has had lately, oldest first and without the current ones.
+        epoch_tokens: Returns the tokens in one pass over the data. With None, the budget stays as it is.
+    """
+    manifest, swarm = survey.manifest, Swarm.of(survey)
+    forecaster = Forecaster(survey, swarm)
+    current = forecaster.current
+    forecasts = [forecaster.forecast(choice) for choice in choices(manifest, len(swarm.nodes))]
+    forecasts = [forecast for forecast in forecasts if _has_enough_rounds(forecast, current)]
+
+    def merit(forecast: Forecast) -> float:
+        settings = len(forecast.choice.directions_from(current.choice))
+        return _gain(forecast, forecaster) - WORTH_A_SETTING * settings
+
+    worthwhile = sorted((one for one in forecasts if _gain(one, forecaster) >= WORTH), key=merit, reverse=True)
+    history = [*map(Choice.of, recent), current.choice]
+    steady = (one for one in worthwhile if _gain(one, forecaster) >= WORTH_REVERSING or not _undoes(one, history))
+    best = next((one for one in steady if _is_valid(one.choice, manifest)), current)
+    by_share = sorted(forecasts, key=lambda one: (round(one.merged_share, 2), one.learning_speed), reverse=True)
+    added = _added_tokens(best, forecaster, epoch_tokens)
+    return Tuning(
+        forecaster,
+        best,
+        values={**best.choice.values(manifest), **_budget(best, forecaster, added)},
+        gain=0.0 if best is current else _gain(best, forecaster),
+        added_tokens=added,
+        fullest=next((one for one in by_share if _is_valid(one.choice, manifest)), current),
+        is_held_back=best is current and any(_undoes(one, history) for one in worthwhile),
+        remedy=_remedy(best, forecaster),
+    )
+
+
+def _gain(forecast: Forecast, forecaster: Forecaster) -> float:
+    """Return by how much a change shortens the time to the loss at which the run would end without it."""
+    current = forecaster.current
+    seconds = current.seconds_left * current.learning_speed / forecast.learning_speed
+    # A change loses the round in flight.
+    return current.seconds_left / (seconds + forecaster.round_seconds) - 1
+
+
+def _has_enough_rounds(forecast: Forecast, current: Forecast) -> bool:
+    choice, now = forecast.choice, current.choice
+    if choice.codec == "sparse" and choice.format != now.format and forecast.rounds_left < SPARSE_ROUNDS:
+        return False
+    return choice.inner_steps <= now.inner_steps or forecast.rounds_left >= MIN_ROUNDS
+
+
+def _undoes(forecast: Forecast, history: Sequence[Choice]) -> bool:
+    """Return whether a choice moves any setting against one of the changes that led to the last of ``history``."""
+    wanted = forecast.choice.directions_from(history[-1])
+    for before, after in pairwise(history):
+        if any(wanted.get(name) == -direction for name, direction in after.directions_from(before).items()):
+            return True
+    return False
+
+
+def _is_valid(choice: Choice, manifest: Manifest) -> bool:
+    """Return whether the run can take a choice, and all nodes that have joined it can follow."""
+    try:
+        return revise(manifest, choice.values(manifest)).protocol <= manifest.protocol
+    except ManifestError:
+        return False
+
+
+def _added_tokens(best: Forecast, forecaster: Forecaster, epoch_tokens: Callable[[], int | None]) -> float:
+    """Return the further tokens that new seats train by the present end of the run, as far as the data reaches."""
+    manifest, current = forecaster.manifest, forecaster.current
+    # A fine-tuning run has as many epochs as its organiser wants, and more would not make it better.
+    is_scalable = manifest.round_tokens and is_pretraining(manifest.model) and not has_own_loop(manifest)
+    if best.choice.max_group == current.choice.max_group or not is_scalable or (epoch := epoch_tokens()) is None:
+        return 0.0
+    planned = forecaster.survey.testimony.window.commits[-1].tokens + best.tokens_left
+    added = min(best.speed * (current.seconds_left - best.seconds_left), MANY_EPOCHS * epoch - planned)
+    return added if added >= WORTH * best.tokens_left else 0.0
+
+
+def _budget(best: Forecast, forecaster: Forecaster, added: float) -> Values:
+    """Return the rounds that hold the tokens that are left and the ``added`` ones, if ``run set`` would not."""
+    manifest, now = forecaster.manifest, forecaster.current.choice
+    if not added and (best.choice.inner_steps == now.inner_steps or _keeps_tokens(manifest)):
+        return {}
+    growth = best.choice.inner_steps / now.inner_steps
+    if now.nodes and manifest.round.by != "time":
+        growth *= best.choice.nodes / now.nodes
+    left = forecaster.planned_rounds_left
+    rounds = left * (1 + added / best.tokens_left) / growth
+    return {"budget.rounds": round(manifest.budget.rounds - left + max(rounds, 1))}
+
+
+def _keeps_tokens(manifest: Manifest) -> bool:
+    """Return whether ``atoll run set`` adjusts the rounds by itself, for which it must know their tokens."""
+    return bool(manifest.round_tokens)
+
+
+def _remedy(best: Forecast, forecaster: Forecaster) -> Remedy | None:
+    """Return the smallest change to the server that is worth making on top of ``best``, if any is."""
+    server = forecaster.server
+    if not server.relay:
+        return None
+    if forecaster.manifest.round.helpers:
+        server = replace(server, helper=server.helper or server.relay)
+    remedies = []
+    for factor in (1, *SERVER_FACTORS):
+        faster = Server(factor * server.relay, factor * server.helper)
+        gain = forecaster.forecast(best.choice, faster).learning_speed / best.learning_speed - 1
+        remedies.append(Remedy(faster, gain))
+    least = max(NEARLY * max(remedy.gain for remedy in remedies), WORTH)
+    return next((remedy for remedy in remedies if remedy.gain >= least), None)

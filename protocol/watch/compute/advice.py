@@ -1,0 +1,42 @@
+"""The advice that ``atoll host`` leaves in its state folder for the page, whose process cannot use the planner."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from atoll.protocol.base.disk import replace_file
+
+FILE = "advice.json"
+MAX_BYTES = 1 << 16
+
+
+class Advice(msgspec.Struct, frozen=True):
+    """A change that is worth the organiser's attention."""
+
+    phase: int
+    """The number of the phase that was measured. The advice is void in any other."""
+    expires: float
+    """The Unix time after which it is void, because the server no longer renews it."""
+    gain: Annotated[float, msgspec.Meta(gt=0, le=1e9)]
+    """The share by which the run would learn faster."""
+    summary: str
+
+
+def write_advice(folder: Path, advice: Advice | None) -> None:
+    """Store or withdraw the advice. A disk that fails only leaves the page without it."""
+    with contextlib.suppress(OSError):
+        if advice is None:
+            (folder / FILE).unlink(missing_ok=True)
+        else:
+            replace_file(folder / FILE, msgspec.json.encode(advice))
+
+
+def read_advice(folder: Path) -> Advice | None:
+    """Return the stored advice, or None if there is none or the file is damaged."""
+    with contextlib.suppress(OSError, ValueError), (folder / FILE).open("rb") as file:
+        return msgspec.json.decode(file.read(MAX_BYTES), type=Advice)
+    return None

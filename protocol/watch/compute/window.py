@@ -1,0 +1,95 @@
+"""Selects the recent commits from which a run is measured."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from atoll.protocol.rules.manifest import Manifest
+
+from ..updates import CommitRow, RoundRules
+
+ROUNDS = 6
+"""The rounds that are measured. In a round, every fragment is averaged once."""
+MAX_COMMITS = 96
+"""The most commits that are kept or fetched, which leaves fewer rounds if a run has very many fragments."""
+
+
+def rules_of(manifest: Manifest) -> RoundRules:
+    """Return what a measurement needs to know of a chain's manifest."""
+    rules = manifest.round
+    return RoundRules(rules.fragments, rules.max_group, manifest.has_seats, manifest.start.head.outer_step)
+
+
+def commits_needed(rules: RoundRules) -> int:
+    """Return how many commits a full window has, with two to spare for those that only grant leases."""
+    return min(ROUNDS * rules.fragments + 3, MAX_COMMITS)
+
+
+@dataclass(frozen=True)
+class Window:
+    """Whole rounds of a chain. Each of the ``commits`` has averaged something, and ``start`` is the one before them."""
+
+    start: CommitRow
+    commits: Sequence[CommitRow]
+    rules: RoundRules
+
+    @classmethod
+    def of(cls, chain: Iterable[CommitRow], rules: RoundRules) -> Window | None:
+        """Return the newest rounds of consecutive commits, oldest first, or None if they hold no whole round."""
+        rows: list[CommitRow] = []
+        for row in chain:
+            # The first commit of each fragment has less than a round's work.
+            if not row.work or row.outer_step < rules.first_step + rules.fragments:
+                continue
+            # A commit of unknown age has the time at which it was fetched, which is not before that of the next one.
+            if rows and row.time <= rows[-1].time:
+                rows.clear()
+            rows.append(row)
+        count = min((len(rows) - 1) // rules.fragments, ROUNDS) * rules.fragments
+        if count <= 0:
+            return None
+        return cls(rows[-count - 1], rows[-count:], rules)
+
+    @property
+    def rounds(self) -> int:
+        return len(self.commits) // self.rules.fragments
+
+    @property
+    def seconds(self) -> float:
+        return self.commits[-1].time - self.start.time
+
+    @property
+    def durations(self) -> list[float]:
+        """The seconds from each commit's predecessor to it."""
+        earlier = [self.start, *self.commits]
+        return [row.time - before.time for before, row in zip(earlier, self.commits, strict=False)]
+
+    @property
+    def aborted_share(self) -> float:
+        """The share of the attempts at a round that have failed. Each attempt has a number, and a commit a height."""
+        last = self.commits[-1]
+        return max(1 - (last.height - self.start.height) / max(last.round - self.start.round, 1), 0.0)
+
+
+class RecentCommits:
+    """The newest commits of the chain that a monitor follows."""
+
+    def __init__(self) -> None:
+        self._rows: deque[CommitRow] = deque(maxlen=MAX_COMMITS)
+
+    def add(self, chain: Sequence[CommitRow]) -> None:
+        """Append consecutive commits. They replace those of a fork or of an earlier phase."""
+        while chain and self._rows and self._rows[-1].id != chain[0].parent:
+            self._rows.pop()
+        # Only the work and the times are read, and a large roster has much else.
+        self._rows.extend(msgspec.structs.replace(row, members={}, clipped={}, counted={}) for row in chain)
+
+    def clear(self) -> None:
+        self._rows.clear()
+
+    def window(self, rules: RoundRules) -> Window | None:
+        return Window.of(self._rows, rules)

@@ -1,0 +1,80 @@
+"""Learns when a run's recent commits were made, for a command that was not there to see them.
+
+Commits are signed, but hold no time. Nodes tell their ages over ``watch/1``, and a node can lie about those. Several
+are therefore asked, and the one with the median pace is believed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import statistics
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+
+from atoll.protocol.base.errors import TransportError
+
+from ..updates import CommitRow, RoundRules
+from .window import Window
+
+WITNESSES = 3
+"""The median of three is between two honest answers if at most one is false."""
+MAX_ASKED = 9
+
+
+@dataclass(frozen=True)
+class Testimony:
+    """What the witnesses agree on."""
+
+    window: Window
+    averaging: float | None
+    """The seconds that the averaging of a fragment usually takes, if the witnesses have taken part in any."""
+    witnesses: int
+
+
+async def ask_witnesses(
+    peers: Sequence[str], commits_of: Callable[[str], Awaitable[list[CommitRow]]], rules: RoundRules
+) -> Testimony | None:
+    """Ask ``peers`` in this order until enough have answered. Return None if none knows a whole round.
+
+    ``commits_of`` returns a peer's newest commits, verified and with the times that it states.
+    """
+
+    async def window_of(peer: str) -> Window | None:
+        try:
+            return Window.of(await commits_of(peer), rules)
+        except (TransportError, TimeoutError):
+            return None
+
+    waiting = list(peers[:MAX_ASKED])
+    answers: list[Window] = []
+    while waiting and (missing := WITNESSES - len(_usable(answers))) > 0:
+        asked, waiting = waiting[:missing], waiting[missing:]
+        answers += filter(None, await asyncio.gather(*map(window_of, asked)))
+    if not (windows := _usable(answers)):
+        return None
+    windows.sort(key=_pace)
+    durations = [duration for window in windows if (duration := _averaging(window)) is not None]
+    averaging = statistics.median(durations) if durations else None
+    return Testimony(windows[len(windows) // 2], averaging, len(windows))
+
+
+def _usable(windows: Sequence[Window]) -> list[Window]:
+    """Leave out the answers that are much shorter or older than most, because they describe another time."""
+    if not windows:
+        return []
+    rounds = statistics.median_high(window.rounds for window in windows)
+    height = statistics.median_high(window.commits[-1].height for window in windows)
+    return [
+        window
+        for window in windows
+        if window.rounds >= rounds - 1 and window.commits[-1].height >= height - window.rules.fragments
+    ]
+
+
+def _pace(window: Window) -> float:
+    return (window.commits[-1].tokens - window.start.tokens) / window.seconds
+
+
+def _averaging(window: Window) -> float | None:
+    seconds = [row.seconds for row in window.commits if row.seconds is not None]
+    return statistics.median(seconds) if seconds else None

@@ -1,0 +1,52 @@
+"""What each member has brought into a commit, and what its link has carried for it."""
+
+from __future__ import annotations
+
+import msgspec
+
+from atoll.protocol.rules.commits import contributed
+from atoll.protocol.rules.cost import Load, shares_of
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.shares import counted_of
+from atoll.protocol.wire.messages import Body
+
+
+class Work(msgspec.Struct, frozen=True, array_like=True):
+    """One contributor's part in a commit."""
+
+    tokens: float
+    """The tokens that it has trained. A token is in the rounds of all fragments, so each has only its share of it."""
+    step_tokens: float
+    """The tokens in one of its inner steps."""
+    arrived: float
+    """The share of its update that has arrived."""
+    counted: float
+    """The share that has reached the model, which is at most ``arrived``."""
+    traffic: float
+    """The bytes of updates and averages that it has sent and received."""
+
+
+def work_in(body: Body, manifest: Manifest) -> dict[str, Work]:
+    """Return the work of each contributor to a sound commit, by peer id. A commit of leases has none."""
+    if not body.chunks:
+        return {}
+    seal, layout = body.seal, manifest.layout
+    size = layout.fragment(seal.fragment).parameters / layout.parameters
+    load = Load.of(layout.wire(seal.fragment, seal.rank), manifest.codec.format, seal.members)
+    arrived = contributed(seal, body.chunks, layout)
+    counted = counted_of(body, manifest)
+    reduced = shares_of(seal.parts)
+    found = {}
+    for number, member in enumerate(seal.members):
+        if not member.weight:
+            continue
+        # For each byte that it reduces, it exchanges one with every other member, in place of one with a reducer.
+        exchanges = 1 + (len(seal.members) - 2) * reduced.get(number, 0.0)
+        found[member.peer] = Work(
+            tokens=member.weight * size,
+            step_tokens=member.weight / max(member.steps, 1),
+            arrived=arrived[number],
+            counted=min(counted[member.peer].share, arrived[number]),
+            traffic=exchanges * (load.contribution + load.average),
+        )
+    return found
