@@ -101,7 +101,10 @@ class ShapedRun:
         words += ["--step-time", f"{STEP_SECONDS}s", "--observer", "--max-tokens", "16384"]
         self.server = self._start(0, "server", ["host", *words, *plan], {})
         joining = re.compile(r"^    atoll node (\S+)", re.MULTILINE)
-        address = self.server.wait("its address", lambda: joining.findall(self.server.out.read_text()))[0]
+        address = self.address = self.server.wait("its address", lambda: joining.findall(self.server.out.read_text()))[
+            0
+        ]
+        self.key = self.server.state / "owner.key"
         self.manifest = Manifest.load(self.server.state / "run.toml")
         self.nodes = [self._start_node(host, volunteer, address) for host, volunteer in enumerate(volunteers, 1)]
 
@@ -123,6 +126,15 @@ class ShapedRun:
         variables = {DIARY: str(self._diary(volunteer.name)), UNIT_SECONDS: str(volunteer.step_seconds / BATCH)}
         return self._start(host, volunteer.name, words, variables)
 
+    def command(self, *words: str) -> str:
+        """Run an atoll command on the server's host, and return its output."""
+        prefix = ["ip", "netns", "exec", self._internet.names[0], sys.executable, "-m", "atoll"]
+        variables = self._here.environment() | {"PYTHONPATH": str(self._source / "src")}
+        done = subprocess.run([*prefix, *words], env=variables, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise Failed(done.stderr)
+        return done.stdout
+
     def _diary(self, name: str) -> Path:
         return self._here.folder / f"{name}.diary"
 
@@ -139,7 +151,7 @@ class ShapedRun:
             raise Failed(found[0])
         commits = self._chain()
         nodes = [self._node(node, volunteer) for node, volunteer in zip(self.nodes, self._volunteers, strict=True)]
-        return {"manifest": self.manifest.to_toml(), "commits": commits, "nodes": nodes, "losses": self._losses()}
+        return {"manifest": self.manifest.to_toml(), "commits": commits, "nodes": nodes, "losses": self.losses()}
 
     def _read_commits(self) -> None:
         """Read the new commits, before the nodes delete them."""
@@ -201,7 +213,8 @@ class ShapedRun:
             "aborts": [(event["t"], event["roster"]) for event in node.all("void") if event["roster"]],
         }
 
-    def _losses(self) -> list[tuple[int, float]]:
+    def losses(self) -> list[tuple[int, float]]:
+        """Return the observer's validation losses by outer step."""
         events = _json_lines(self.server.state / "observer" / EVENT_FILE)
         return [(event["outer_step"], event["val_loss"]) for event in events if event["event"] == "evaluation"]
 

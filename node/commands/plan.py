@@ -13,7 +13,7 @@ from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.planning import DEFAULT_NODES, DOWNTIME, RTT
 from atoll.node.planning import MAX_TICKET_GROUP as MAX_TICKET_GROUP
 from atoll.options import JsonOption, option
-from atoll.protocol.base.errors import ResourceError, UsageError
+from atoll.protocol.base.errors import AddressError, ResourceError, UsageError
 
 from .data import ChatTemplateOption, ColumnsOption, LossOnOption, ValDataOption, reporting
 from .manifest_output import print_draft, print_notes
@@ -49,6 +49,7 @@ def _plan_live(ctx: typer.Context, address: str, timeout: float, *, as_json: boo
     from atoll.node.runtime.joining import read_address
     from atoll.protocol.base.disk import temporary_folder
     from atoll.protocol.base.shutdown import run_to_end
+    from atoll.protocol.wire.address import RunAddress
 
     for parameter in ctx.command.params:
         is_given = getattr(ctx.get_parameter_source(parameter.name or ""), "name", "") == "COMMANDLINE"
@@ -57,7 +58,13 @@ def _plan_live(ctx: typer.Context, address: str, timeout: float, *, as_json: boo
                 f"{parameter.opts[0]} describes a new run, but a word without an option is the address of a live "
                 "one, which is measured; leave out one of them"
             )
-    text = read_address(address)
+    try:
+        text = read_address(address)
+        RunAddress.parse(text)
+    except AddressError as error:
+        raise UsageError(
+            f"{error}. To plan a new run instead, give options such as --preset 150m --up 20Mbit"
+        ) from None
 
     async def work(folder: Path) -> int:
         verdict = await plan_live(text, folder, timeout, quiet=as_json)

@@ -70,7 +70,8 @@ unknown events and fields, because newer nodes may write more.
 ``link``        How this node's link keeps up with the rounds: share (of its work that is averaged, 0 to 1), upload and
                 download (its rates), needed_upload and needed_download (the rates that would suffice; all in bytes per
                 second, 0 if unknown), slow (whether the last roster listed it as a slow member), behind (whether
-                averages are made faster than it downloads them), pacer (the member whose link sets the pace, or null).
+                averages are made faster than it downloads them), pacer (the member whose link sets the pace, or null),
+                relayed (the share of the pairs behind NAT that need the relay, or null).
 ``offline``     The node has lost the network or its relay: reason. It is empty once the node is back, which a
                 ``phase`` event implies too.
 ``ngrams``      An observer's baselines: the held-out loss of each n-gram model, by name.

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.compute.use import ComputeUse, compute_use
 from atoll.protocol.watch.compute.volunteers import Volunteer, volunteer_of
-from atoll.protocol.watch.compute.window import commits_needed, rules_of
-from atoll.protocol.watch.compute.witnesses import Testimony, ask_witnesses
+from atoll.protocol.watch.compute.window import rules_of
+from atoll.protocol.watch.compute.witnesses import Testimony, ask_witnesses, commits_to_ask
 from atoll.protocol.watch.follower import Follower
 from atoll.protocol.watch.messages import Status
 from atoll.protocol.watch.poller import ask_commits
@@ -80,9 +80,10 @@ class Surveyor:
         witnesses.sort(key=lambda volunteer: volunteer.is_slow)
         height = statistics.median_low(heights[witness.peer] for witness in witnesses)
         rules = rules_of(self._manifest)
+        members = min(sum(one.presence == "seated" for one in volunteers), rules.max_group)
+        above = max(height - commits_to_ask(self._manifest, members), 0)
 
         async def commits_of(peer: str) -> list[CommitRow]:
-            above = max(height - commits_needed(rules), 0)
             return await self._follower.rows_of(await ask_commits(self._transport, PeerId(peer), above, self._manifest))
 
         if height != self._height or self._testimony is None:

@@ -510,6 +510,7 @@ def _predict(job: Job, settings: Settings, arrived: Sequence[float]) -> Predicti
     counted_steps = sum(steps[kind] * needs[kind].arrived for kind in present)
     # A stretched round skips outer steps, and so reaches the next checkpoint in fewer commits.
     commits = max(Manifest.SUGGESTED["state"]["checkpoint_every"] / stretch, 1)
+    in_rounds = max(sufficient, one.sufficient_up) / LINK_OVERHEAD
     checkpoint_seconds = commits * cycle / fragments / groups
     return replace(
         found,
@@ -519,7 +520,7 @@ def _predict(job: Job, settings: Settings, arrived: Sequence[float]) -> Predicti
         join=join(present),
         stretch=stretch,
         delay=statistics.fmean(hidden, working) / cycle,
-        advised_down=advised_download(sufficient / LINK_OVERHEAD, averages, 8 * parameters, checkpoint_seconds),
+        advised_down=advised_download(in_rounds, averages, 8 * parameters, checkpoint_seconds),
     )
 
 

@@ -13,7 +13,7 @@ from atoll.protocol.membership.bandwidth import Rates
 from atoll.protocol.rules.commits import contributed, number_of
 from atoll.protocol.rules.cost import Load, Relay, Routes, busy_seconds, links_of, shares_of
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.pace import SPARE, acceptable, advised_download, sufficient_upload
+from atoll.protocol.rules.pace import HEADROOM, SPARE, acceptable, advised_download, sufficient_upload
 from atoll.protocol.wire.messages import Body, Member, Seal, size_of
 
 RECENT = 4
@@ -131,14 +131,19 @@ class LinkReport:
         is_notable = seconds > NOTABLE * period > 0 and rates[pacer] < SLOWER * statistics.median_high(rates.values())
         share = 0.0 if is_behind and self._fetched else statistics.fmean(self._shares or [1.0])
         spare = seal.spare or SPARE * period
+        upload = sufficient_upload(load, seconds, spare) if seconds else 0.0
+        # Receipts come down while a portion goes up, so a slower download would hold the upload back.
+        download = self._advised_download(max(needed, upload), load, period)
+        if self._is_slow and self._rates.upload < upload and needed <= limit:
+            download = min(download, limit)  # It has joined and keeps up, so only its upload is at fault.
         self._events(
             "link",
             share=share,
             slow=self._is_slow,
             upload=self._rates.upload,
             download=0.0 if is_choked else self._fetched or self._rates.download,
-            needed_upload=acceptable(sufficient_upload(load, seconds, spare)) if seconds else 0.0,
-            needed_download=0.0 if is_choked else self._advised_download(needed, load, period),
+            needed_upload=acceptable(HEADROOM * upload),
+            needed_download=0.0 if is_choked else acceptable(download),
             behind=is_behind,
             relayed=routes.relay.share if routes.relay.peer else None,
             pacer=seal.members[pacer].peer if is_notable and seal.members[pacer].upload else None,

@@ -8,7 +8,7 @@ import math
 import statistics
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, get_args
+from typing import TYPE_CHECKING, Any, NamedTuple, get_args
 
 import msgspec
 
@@ -49,10 +49,19 @@ BURST = 5.0
 NOT_FINITE_FOR = 60.0
 """Seconds for which a NaN or infinite value is reported."""
 MAX_MONITORS = 64
+KEPT_COMMITS = 32
+"""The newest commits that stay in memory. The store drops them after two checkpoints, which long rounds reach within a
+few commits, and that is too soon to measure a run by them."""
 _DEVICES = {"cpu": "CPU", "auto": ""}
 """How an observer's ``--device`` is shown. A trainer reports the name of its device."""
 WATCHED_WITHIN = 10.0
 """Seconds after its last request for which a monitor counts as present."""
+
+
+class _Kept(NamedTuple):
+    height: int
+    parent: bytes
+    data: bytes
 
 
 class Feed:
@@ -81,6 +90,7 @@ class Feed:
         """The values of named metrics. They are numbered like notes, but must not displace any."""
         self._applied: OrderedDict[bytes, tuple[float, float | None]] = OrderedDict()
         """For each recent commit id, when it was applied and how long its round took."""
+        self._kept: OrderedDict[bytes, _Kept] = OrderedDict()
         self._losses: deque[float] = deque(maxlen=60)
         """The training losses that were reported since the last outer step."""
         self._skipped = 0
@@ -104,6 +114,7 @@ class Feed:
         if store is not self._store or phase != self._status.phase:
             self.chain, self._store = chain, store
             self._notes.clear()
+            self._kept.clear()
             # An evaluation can take hours, so only the values that a rewind has abandoned are dropped.
             kept = [entry for entry in self._metrics if entry[1].outer_step <= store.start.head.outer_step]
             self._metrics = deque(kept, messages.MAX_VALUES)
@@ -174,10 +185,19 @@ class Feed:
         self._applied[head.id] = now, event["seconds"] if event["took_part"] else None
         if len(self._applied) > messages.MAX_COMMITS:
             self._applied.popitem(last=False)
+        self._keep(head)
         if event["averaged"] and event["contributors"].get(self._transport.peer_id) and self._losses:
             self._note(Loss(head.outer_step, False, statistics.fmean(self._losses)))
         if event["averaged"]:
             self._losses.clear()
+
+    def _keep(self, head: Head) -> None:
+        """Copy a commit that has just been written, and so is read from the system's cache."""
+        with contextlib.suppress(AtollError, OSError):  # The peer itself reports a damaged store.
+            if (entry := self._store.log.get(head.id)) and (data := self._store.commit_bytes(head.id)):
+                self._kept[head.id] = _Kept(head.height, entry.parent, data)
+        if len(self._kept) > KEPT_COMMITS:
+            self._kept.popitem(last=False)
 
     def _set(self, **fields: Any) -> None:
         self._status = msgspec.structs.replace(self._status, **fields)
@@ -205,16 +225,16 @@ class Feed:
         return msgspec.structs.replace(status, notes=notes, is_finite=now - self._not_finite_at > NOT_FINITE_FOR)
 
     async def commits(self, above: int) -> Commits:
-        """Return the newest commits above a height, as far as the store still has them."""
+        """Return the newest commits above a height, as far as the store or the memory has them."""
         # The default thread pool is used, because rounds wait for the threads of the transport.
-        found = await asyncio.to_thread(self._read, self._status.head.id, above)
+        found = await asyncio.to_thread(self._read, self._status.head.id, above, dict(self._kept))
         now, page = self._transport.now(), []
         for commit_id, data in reversed(found):
             applied, seconds = self._applied.get(commit_id, (None, None))
             page.append(TimedCommit(data, None if applied is None else now - applied, seconds))
         return Commits(page)
 
-    def _read(self, head: bytes, above: int) -> list[tuple[bytes, bytes]]:
+    def _read(self, head: bytes, above: int, kept: Mapping[bytes, _Kept]) -> list[tuple[bytes, bytes]]:
         """Return the ids and bytes of one page of commits, newest first."""
         found, size = [], 0
         with contextlib.suppress(AtollError, OSError):  # The peer itself reports a damaged store.
@@ -223,6 +243,13 @@ class Feed:
                     break
                 found.append((entry.id, data))
                 size += len(data)
+                head = entry.parent
+        while (older := kept.get(head)) is not None and older.height > above:
+            if size > messages.PAGE_BYTES or len(found) >= messages.MAX_COMMITS:
+                break
+            found.append((head, older.data))
+            size += len(older.data)
+            head = older.parent
         return found
 
     def _accept(self, peer: PeerId) -> bool:

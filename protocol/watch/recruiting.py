@@ -171,10 +171,9 @@ def describe_traffic(round_bytes: int, use: ComputeUse | None, step_seconds: flo
 
     # A node that the others can dial averages a larger part for them, above all if they are behind NAT.
     more = "a node with an open port or a faster link can move several times as much"
-    if use is None and not step_seconds:
-        return f"about {human_bytes(2 * round_bytes)} a round, and {more}"
     if use is None:
-        return f"about {human_bytes(2 * round_bytes * 86400 / (step_seconds or 1))} a day, and {more}"
+        day = f", or {human_bytes(2 * round_bytes * 86400 / step_seconds)} a day" if step_seconds else ""
+        return f"about {human_bytes(2 * round_bytes)} a round{day}, and {more}"
     usual, most = (human_bytes(HEADROOM * size) for size in (use.usual_traffic, use.most_traffic))
     if use.most_traffic > HEADROOM * use.usual_traffic:
         return f"about {usual} a day, and {most} for the busiest node, which averages a larger part for the others"

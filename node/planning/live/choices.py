@@ -17,7 +17,7 @@ from ..search import FRAGMENTS, MAX_INNER_STEPS
 
 FORMATS = ("float32", "float16", "int8", "int4", "sparse-256", "sparse-128", "sparse")
 """The codecs with their densities, from the most bytes to the fewest."""
-LENGTHS = (1 / 4, 1 / 3, 1 / 2, 2 / 3, 1, 1.5, 2, 3, 4, 6)
+LENGTHS = (1 / 12, 1 / 8, 1 / 6, 1 / 4, 1 / 3, 1 / 2, 2 / 3, 1, 1.5, 2, 3, 4, 6, 8, 12)
 """The factors on the length of a round."""
 MANY = 0.25
 """Seats are added only for at least this share of further nodes, because a few come and go all the time."""
@@ -78,11 +78,11 @@ class Choice:
         return values
 
 
-def choices(manifest: Manifest, present: int) -> Iterator[Choice]:
-    """Yield the choices for a run with so many nodes. The current one is among them."""
+def choices(manifest: Manifest, present: int, total_steps: float) -> Iterator[Choice]:
+    """Yield the choices for a run with so many nodes and inner steps in all. The current one is among them."""
     now = Choice.of(manifest)
     for (codec, density), (nodes, seats) in product(_codecs(manifest), _seats(manifest, present)):
-        for steps in _lengths(manifest, nodes):
+        for steps in _lengths(manifest, nodes, total_steps):
             for overlap in _overlaps(manifest, steps):
                 yield replace(
                     now, codec=codec, density=density, inner_steps=steps, overlap=overlap, nodes=nodes, max_group=seats
@@ -118,12 +118,11 @@ def _seats(manifest: Manifest, present: int) -> list[tuple[int, int]]:
     return found
 
 
-def _lengths(manifest: Manifest, nodes: int) -> list[int]:
+def _lengths(manifest: Manifest, nodes: int, steps: float) -> list[int]:
     """Return the inner steps of a round, within the limits that a new run would have."""
     rules = manifest.round
-    steps = manifest.budget.rounds * rules.inner_steps
     if nodes:
-        steps = steps * rules.nodes // nodes
+        steps *= rules.nodes / nodes
     shortest = max(scaling.inner_steps(steps), rules.fragments)
     lengths = {round(rules.inner_steps * factor) for factor in LENGTHS}
     return sorted({rules.inner_steps, *(length for length in lengths if shortest <= length <= MAX_INNER_STEPS)})

@@ -22,14 +22,14 @@ from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.watch.compute.witnesses import WITNESSES
+from atoll.protocol.watch.compute.witnesses import FEWEST_ROUNDS, WITNESSES
 from atoll.protocol.wire.address import RunAddress
 
 from . import report
 from .tuning import Tuning, tune
 
-MIN_ROUNDS = 3
-"""The rounds of a phase that must have been measured. In the first ones, the nodes are still learning their rates."""
+SETTLING_ROUNDS = 4
+"""The rounds that a phase must have had. In the first ones, the nodes are still learning their rates."""
 OVERDUE_ROUNDS, OVERDUE_SECONDS = 3, 60.0
 """A measurement is out of date if no commit has followed it for so many rounds, and for so many seconds."""
 RECENT = 86400.0
@@ -129,8 +129,8 @@ def _survey_of(snapshot: Snapshot, now: float) -> Survey:
         raise TooEarly("too few nodes are present for a round")
     if survey is None and snapshot.phase is not None and snapshot.phase.manifest.access.admit == "list":
         raise TooEarly("the nodes of a run with an access list tell their rounds only to listed peers")
-    if survey is None or survey.use.rounds < MIN_ROUNDS:
-        raise TooEarly(f"the nodes that answer know fewer than {MIN_ROUNDS} whole rounds with the present settings")
+    if survey is None or not _has_settled(survey):
+        raise TooEarly(f"the nodes that answer have not had {SETTLING_ROUNDS} rounds with the present settings")
     seated = sum(volunteer.presence == "seated" for volunteer in survey.volunteers)
     if (witnesses := survey.testimony.witnesses) < min(WITNESSES, seated) or not seated:
         raise TooEarly(f"only {several(witnesses, 'node')} could be asked for the recent rounds")
@@ -141,6 +141,11 @@ def _survey_of(snapshot: Snapshot, now: float) -> Survey:
     if survey.testimony.window.commits[-1].outer_step + survey.manifest.round.fragments > survey.manifest.regular_steps:
         raise TooEarly("the run is in its last round")
     return survey
+
+
+def _has_settled(survey: Survey) -> bool:
+    commits = survey.testimony.window.commits[-1].height  # Each phase counts them from its start.
+    return commits > SETTLING_ROUNDS * survey.manifest.round.fragments and survey.use.rounds >= FEWEST_ROUNDS
 
 
 def _recent_settings(phase: Phase, now: float) -> list[Manifest]:

@@ -15,9 +15,13 @@ from .swarm import Swarm
 
 MAX_LINK_ERROR = 8.0
 """The most by which the measured time of the averaging may correct the stated rates, in either direction."""
+CLOSE = 0.05
+"""The stated rates stand if they explain the measured time of the averaging within this share."""
 FITTING_STEPS = 10
 MAX_LOSS_ERROR = 2.0
 """The most by which the measured loss of compute may scale the predicted one. Any further loss is taken to stay."""
+FULL = 0.8
+"""The server counts as the limit if it is busy for this share of a round's transfers."""
 LATENCY_SHARE = 0.05
 """A round trip is taken to last at most this share of the measured averaging, so that a local run has short ones."""
 
@@ -77,20 +81,37 @@ class Forecaster:
         return max(steps, 0) / self.manifest.round.fragments
 
     @property
+    def tokens_done(self) -> int:
+        return self.survey.testimony.window.commits[-1].tokens
+
+    @property
+    def total_steps(self) -> float:
+        """The inner steps of the whole run, if it had always had its present batch."""
+        return self.planned_rounds_left * self.manifest.round.inner_steps * self._run_length()
+
+    @property
     def round_seconds(self) -> float:
         """The measured length of a round."""
         return self.survey.use.seconds / self.survey.use.rounds
 
+    @property
+    def is_server_full(self) -> bool:
+        """Whether the server sets the pace. The rates of the nodes then only show their parts of its rate."""
+        return self.server.relay > 0 and self._now.round.server >= FULL * self._now.round.transfer
+
     def forecast(self, choice: Choice, server: Server | None = None) -> Forecast:
         """Return the forecast for a choice. The server stays as it is, unless another is given."""
-        found = self._predict(choice, server or self.server, self._link_factor)
+        server = server or self.server
+        # Links that the server has held back may be as much faster as it becomes.
+        headroom = server.relay / self.server.relay if self.is_server_full else 1.0
+        found = self._predict(choice, server, self._link_factor, headroom)
         merged = self._merged_speed(found)
         speedup = merged / self._merged_speed(self._now)
         # A budget of tokens is used up by what counts, and a budget of rounds by all that is trained.
         pace = speedup if self.manifest.is_elastic else found.tokens_per_second / self._now.tokens_per_second
         seconds_left = self._seconds_left() / pace
         rounds_left = seconds_left / (self.round_seconds * found.cycle / self._now.cycle)
-        rounds = rounds_left * self.manifest.budget.rounds / max(self.planned_rounds_left, 1)
+        rounds = rounds_left * self._run_length()
         return Forecast(
             choice,
             found,
@@ -100,6 +121,10 @@ class Forecaster:
             rounds_left=rounds_left,
             loss_cost=loss_cost(found, rounds, rounds_left),
         )
+
+    def _run_length(self) -> float:
+        """Return the tokens of the whole run as a multiple of those that are left."""
+        return 1 + self.tokens_done / (self.survey.use.merged_speed * self._seconds_left())
 
     def _seconds_left(self) -> float:
         """Return the time to the end of the budget at the measured pace."""
@@ -128,8 +153,10 @@ class Forecaster:
         """Return the factor on all stated rates with which the model's averaging takes the measured time."""
         measured = self.survey.testimony.averaging
         stated = self._predict(self._choice, self.server, 1.0)
+        if not measured or abs(stated.round.seconds / measured - 1) < CLOSE:
+            return 1.0
         # A round that stays open for slow members lasts as long as it may, whatever the other links are.
-        if not measured or any(portion < 1 for portion in stated.round.portions.values()):
+        if stated.round.portions:
             return 1.0
         low, high = 1 / MAX_LINK_ERROR, MAX_LINK_ERROR
         for _ in range(FITTING_STEPS):
@@ -140,7 +167,7 @@ class Forecaster:
                 high = middle
         return math.sqrt(low * high)
 
-    def _predict(self, choice: Choice, server: Server, link_factor: float) -> Prediction:
+    def _predict(self, choice: Choice, server: Server, link_factor: float, headroom: float = 1.0) -> Prediction:
         rules = self.manifest.round
         count = self.swarm.seated
         if choice.max_group > rules.max_group:
@@ -162,7 +189,7 @@ class Forecaster:
             helper=link_factor * server.helper,
             counts_tokens=self.manifest.is_elastic,
         )
-        return predict(job.with_links(link_factor), self._settings(choice, count))
+        return predict(job.with_links(link_factor * headroom), self._settings(choice, count))
 
     def _settings(self, choice: Choice, count: int) -> Settings:
         """Return a choice as the planner's settings, whose inner steps are those that a node really takes."""

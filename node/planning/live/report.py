@@ -149,7 +149,7 @@ def _changes(forecast: Forecast, current: Forecast) -> str:
 def _gains(tuning: Tuning) -> list[str]:
     best, current, manifest = tuning.best, tuning.current, tuning.forecaster.manifest
     unit = unit_of(manifest)
-    done = tuning.forecaster.survey.testimony.window.commits[-1].tokens
+    done = tuning.forecaster.tokens_done
     before = done + current.tokens_left
     after = done + best.tokens_left + tuning.added_tokens
     tokens = f"with {count(after)} {unit} in all"
@@ -246,7 +246,8 @@ def _remedy(tuning: Tuning) -> list[str]:
         options.append(f"--relay-rate {math.ceil(round(8e-6 * remedy.server.relay, 3))}Mbit")
     if remedy.server.helper and not server.helper:
         options.append("--helper")
-    further = "a further" if tuning.values else "about"
+    about = "up to" if tuning.forecaster.is_server_full else "about"
+    further = f"{about} a further" if tuning.values else about
     return [
         f"If its link allows, start the server again with {' '.join(options)}, and the run learns {further} "
         f"{remedy.gain:.0%} faster."

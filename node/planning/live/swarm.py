@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from atoll.node.monitor.survey import Survey
 from atoll.protocol.rules.cost import Link, completed
+from atoll.protocol.watch.compute.volunteers import without_extremes
 
 from ..machines import Gpu, Machine
 
@@ -78,14 +79,6 @@ class Swarm:
             classes = (round(math.log(value, SAME_KIND)) for value in (node.speed, node.up, node.down))
             kinds[(*classes, node.is_behind_nat)].append(node)
         return tuple(map(_machine_of, kinds.values()))
-
-
-def without_extremes(values: Sequence[float]) -> list[float]:
-    """Move the lowest and the highest value to their neighbours, so that each value is vouched for by a second node."""
-    if len(values) < 3:
-        return list(values)
-    ordered = sorted(values)
-    return [min(max(value, ordered[1]), ordered[-2]) for value in values]
 
 
 def _machine_of(nodes: Sequence[Node]) -> Machine:

@@ -23,6 +23,8 @@ WORTH = 0.05
 """The least gain for which a change is proposed."""
 WORTH_REVERSING = 0.3
 """The same if it undoes a recent change. Measurements vary, and a run must not flip back and forth with them."""
+WORTH_A_RESTART = 0.1
+"""The same for a change to the server, which also costs its traffic."""
 WORTH_A_SETTING = 0.01
 """What each further setting in a change must gain, so that the smaller of two equal changes is taken."""
 SPARSE_ROUNDS = 30
@@ -84,8 +86,9 @@ def tune(
     manifest, swarm = survey.manifest, Swarm.of(survey)
     forecaster = Forecaster(survey, swarm)
     current = forecaster.current
-    forecasts = [forecaster.forecast(choice) for choice in choices(manifest, len(swarm.nodes))]
+    forecasts = [forecaster.forecast(choice) for choice in choices(manifest, len(swarm.nodes), forecaster.total_steps)]
     forecasts = [forecast for forecast in forecasts if _has_enough_rounds(forecast, current)]
+    forecasts = [forecast for forecast in forecasts if not _overloads_links(forecast, current)]
 
     def merit(forecast: Forecast) -> float:
         settings = len(forecast.choice.directions_from(current.choice))
@@ -124,6 +127,14 @@ def _has_enough_rounds(forecast: Forecast, current: Forecast) -> bool:
     return choice.inner_steps <= now.inner_steps or forecast.rounds_left >= MIN_ROUNDS
 
 
+def _overloads_links(forecast: Forecast, current: Forecast) -> bool:
+    """Return whether a choice only adds traffic, although slow links already lose work. That would shut them out."""
+    changed = forecast.choice.directions_from(current.choice)
+    is_heavier = changed.get("compression", 0) < 0 or (changed.get("length", 0) < 0 and "compression" not in changed)
+    found = forecast.prediction
+    return is_heavier and any(found.share(kind) < 1 for kind in range(len(found.needs)))
+
+
 def _undoes(forecast: Forecast, history: Sequence[Choice]) -> bool:
     """Return whether a choice moves any setting against one of the changes that led to the last of ``history``."""
     wanted = forecast.choice.directions_from(history[-1])
@@ -148,7 +159,7 @@ def _added_tokens(best: Forecast, forecaster: Forecaster, epoch_tokens: Callable
     is_scalable = manifest.round_tokens and is_pretraining(manifest.model) and not has_own_loop(manifest)
     if best.choice.max_group == current.choice.max_group or not is_scalable or (epoch := epoch_tokens()) is None:
         return 0.0
-    planned = forecaster.survey.testimony.window.commits[-1].tokens + best.tokens_left
+    planned = forecaster.tokens_done + best.tokens_left
     added = min(best.speed * (current.seconds_left - best.seconds_left), MANY_EPOCHS * epoch - planned)
     return added if added >= WORTH * best.tokens_left else 0.0
 
@@ -156,19 +167,14 @@ def _added_tokens(best: Forecast, forecaster: Forecaster, epoch_tokens: Callable
 def _budget(best: Forecast, forecaster: Forecaster, added: float) -> Values:
     """Return the rounds that hold the tokens that are left and the ``added`` ones, if ``run set`` would not."""
     manifest, now = forecaster.manifest, forecaster.current.choice
-    if not added and (best.choice.inner_steps == now.inner_steps or _keeps_tokens(manifest)):
-        return {}
+    if not added and (best.choice.inner_steps == now.inner_steps or manifest.round_tokens):
+        return {}  # `run set` keeps the tokens by itself, if the manifest says how many a round has.
     growth = best.choice.inner_steps / now.inner_steps
     if now.nodes and manifest.round.by != "time":
         growth *= best.choice.nodes / now.nodes
     left = forecaster.planned_rounds_left
     rounds = left * (1 + added / best.tokens_left) / growth
     return {"budget.rounds": round(manifest.budget.rounds - left + max(rounds, 1))}
-
-
-def _keeps_tokens(manifest: Manifest) -> bool:
-    """Return whether ``atoll run set`` adjusts the rounds by itself, for which it must know their tokens."""
-    return bool(manifest.round_tokens)
 
 
 def _remedy(best: Forecast, forecaster: Forecaster) -> Remedy | None:
@@ -183,5 +189,5 @@ def _remedy(best: Forecast, forecaster: Forecaster) -> Remedy | None:
         faster = Server(factor * server.relay, factor * server.helper)
         gain = forecaster.forecast(best.choice, faster).learning_speed / best.learning_speed - 1
         remedies.append(Remedy(faster, gain))
-    least = max(NEARLY * max(remedy.gain for remedy in remedies), WORTH)
+    least = max(NEARLY * max(remedy.gain for remedy in remedies), WORTH_A_RESTART)
     return next((remedy for remedy in remedies if remedy.gain >= least), None)

@@ -7,11 +7,11 @@ trained and what became of it. The rest is time in which it did not train, or wo
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from .volunteers import Volunteer
+from .volunteers import Volunteer, without_extremes
 from .window import Window
 
 KINDS = {
@@ -56,23 +56,22 @@ def compute_use(window: Window, volunteers: Iterable[Volunteer]) -> ComputeUse:
     """Return where the compute of the present nodes, and of those that have left since, went during ``window``."""
     present = {volunteer.peer: volunteer for volunteer in volunteers}
     contributors = {peer for row in (window.start, *window.commits) for peer in row.work}
-    speeds = {peer: _speed_of(peer, present.get(peer), window) for peer in contributors}
-    usual = statistics.median(speeds.values())
+    merged = {peer: _merged_tokens(peer, window) / window.seconds for peer in contributors}
+    speeds = _believed_speeds(sorted(contributors), present, merged, window)
     # A node without a commit has had no chance to show its speed.
+    usual = statistics.median(speeds.values())
     speeds |= {peer: usual for peer in present if peer not in contributors}
-    merged = {peer: _merged_tokens(peer, window) / window.seconds for peer in speeds}
-    believed = _believed(speeds, merged)
     totals = dict.fromkeys(KINDS, 0.0)
     for peer, speed in speeds.items():
         for kind, seconds in _seconds_of(peer, present.get(peer), speed, window).items():
-            totals[kind] += seconds * believed[peer]
+            totals[kind] += seconds * speed
     whole = sum(totals.values()) or 1.0
     traffic = [_traffic_of(peer, window) for peer in contributors]
     return ComputeUse(
         shares={kind: total / whole for kind, total in totals.items()},
         rounds=window.rounds,
         seconds=window.seconds,
-        speeds={peer: believed[peer] for peer, volunteer in present.items() if volunteer.presence != "away"},
+        speeds={peer: speeds[peer] for peer, volunteer in present.items() if volunteer.presence != "away"},
         merged_speed=sum(merged.values()),
         usual_traffic=statistics.median(traffic),
         most_traffic=max(traffic),
@@ -89,25 +88,36 @@ def _traffic_of(peer: str, window: Window) -> float:
     return each * len(window.commits) * DAY / window.seconds
 
 
-def _speed_of(peer: str, volunteer: Volunteer | None, window: Window) -> float:
-    """Return the tokens per second of a contributor while it computes."""
-    works = [row.work[peer] for row in (window.start, *window.commits) if peer in row.work]
-    # It is at least as fast as it has trained, which is all that is known of a node that has left.
-    shown = statistics.median_low(work.tokens for work in works) * len(window.commits) / window.seconds
-    if volunteer is not None and volunteer.speed:
-        return volunteer.speed
-    if volunteer is not None and volunteer.step_time:
-        return works[-1].step_tokens / volunteer.step_time
-    return shown
+def _believed_speeds(
+    contributors: Sequence[str], present: Mapping[str, Volunteer], merged: Mapping[str, float], window: Window
+) -> dict[str, float]:
+    """Return each contributor's tokens per second while it computes, bounded so that one liar gains little.
 
-
-def _believed(speeds: Mapping[str, float], merged: Mapping[str, float]) -> dict[str, float]:
-    """Bound the claimed speeds, so that one liar weighs no more than the fastest honest node.
-
-    A node is believed to be faster than all others only as far as the commits have merged its work.
+    ``merged`` has the tokens per second that the commits have merged for each.
     """
+    trained = {peer: _trained_rate(peer, window) for peer in contributors}
+    claimed = {peer: speed for peer in contributors if (speed := _claimed_speed(peer, present.get(peer), window))}
+    # Rounds pause all nodes alike, so none is believed to train for more or less of the time than all others.
+    parts = dict(zip(claimed, without_extremes([trained[peer] / claimed[peer] for peer in claimed]), strict=True))
+    usual = statistics.median(parts.values()) if parts else 1.0
+    speeds = {peer: trained[peer] / parts.get(peer, usual) for peer in contributors}
+    # Its tokens are a claim too, so it is believed to be the fastest only as far as they have been merged.
     second = sorted(speeds.values())[-2:][0]
-    return {peer: max(min(speed, second), merged[peer]) for peer, speed in speeds.items()}
+    return {peer: min(speed, max(second, merged[peer] / min(usual, 1.0))) for peer, speed in speeds.items()}
+
+
+def _trained_rate(peer: str, window: Window) -> float:
+    """Return the tokens per second that a contributor would train if it were in every round."""
+    each = statistics.fmean(row.work[peer].tokens for row in (window.start, *window.commits) if peer in row.work)
+    return each * len(window.commits) / window.seconds
+
+
+def _claimed_speed(peer: str, volunteer: Volunteer | None, window: Window) -> float:
+    """Return the tokens per second that a contributor states for the time in which it computes, or 0 if none."""
+    if volunteer is None or volunteer.speed or not volunteer.step_time:
+        return 0.0 if volunteer is None else volunteer.speed
+    newest = next(row.work[peer] for row in reversed((window.start, *window.commits)) if peer in row.work)
+    return newest.step_tokens / volunteer.step_time
 
 
 def _seconds_of(peer: str, volunteer: Volunteer | None, speed: float, window: Window) -> dict[str, float]:

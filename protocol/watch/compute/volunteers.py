@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
@@ -33,6 +34,14 @@ class Volunteer(msgspec.Struct, frozen=True):
     def is_slow(self) -> bool:
         """Whether its link is too slow for the rounds."""
         return self.link is not None and self.link.is_slow
+
+
+def without_extremes(values: Sequence[float]) -> list[float]:
+    """Move the lowest and the highest value to their neighbours, so that each value is vouched for by a second node."""
+    if len(values) < 3:
+        return list(values)
+    ordered = sorted(values)
+    return [min(max(value, ordered[1]), ordered[-2]) for value in values]
 
 
 def volunteer_of(record: Record, status: Status | None) -> Volunteer | None:

@@ -15,18 +15,13 @@ from ..updates import CommitRow, RoundRules
 ROUNDS = 6
 """The rounds that are measured. In a round, every fragment is averaged once."""
 MAX_COMMITS = 96
-"""The most commits that are kept or fetched, which leaves fewer rounds if a run has very many fragments."""
+"""The most commits that are kept, which leaves fewer rounds if a run has very many fragments."""
 
 
 def rules_of(manifest: Manifest) -> RoundRules:
     """Return what a measurement needs to know of a chain's manifest."""
     rules = manifest.round
     return RoundRules(rules.fragments, rules.max_group, manifest.has_seats, manifest.start.head.outer_step)
-
-
-def commits_needed(rules: RoundRules) -> int:
-    """Return how many commits a full window has, with two to spare for those that only grant leases."""
-    return min(ROUNDS * rules.fragments + 3, MAX_COMMITS)
 
 
 @dataclass(frozen=True)

@@ -12,13 +12,20 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from atoll.protocol.base.errors import TransportError
+from atoll.protocol.rules.manifest import Manifest
 
 from ..updates import CommitRow, RoundRules
-from .window import Window
+from .window import ROUNDS, Window
 
 WITNESSES = 3
 """The median of three is between two honest answers if at most one is false."""
-MAX_ASKED = 9
+ATTEMPTS = 3
+"""How often further nodes are asked in place of those that gave no usable answer."""
+PAGE_BYTES = 150_000
+"""What a witness is asked to send. A home uplink that is busy with a round carries that before the request expires."""
+MEMBER_BYTES, CHUNK_BYTES = 300, 40
+"""The bytes of a commit for each member with its vote, and for each chunk."""
+FEWEST_ROUNDS = 2
 
 
 @dataclass(frozen=True)
@@ -29,6 +36,15 @@ class Testimony:
     averaging: float | None
     """The seconds that the averaging of a fragment usually takes, if the witnesses have taken part in any."""
     witnesses: int
+
+
+def commits_to_ask(manifest: Manifest, members: int) -> int:
+    """Return how many commits to ask of a witness, in a run whose rounds have so many members."""
+    fragments = manifest.round.fragments
+    round_bytes = fragments * members * MEMBER_BYTES + manifest.layout.count * CHUNK_BYTES
+    rounds = min(max(PAGE_BYTES // round_bytes, FEWEST_ROUNDS), ROUNDS)
+    # One more marks the start, and two may only have granted leases.
+    return rounds * fragments + 3
 
 
 async def ask_witnesses(
@@ -45,9 +61,10 @@ async def ask_witnesses(
         except (TransportError, TimeoutError):
             return None
 
-    waiting = list(peers[:MAX_ASKED])
+    waiting = list(peers)
     answers: list[Window] = []
-    while waiting and (missing := WITNESSES - len(_usable(answers))) > 0:
+    for _ in range(ATTEMPTS):
+        missing = max(WITNESSES - len(_usable(answers)), 0)
         asked, waiting = waiting[:missing], waiting[missing:]
         answers += filter(None, await asyncio.gather(*map(window_of, asked)))
     if not (windows := _usable(answers)):

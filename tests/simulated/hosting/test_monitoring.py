@@ -133,7 +133,7 @@ def test_a_slow_uplink_is_named_on_the_page_and_in_its_terminal(pace, words):
     async def main():
         await asyncio.sleep(45)
         for name in "abcd":
-            feed = Feed(swarm.life(name).peer.transport, None, lambda peer: True)
+            feed = Feed(swarm.life(name).peer.transport, swarm.life(name).peer.store, lambda peer: True)
             feed.on_event({"event": "start", "name": name, "device": "cpu"})
             feed.on_event({"event": "state", "state": "training"})
             events = [fields for _, who, fields in swarm.named("link") if who == name]

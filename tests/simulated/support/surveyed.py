@@ -68,11 +68,15 @@ async def snapshot_of(swarm):
     return found[0]
 
 
-def ledger_shares(ledger, steps, since, until):
-    """Return the closed ledger's shares of all present compute between two virtual seconds, by the bar's kinds."""
+def ledger_shares(ledger, steps, since, until, behind="slow_links"):
+    """Return the closed ledger's shares of all present compute between two virtual seconds, by the bar's kinds.
+
+    The ledger does not say why a step has missed a round. ``behind`` does.
+    """
+    kinds = LEDGER_KINDS | {"behind": behind}
     totals = Counter(dict.fromkeys(LEDGER_KINDS.values(), 0.0))
     for look in ledger.looks:
         if since <= look.at < until:
             for kind, part in look.parts.items():
-                totals[LEDGER_KINDS[kind]] += part / steps[look.name]
+                totals[kinds[kind]] += part / steps[look.name]
     return {kind: total / totals.total() for kind, total in totals.items()}

@@ -167,7 +167,9 @@ def test_a_slow_minority_delays_nobody_and_is_told_what_would_suffice(plan, tmp_
     alone = plan(f"--parameters 100M --nodes 3 --up 80Mbit --step-time 1s {PLAIN}")
     found = planned('up = "4Mbit"\ndown = "80Mbit"')
     fast, slow = found["machines"]
-    assert found["utilisation"] == pytest.approx(alone["utilisation"], abs=0.01)
+    assert found["averaging_seconds"] == pytest.approx(alone["averaging_seconds"], rel=0.05)
+    # Only what arrives makes a round due, so the others train for longer between two pauses.
+    assert alone["utilisation"] < found["utilisation"] < alone["utilisation"] + 0.1
     assert (fast["sets_pace"], fast["share"], slow["slow"], slow["behind"]) == (True, 1, True, False)
     assert slow["share"] == pytest.approx(4e6 / found["sufficient_up"], abs=0.01)
     assert found["goodput"] == pytest.approx(found["utilisation"] * (3 + slow["share"]) / 4, abs=1e-3)

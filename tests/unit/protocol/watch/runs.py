@@ -10,9 +10,12 @@ from collections import defaultdict
 
 import base58
 
-from atoll.protocol.watch.updates import CommitRow, LossRow, PeerRow, RunInfo, Update
+from atoll.protocol.watch.compute.volunteers import Volunteer
+from atoll.protocol.watch.compute.work import Work
+from atoll.protocol.watch.updates import CommitRow, LossRow, PeerRow, RoundRules, RunInfo, Update
 
 RUN = RunInfo("ab" * 32, "reef", 1000, 50, 2, 870_000, "atoll node atoll:abab@/dns4/run.example.org/tcp/1/p2p/x")
+RULES = RoundRules(fragments=1, max_group=16, has_seats=True, first_step=0)
 
 
 def peer_id(number):
@@ -23,7 +26,7 @@ def peer(number, **changes):
     fields = {
         "peer": peer_id(number), "name": f"node-{number}", "state": "training", "reachable": True, "outer_step": 0,
         "weight": 0, "version": "0.2.0", "device": "CPU", "reason": "", "steps": 7, "loss": 2.5,
-        "tokens_per_second": 1000.0, "is_finite": True,
+        "tokens_per_second": 1000.0, "is_finite": True, "volunteer": Volunteer(peer_id(number), "seated", speed=12.5),
     }  # fmt: skip
     return PeerRow(**fields | changes)
 
@@ -33,9 +36,11 @@ def commit(height, members=(0, 1), *, fork="", parent_fork=None, start=0.0):
     tokens = 100 * len(members) * height
     parent = f"{fork if parent_fork is None else parent_fork}{height - 1:064x}"
     credits = {peer_id(number): 100 for number in members}
+    work = dict.fromkeys(credits, Work(100, 10, 1.0, 1.0, 4e6))
     return CommitRow(
-        height, f"{fork}{height:064x}", parent, height, height, tokens, tokens, start + 10 * height, 1.5, credits
-    )
+        height, f"{fork}{height:064x}", parent, height, height, tokens, tokens, start + 10 * height, 1.5, credits,
+        work=work,
+    )  # fmt: skip
 
 
 def steps(first, last, peers, *, start=0.0):

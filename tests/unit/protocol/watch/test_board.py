@@ -252,7 +252,8 @@ def test_the_needs_of_a_node_come_from_the_organiser_or_else_from_the_nodes(boar
     board.apply(Update(peers, run=replace(RUN, about=About(round_bytes=3_000_000))))
     about = board.view()["about"]
     assert "8.0 GB of GPU memory, 4.0 GB of RAM and 20.0 GB of disk" in about["hardware"]
-    assert "3.0 MB in each direction per round; 20 Mbit/s up and 40 Mbit/s down" in about["bandwidth"]
+    assert "20 Mbit/s up and 40 Mbit/s down suffice" in about["bandwidth"]
+    assert "6.0 MB a round" in about["bandwidth"]
     board.apply(Update(peers, run=replace(RUN, about=About(hardware="any GPU"))))
     assert board.view()["about"]["hardware"] == "any GPU"
 

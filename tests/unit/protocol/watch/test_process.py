@@ -14,11 +14,13 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
+from atoll.protocol.watch.compute.advice import Advice, write_advice
+from atoll.protocol.watch.compute.use import KINDS
 from atoll.protocol.watch.links import Link
 from atoll.protocol.watch.updates import About, FailureRow, LossRow, MetricRow, RelayRow, Update
 
 from ....support.browser import CHROMIUM, MonitorProcess, chromium, fetch, open_page
-from .runs import RUN, peer, steps, tensorboard_scalars
+from .runs import RULES, RUN, peer, steps, tensorboard_scalars
 
 MONITORING = Path(__file__).resolve().parents[4] / "docker" / "monitoring"
 MARKUP = '<img src=x onerror="alert(1)">'
@@ -35,7 +37,9 @@ needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="ne
 
 @contextlib.contextmanager
 def serving(folder, **settings):
-    with MonitorProcess(replace(RUN, name=MARKUP, about=ABOUT), folder, **settings) as monitor:
+    write_advice(folder, Advice(0, time.time() + 3600, 0.25, MARKUP))
+    run = replace(RUN, name=MARKUP, about=ABOUT, rules=RULES, tune="atoll run tune ADDRESS --key owner.key")
+    with MonitorProcess(run, folder, **settings) as monitor:
         update = steps(1, 40, PEERS, start=time.time() - 400)
         update.failures.append(FailureRow(41, time.time(), MARKUP + "x" * 250))
         update.metrics = [MetricRow("b", step, name, step / 100) for step in (10, 40) for name in (MARKUP, "__proto__")]
@@ -85,6 +89,9 @@ def test_the_rules_the_dashboard_and_the_docs_name_the_real_metrics_and_fields(u
         *run,
         *run["about"],
         *run["relay"],
+        *run["advice"],
+        *run["compute"],
+        *run["compute"]["shares"],
         *(key for name in ("peers", "leaderboard", "rounds") for row in run[name] for key in row),
     }
     documented = set(
@@ -154,6 +161,7 @@ def test_the_page_keeps_text_as_text_on_a_phone_and_works_by_keyboard(tmp_path):
             page, problems = open_page(browser, monitor.url, viewport={"width": 360, "height": 740})
             page.wait_for_selector("#chart polyline.validation")
             page.wait_for_selector("#metrics polyline >> nth=1")
+            shares = json.loads(fetch(monitor.url + "api/run"))["compute"]["shares"]
             names = page.locator("#peers td:first-child").all_text_contents()
             assert set(page.locator("#peers td:nth-child(7)").all_text_contents()) == {"–"}  # Nobody was clipped.
 
@@ -177,6 +185,11 @@ def test_the_page_keeps_text_as_text_on_a_phone_and_works_by_keyboard(tmp_path):
             assert page.locator("#metrics figcaption").all_text_contents() == [MARKUP, "__proto__"]
             assert page.inner_text("#tokens") == "64K"
             assert page.inner_text("#pace").startswith(f"The link of {MARKUP} sets the pace")
+            assert page.locator("#compute-kinds li").all_text_contents() == [
+                f"{share:.0%} {KINDS[kind]}" for kind, share in shares.items()
+            ]
+            assert page.locator("#compute-bar rect").first.get_attribute("width") == f"{1000 * shares['merged']:g}"
+            assert (page.inner_text("#advised"), page.inner_text("#tune")[:14]) == (MARKUP, "atoll run tune")
             assert "8 Mbit/s of 80 Mbit/s" in page.inner_text("#operations")
             assert (page.inner_text("#description"), page.inner_text("#install")) == (
                 ABOUT.description,

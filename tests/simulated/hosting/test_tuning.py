@@ -1,0 +1,162 @@
+"""The bar of the volunteers' compute, ``atoll run tune`` and the advised rates, against simulated runs."""
+
+import asyncio
+import statistics
+from functools import partial
+
+import pytest
+
+from atoll.node.planning.live.commands import Verdict, propose_tuning
+from atoll.protocol.base.errors import UsageError
+from atoll.protocol.watch.board import Board
+from atoll.protocol.watch.history import History
+from atoll.protocol.watch.poller import Poller
+from atoll.protocol.watch.service import describe_run
+from atoll.protocol.wire.identity import FastSigner
+
+from .. import sizes
+from ..lanes import staged_manifest
+from ..support.slow_links import LINK, shaped
+from ..support.surveyed import ledger_shares, serving_reports, snapshot_of
+from ..support.terminal import nothing_aside, play  # noqa: F401
+from ..support.threads import no_threads  # noqa: F401
+from ..swarm import Swarm, manifest
+from ..time_ledger import TimeLedger
+
+
+@pytest.fixture(autouse=True)
+def feeds(monkeypatch):
+    monkeypatch.setattr("atoll.node.planning.live.commands.aside", asyncio.to_thread)
+    with serving_reports() as found:
+        yield found
+
+
+def with_a_slow_link():
+    return shaped((LINK / 8, LINK), is_declared=True)
+
+
+def with_a_crowd_and_a_poisoner():
+    rules = {"nodes": 4, "max_group": 4, "robust": True, "by": "tokens", "every": 3200, "grace": 0.0}
+    run = manifest(round=rules, inner={"batch": 4}, model={"context": 10}, budget={"rounds": 1000})
+    swarm = Swarm(run, steps=dict.fromkeys("abcdef", 0.3), rests=True, targets={"a": -10.0})
+    for name in "abcd":
+        swarm.add(name)
+    for name in "ef":
+        swarm.network.at(8.0, partial(swarm.add, name))
+    return swarm
+
+
+def with_a_crash():
+    swarm = Swarm(manifest(budget={"rounds": 1000}), steps=dict.fromkeys("abcd", 0.3))
+    for name in "abcd":
+        swarm.add(name)
+    swarm.network.at(64.0, lambda: swarm.hosts["d"].crash())
+    return swarm
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("make", "kinds"),
+    [
+        (with_a_slow_link, {"paused", "slow_links"}),
+        pytest.param(with_a_crowd_and_a_poisoner, {"standing_by", "clipped"}, marks=pytest.mark.long),
+        pytest.param(with_a_crash, {"failures"}, marks=pytest.mark.long),
+    ],
+)
+def test_the_bar_of_the_status_and_of_the_page_agrees_with_the_ledger(make, kinds):
+    swarm = make()
+    board = Board(describe_run(swarm.manifest, "address"), History(None, "run"), clock=swarm.network.loop.time)
+
+    async def monitor(transport):
+        await Poller(transport, FastSigner(transport.peer_id), swarm.manifest).run(board.apply)
+
+    async def main():
+        swarm.network.host("monitor").run(monitor)
+        await asyncio.sleep(20)
+        ledger = TimeLedger(swarm, swarm.hosts, 0.13)
+        await asyncio.sleep(75)
+        survey, page = (await snapshot_of(swarm)).survey, board.view()["compute"]
+        await asyncio.sleep(15)
+        ledger.close()
+        return survey, page, ledger
+
+    survey, page, ledger = swarm.network.run(main())
+    board.history.close()
+    window = survey.testimony.window
+    since, until = (swarm.committed_at[bytes.fromhex(row.id)] for row in (window.start, window.commits[-1]))
+    truth = ledger_shares(ledger, swarm.steps, since, until, "slow_links" if "slow_links" in kinds else "failures")
+    assert survey.use.rounds == page["rounds"] == 6
+    assert survey.use.shares == pytest.approx(truth, abs=0.05)
+    assert page["shares"] == pytest.approx(truth, abs=0.05)
+    assert all(truth[kind] > 0.005 and survey.use.shares[kind] > 0.005 for kind in kinds), truth
+
+
+@pytest.mark.slow
+def test_a_run_on_slow_links_is_measured_tuned_and_then_left_alone():
+    async def scenario(terminal):
+        for host in terminal.run.hosts.values():
+            host.bandwidth(upload=LINK, download=LINK)
+        early = await propose_tuning(await terminal.open())
+        assert isinstance(early, Verdict)
+        assert "Nothing can be advised now" in early.lines[0]
+        await terminal.reach(6)
+        before, text = await terminal.status()
+        assert before["compute"]["shares"]["paused"] > 0.4
+        assert "paused for rounds" in text
+        done = await terminal.do(propose_tuning)
+        assert (done["followed"], done["changes"]["codec.name"]["before"]) == (3, "float32")
+        assert any("the run finishes in" in line for line in terminal.lines)
+        await terminal.reach(done["outer_step"] + 6)
+        again = await propose_tuning(await terminal.open())
+        assert isinstance(again, Verdict), again.describe()
+        now = again.to_json()["current"]
+        assert now["merged_share"] > 0.85
+        assert now["tokens_per_second"] == pytest.approx(done["tuned"]["tokens_per_second"], rel=0.15)
+        assert now["tokens_per_second"] > 1.5 * done["current"]["tokens_per_second"]
+
+    codec, rules = {"name": "float32"}, {"pace": "majority"}
+    play(
+        manifest(parameters=1 << 16, state={"chunk": 4096}, codec=codec, round=rules, budget={"rounds": 400}), scenario
+    )
+
+
+def test_a_run_with_stages_is_refused():
+    async def scenario(terminal):
+        await asyncio.sleep(10)
+        with pytest.raises(UsageError, match="with stages cannot be planned"):
+            await propose_tuning(await terminal.open())
+
+    play(staged_manifest(2, rounds=100, quorum=1), scenario, nodes=2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("codec", ["int8", "float32"])
+def test_a_newcomer_with_the_advised_rates_gets_all_its_work_averaged(codec):
+    run = manifest(
+        parameters=1 << 15,
+        state={"chunk": 1024, "checkpoint_every": 10},
+        codec={"name": codec},
+        budget={"rounds": 1000},
+        round={"pace": "majority"},
+    )
+    swarm = Swarm(run, bandwidth=LINK, steps=dict.fromkeys("abcd", 0.3))
+
+    def told(name):
+        return [fields for _, teller, event, fields in swarm.events if (teller, event) == (name, "link")][-1]
+
+    def shares_of(name):
+        """Return the share of a peer's update in each of the last commits, or 0 where it is missing."""
+        commits = [fields for _, teller, event, fields in swarm.events if (teller, event) == ("a", "commit")]
+        return [commit["contributors"].get(swarm.hosts[name].peer_id, 0.0) for commit in commits[-12:]]
+
+    async def main():
+        for name in "abc":
+            swarm.add(name)
+        await asyncio.sleep(130)
+        swarm.add("d", upload=told("a")["needed_upload"], download=told("a")["needed_download"])
+        await asyncio.sleep(200)
+
+    with sizes.scaled(16):  # The lowest rate that is ever advised would be more than this small model needs.
+        swarm.network.run(main())
+    own, other = (statistics.fmean(shares_of(name)) for name in "da")
+    assert own > 0.9 * other

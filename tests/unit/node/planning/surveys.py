@@ -1,0 +1,91 @@
+"""Surveys of runs that behave exactly as the planner predicts for their true machines."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+
+from atoll.node.monitor.survey import Survey
+from atoll.node.organiser.drafts.new_draft import make_draft
+from atoll.node.planning.live.swarm import CARD
+from atoll.node.planning.machines import Machine
+from atoll.node.planning.planner import PlanOptions, plan_for_host
+from atoll.node.planning.prediction import Job, Settings, predict
+from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.watch.compute import witnesses
+from atoll.protocol.watch.compute.use import compute_use
+from atoll.protocol.watch.compute.volunteers import Volunteer
+from atoll.protocol.watch.compute.window import Window, rules_of
+from atoll.protocol.watch.compute.work import Work
+from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.updates import CommitRow
+
+MBIT = 1e6 / 8
+SPEED = 150_000.0
+"""The tokens per second of a planned node."""
+
+
+class Home(NamedTuple):
+    """A volunteer's true machine, with rates in Mbit/s."""
+
+    up: float = 20
+    down: float = 100
+    speed: float = SPEED
+    is_open: bool = False
+
+
+@lru_cache
+def planned(*settings: str):
+    """Return the manifest that ``atoll host`` plans for 10M parameters and eight homes."""
+    options = {"preset": "10m", "nodes": 8, "tokens": 2 * 10**9, "data": ["private"], "settings": list(settings)}
+    options |= {"batch": 32, "step_time": f"{32 * 512 / SPEED}s"}
+    return make_draft(plan_for_host(PlanOptions.read(options)).draft_options()).manifest
+
+
+def survey_of(manifest, homes, server=100.0, done=20, trained=None):
+    """Return the survey after ``done`` rounds. The homes beyond the seats stand by, and the server has its Mbit/s.
+
+    ``trained`` is the tokens so far, if earlier rounds had other settings.
+    """
+    rules, batch, context = manifest.round, manifest.inner["batch"], manifest.model["context"]
+    seated = homes[: rules.max_group]
+    kinds = list(dict.fromkeys(seated))
+    machines = tuple(
+        Machine(seated.count(home), CARD, 1, home.up * MBIT, home.down * MBIT, None, not home.is_open, home.speed)
+        for home in kinds
+    )
+    job = Job(
+        ModelShape.from_parameters(manifest.state.parameters, context=context), machines, 1, "adamw",
+        step_time=batch * context, silence=rules.silence, pace=rules.pace, relay=server * MBIT,
+        helper=server * MBIT * rules.helpers, is_checked=rules.is_checked, counts_tokens=manifest.is_elastic,
+    )  # fmt: skip
+    settings = Settings(
+        batch, rules.inner_steps, manifest.codec.name, rules.fragments, rules.overlap, rules.max_group,
+        density=manifest.codec.density, nodes=rules.nodes,
+    )  # fmt: skip
+    found = predict(job, settings)
+    seconds = found.cycle / rules.fragments
+    work, volunteers = {}, []
+    for number, home in enumerate(homes):
+        peer = f"node-{number:02}"
+        if number >= len(seated):
+            volunteers.append(Volunteer(peer, "standby"))
+            continue
+        share = found.share(kinds.index(home))
+        work[peer] = Work(home.speed * seconds * found.utilisation, batch * context, share, share, 1e6)
+        link = Link(slow=share < 1)
+        volunteers.append(
+            Volunteer(peer, "seated", home.speed, 0, home.up * MBIT, home.down * MBIT, home.is_open, link)
+        )
+    tokens = round(sum(one.tokens * one.counted for one in work.values()))
+    first = (trained or done * rules.fragments * tokens) - done * rules.fragments * tokens
+    rows = [
+        CommitRow(
+            step, str(step), str(step - 1), step, step, first + step * tokens, 0, step * seconds, None, {}, work=work
+        )
+        for step in range(1, done * rules.fragments + 1)
+    ]
+    window = Window.of(rows, rules_of(manifest))
+    testimony = witnesses.Testimony(window, found.round.seconds, witnesses.WITNESSES)
+    use = compute_use(window, volunteers)
+    return Survey(manifest, testimony, volunteers, use, server * MBIT, server * MBIT * rules.helpers, 0.0)

@@ -1,0 +1,144 @@
+"""What ``atoll run tune`` proposes for runs whose volunteers are not as planned."""
+
+import json
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from atoll.node.data.schedule import MANY_EPOCHS
+from atoll.node.hosting.adviser import advice_in
+from atoll.node.organiser.steering.changes import revise, with_same_budget
+from atoll.node.planning.live import report
+from atoll.node.planning.live.tuning import WORTH, WORTH_REVERSING, tune
+from atoll.protocol.watch.compute.use import compute_use
+from atoll.protocol.watch.links import Link
+
+from .surveys import Home, planned, survey_of
+
+AS_PLANNED = [Home()] * 8
+QUARTER = [Home(5, 25)] * 8
+SLOW_THIRD = [Home()] * 6 + [Home(1, 10)] * 3
+CROWD = [Home()] * 32
+
+
+def applied(tuning):
+    """Return the manifest that ``atoll run set`` makes of a tuning."""
+    manifest = tuning.forecaster.manifest
+    revised = revise(manifest, tuning.values)
+    step = tuning.forecaster.survey.testimony.window.commits[-1].outer_step
+    return revised if "budget.rounds" in tuning.values else with_same_budget(manifest, revised, step)
+
+
+def advice(tuning):
+    return " ".join(report.describe_advice(tuning))
+
+
+@pytest.mark.parametrize("protocol", [4, 5, 6])
+def test_a_run_that_goes_as_planned_is_left_alone(protocol):
+    tuning = tune(survey_of(planned(f"protocol={protocol}"), AS_PLANNED))
+    assert (tuning.values, advice(tuning)) == ({}, "No setting is worth changing.")
+    assert advice_in(json.dumps(report.to_json(tuning)).encode(), 0.0) is None
+
+
+@pytest.mark.parametrize(
+    ("settings", "homes", "server"),
+    [
+        (["protocol=4"], QUARTER, 100),
+        (["protocol=5"], QUARTER, 100),
+        (["protocol=5"], AS_PLANNED, 10),
+        (["protocol=5"], CROWD, 400),
+        (["protocol=5", "round.overlap=0", "round.fragments=1"], QUARTER, 100),
+        (["protocol=4", "round.by=steps"], QUARTER, 100),
+        ([], SLOW_THIRD, 100),
+        ([], CROWD, 400),
+    ],
+)
+def test_one_change_mends_a_wrong_plan_as_predicted_and_none_follows(settings, homes, server):
+    manifest = planned(*settings)
+    tuning = tune(survey_of(manifest, homes, server))
+    assert tuning.current.merged_share < 0.85 < tuning.best.merged_share
+    revised = applied(tuning)
+    assert revised.protocol == manifest.protocol
+    # The run does not even know of its last change here, so it is not that which keeps it steady.
+    after = tune(survey_of(revised, homes, server, trained=tuning.forecaster.tokens_done))
+    assert after.values == {}
+    assert after.current.speed == pytest.approx(tuning.best.speed, rel=0.05)
+    assert after.current.seconds_left == pytest.approx(tuning.seconds_left, rel=0.05)
+    assert after.current.tokens_left == pytest.approx(tuning.current.tokens_left, rel=0.05)
+    assert tuning.gain >= 0.1
+    assert f"{tuning.gain:.0%} faster" in advice_in(json.dumps(report.to_json(tuning)).encode(), 0.0).summary
+
+
+def test_a_crowd_trains_more_tokens_by_the_same_date_as_far_as_the_data_reaches():
+    survey = survey_of(planned(), CROWD, 400)
+    tuning = tune(survey, epoch_tokens=lambda: 10**11)
+    after = tune(survey_of(applied(tuning), CROWD, 400)).current
+    assert after.seconds_left == pytest.approx(tuning.current.seconds_left, rel=0.03)
+    assert after.tokens_left > 3 * tuning.current.tokens_left
+    assert applied(tuning).round.quorum == survey.manifest.round.quorum
+    assert "as before" in advice(tuning)
+    scarce = tune(survey, epoch_tokens=lambda: 3 * 10**9 // MANY_EPOCHS)
+    assert scarce.added_tokens == pytest.approx(1e9, rel=0.03)
+    assert tune(survey, epoch_tokens=lambda: 10**8).added_tokens == tune(survey).added_tokens == 0
+
+
+def test_a_full_relay_is_named_with_a_rate_that_mends_it():
+    tuning = tune(survey_of(planned(), AS_PLANNED, 10))
+    assert "--relay-rate 80Mbit" in advice(tuning)
+    assert tune(survey_of(planned(), AS_PLANNED, 80)).current.prediction.stretch < 1.05 < 5
+    assert tuning.current.prediction.stretch > 5
+
+
+def test_a_gain_that_costs_more_in_learning_is_refused_with_the_reason():
+    tuning = tune(survey_of(planned("protocol=5"), SLOW_THIRD))
+    assert tuning.values == {}
+    assert tuning.fullest.merged_share > 0.95
+    assert "the links of 3 nodes are too slow" in advice(tuning)
+    assert "outweighs the gain" in advice(tuning)
+
+
+def test_a_run_near_its_end_is_not_changed():
+    manifest = planned("protocol=5")
+    assert tune(survey_of(manifest, QUARTER, done=manifest.budget.rounds - 4)).values == {}
+
+
+def test_a_recent_change_is_undone_only_for_a_large_gain():
+    first = planned("protocol=5")
+    longer = with_same_budget(first, revise(first, {"round.inner_steps": 2 * first.round.inner_steps}), 0)
+    survey = survey_of(longer, AS_PLANNED)
+    assert WORTH < tune(survey).gain < WORTH_REVERSING
+    held = tune(survey, [first])
+    assert (held.values, held.is_held_back) == ({}, True)
+    assert tune(survey_of(first, AS_PLANNED, 10), [longer]).values["round.inner_steps"] > first.round.inner_steps
+
+
+@pytest.mark.parametrize("homes", [AS_PLANNED, QUARTER], ids=["as-planned", "quarter"])
+@pytest.mark.parametrize(
+    "claims",
+    [
+        {"speed": 1e15},
+        {"speed": 1e-6},
+        {"upload": 1.0, "download": 1.0, "link": Link(0.0, slow=True, behind=True, relayed=0.0)},
+        {"upload": 1e14, "download": 1e14, "is_reachable": True},
+        {"speed": 1e15, "upload": 1.0, "link": Link(0.0, slow=True)},
+        {"presence": "standby", "speed": 1e15},
+    ],
+)
+def test_one_lying_node_cannot_steer_the_advice(homes, claims):
+    survey = survey_of(planned("protocol=5"), homes)
+    volunteers = [msgspec.structs.replace(survey.volunteers[0], **claims), *survey.volunteers[1:]]
+    lied = replace(survey, volunteers=volunteers, use=compute_use(survey.testimony.window, volunteers))
+    honest, found = tune(survey), tune(lied)
+    assert bool(found.values) == bool(honest.values)
+    # It may tip the scales between two changes that are almost equally good, as one honest node more or less would.
+    assert honest.forecaster.forecast(found.best.choice).learning_speed > 0.95 * honest.best.learning_speed
+    assert found.best.speed == pytest.approx(honest.best.speed, rel=0.15)
+
+
+def test_rates_that_are_stated_too_low_are_corrected_by_the_time_of_the_averaging():
+    survey = survey_of(planned("protocol=5"), AS_PLANNED)
+    modest = [
+        msgspec.structs.replace(one, upload=one.upload / 4, download=one.download / 4) for one in survey.volunteers
+    ]
+    assert tune(replace(survey, volunteers=modest)).values == {}
