@@ -78,11 +78,6 @@ def _plan_live(ctx: typer.Context, address: str, timeout: float, *, as_json: boo
 
 
 def plan(
-    ctx: typer.Context,
-    address: Annotated[
-        str | None,
-        typer.Argument(metavar="[ADDRESS]", help="Plan the rest of this live run, from its measured volunteers."),
-    ] = None,
     preset: PresetOption = None,
     model: ModelOption = None,
     parameters: Annotated[
@@ -155,7 +150,12 @@ def plan(
     relayed: Annotated[
         float | None, _machine("--relayed", "The share of the pairs behind NAT that cannot punch a hole.", "SHARE", "1")
     ] = None,
+    address: Annotated[
+        str | None,
+        typer.Argument(metavar="[ADDRESS]", help="Plan the rest of this live run, from its measured volunteers."),
+    ] = None,
     timeout: QueryTimeoutOption = 20.0,
+    ctx: typer.Context = None,  # type: ignore[assignment]
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 
@@ -177,7 +177,8 @@ def plan(
     arguments = dict(locals())
     if address is not None:
         return _plan_live(ctx, address, timeout, as_json=as_json)
-    warn_unused(ctx, "without a run address", "timeout")
+    if ctx is not None:  # A program that calls this function has no command line.
+        warn_unused(ctx, "without a run address", "timeout")
     from atoll.node.organiser.drafts.data_checks import source_uses
     from atoll.node.planning import report
     from atoll.node.planning.planner import PlanOptions, make_plan, write_plan

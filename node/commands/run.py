@@ -24,8 +24,7 @@ from .ticket import DEFAULT_KEY
 if TYPE_CHECKING:
     from atoll.node.organiser.steering import Steering
     from atoll.node.organiser.steering.changes import Change
-    from atoll.node.organiser.steering.proposal import Message, Proposal, Upload
-    from atoll.node.planning.live.commands import Verdict
+    from atoll.node.organiser.steering.proposal import Message, Proposal, Upload, Verdict
 
     Outcome = Proposal | Message | Upload | Verdict
 
@@ -61,7 +60,7 @@ WaitOption = Annotated[float, option("--wait", "The longest wait for the nodes t
 def _steer(arguments: dict[str, Any], propose: Callable[[Steering], Awaitable[Outcome]]) -> int:
     """Show a proposal, ask for confirmation, carry it out and report. ``arguments`` are those of the command."""
     from atoll.node.organiser.steering import open_steering
-    from atoll.node.organiser.steering.proposal import Message, Proposal, Upload
+    from atoll.node.organiser.steering.proposal import Verdict
     from atoll.protocol.base.disk import temporary_folder
 
     address, as_json = read_address(arguments["address"]), arguments["json"]
@@ -80,7 +79,7 @@ def _steer(arguments: dict[str, Any], propose: Callable[[Steering], Awaitable[Ou
                 typer.echo(printable(f"atoll: warning: {warning}"), err=True)
             fields = proposal.to_json() | {"dry_run": arguments["dry_run"], "signed": False}
             is_declined = False
-            if arguments["dry_run"] or not isinstance(proposal, Proposal | Message | Upload):
+            if arguments["dry_run"] or isinstance(proposal, Verdict):
                 say("nothing was signed")
             elif arguments["yes"] or await aside(_confirm):
                 fields |= {"signed": True} | await steering.carry_out(proposal, arguments.get("wait", 0.0), say)

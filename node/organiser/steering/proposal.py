@@ -252,6 +252,24 @@ class Upload:
         return fields | {"status": self.phase.state, "changes": {}, "warnings": self.warnings}
 
 
+@dataclass
+class Verdict:
+    """What ``atoll run tune`` shows if it has nothing to sign."""
+
+    phase: Phase
+    lines: list[str]
+    fields: dict[str, Any]
+    warnings: list[str] = field(default_factory=list)
+
+    def describe(self) -> list[str]:
+        """Return the lines of the report."""
+        return self.lines
+
+    def to_json(self) -> dict[str, Any]:
+        fields = {"run_id": self.phase.first.run_id.hex(), "action": "none", "phase": self.phase.number}
+        return fields | {"status": self.phase.state, "changes": {}, "warnings": self.warnings} | self.fields
+
+
 def _has_same_data(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
     """Return whether two tables name the same data, even if they read it differently and so pin another hash."""
     return any(key in one and one[key] == other.get(key) for key in ("files", "path"))

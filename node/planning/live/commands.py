@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 from atoll.node.monitor.console import several
 from atoll.node.monitor.run_client import RunClient, Snapshot
@@ -16,7 +14,7 @@ from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.data_checks import epoch_of
 from atoll.node.organiser.steering import Steering
 from atoll.node.organiser.steering.changes import Change
-from atoll.node.organiser.steering.proposal import Proposal
+from atoll.node.organiser.steering.proposal import Proposal, Verdict
 from atoll.node.runtime.checks.peer_files import fetch_data_list
 from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.shutdown import aside
@@ -38,23 +36,6 @@ RECENT = 86400.0
 
 class TooEarly(Exception):
     """The run cannot be measured now, which is nobody's mistake. The message says why."""
-
-
-@dataclass
-class Verdict:
-    """What ``atoll run tune`` shows if it has nothing to sign."""
-
-    phase: Phase
-    lines: list[str]
-    fields: dict[str, Any]
-    warnings: list[str] = field(default_factory=list)
-
-    def describe(self) -> list[str]:
-        return self.lines
-
-    def to_json(self) -> dict[str, Any]:
-        fields = {"run_id": self.phase.first.run_id.hex(), "action": "none", "phase": self.phase.number}
-        return fields | {"status": self.phase.state, "changes": {}, "warnings": self.warnings} | self.fields
 
 
 async def plan_live(text: str, folder: Path, timeout: float, *, quiet: bool) -> Verdict:

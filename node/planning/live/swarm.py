@@ -14,6 +14,7 @@ from atoll.protocol.rules.cost import Link, completed
 from atoll.protocol.watch.compute.volunteers import without_extremes
 
 from ..machines import Gpu, Machine
+from ..units import RATES
 
 CARD = Gpu("measured", gigabytes=1e6, tflops=1.0)
 """Stands for any card. The model fits it, since it trains, and its speed is that of its machine."""
@@ -51,8 +52,8 @@ class Swarm:
         if survey.manifest.has_seats:
             seated = min(seated, survey.manifest.round.max_group)
         links = completed([Link(one.upload, one.download) for one in volunteers[:seated]])
-        ups = without_extremes([link.upload for link in links])
-        downs = without_extremes([min(link.download, FASTEST_LINK) for link in links])
+        ups = without_extremes([_possible(link.upload) for link in links])
+        downs = without_extremes([_possible(link.download) for link in links])
         nodes = [
             Node(survey.use.speeds[volunteer.peer], up, down, not volunteer.is_reachable)
             for volunteer, up, down in zip(volunteers, ups, downs, strict=False)
@@ -79,6 +80,10 @@ class Swarm:
             classes = (round(math.log(value, SAME_KIND)) for value in (node.speed, node.up, node.down))
             kinds[(*classes, node.is_behind_nat)].append(node)
         return tuple(map(_machine_of, kinds.values()))
+
+
+def _possible(rate: float) -> float:
+    return min(max(rate, RATES[0]), FASTEST_LINK)
 
 
 def _machine_of(nodes: Sequence[Node]) -> Machine:

@@ -27,6 +27,8 @@ CRASH_ROUNDS = 0.5
 """The rounds of work that a node is taken to have lost if it vanishes without a word."""
 MAX_FAILED_ROUNDS = 2
 """A node that is missing from more rounds was switched off, and so gave no compute that could be lost."""
+MAX_RATIO = 1e4
+"""The most by which a stated speed may differ from what the node has trained. It keeps absurd claims finite."""
 DAY = 86400
 
 
@@ -98,7 +100,8 @@ def _believed_speeds(
     trained = {peer: _trained_rate(peer, window) for peer in contributors}
     claimed = {peer: speed for peer in contributors if (speed := _claimed_speed(peer, present.get(peer), window))}
     # Rounds pause all nodes alike, so none is believed to train for more or less of the time than all others.
-    parts = dict(zip(claimed, without_extremes([trained[peer] / claimed[peer] for peer in claimed]), strict=True))
+    stated = [min(max(trained[peer] / claimed[peer], 1 / MAX_RATIO), MAX_RATIO) for peer in claimed]
+    parts = dict(zip(claimed, without_extremes(stated), strict=True))
     usual = statistics.median(parts.values()) if parts else 1.0
     speeds = {peer: trained[peer] / parts.get(peer, usual) for peer in contributors}
     # Its tokens are a claim too, so it is believed to be the fastest only as far as they have been merged.

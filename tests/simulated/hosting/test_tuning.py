@@ -6,7 +6,8 @@ from functools import partial
 
 import pytest
 
-from atoll.node.planning.live.commands import Verdict, propose_tuning
+from atoll.node.organiser.steering.proposal import Verdict
+from atoll.node.planning.live.commands import propose_tuning
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.watch.board import Board
 from atoll.protocol.watch.history import History

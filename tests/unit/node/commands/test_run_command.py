@@ -9,6 +9,7 @@ import pytest
 
 from atoll.__main__ import run
 from atoll.node.organiser import steering
+from atoll.node.organiser.steering.proposal import Verdict
 
 ADDRESS = f"atoll:{'ab' * 32}@/ip4/127.0.0.1/tcp/1/p2p/12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
 
@@ -49,6 +50,20 @@ def test_only_a_confirmed_change_is_signed(signed, monkeypatch, capsys, flags, a
     assert "reef" in err
     assert "\x1b" not in err
     assert "--yes" in err if code == 2 else json.loads(out)["signed"] == is_signed
+
+
+def test_tuning_with_nothing_to_change_asks_nothing_and_succeeds(signed, monkeypatch, capsys):
+    phase = SimpleNamespace(first=SimpleNamespace(run_id=bytes(32)), number=0, state="running")
+
+    async def propose(steering, *, keeps_budget):
+        return Verdict(phase, ["No setting is worth changing."], {"advice": {"settings": {}}})
+
+    monkeypatch.setattr("atoll.node.planning.live.commands.propose_tuning", propose)
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"")))
+    assert run(["run", "tune", ADDRESS, "--json"]) == 0
+    out, err = capsys.readouterr()
+    assert (json.loads(out)["action"], json.loads(out)["signed"], signed) == ("none", False, [])
+    assert "worth changing" in err
 
 
 @pytest.mark.parametrize(

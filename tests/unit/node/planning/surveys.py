@@ -43,12 +43,12 @@ def planned(*settings: str):
 
 
 def survey_of(manifest, homes, server=100.0, done=20, trained=None):
-    """Return the survey after ``done`` rounds. The homes beyond the seats stand by, and the server has its Mbit/s.
+    """Return the survey after ``done`` rounds. The homes beyond any seats stand by, and the server has its Mbit/s.
 
     ``trained`` is the tokens so far, if earlier rounds had other settings.
     """
     rules, batch, context = manifest.round, manifest.inner["batch"], manifest.model["context"]
-    seated = homes[: rules.max_group]
+    seated = homes[: rules.max_group] if manifest.has_seats else homes
     kinds = list(dict.fromkeys(seated))
     machines = tuple(
         Machine(seated.count(home), CARD, 1, home.up * MBIT, home.down * MBIT, None, not home.is_open, home.speed)

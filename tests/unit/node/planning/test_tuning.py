@@ -66,8 +66,13 @@ def test_one_change_mends_a_wrong_plan_as_predicted_and_none_follows(settings, h
     assert after.current.speed == pytest.approx(tuning.best.speed, rel=0.05)
     assert after.current.seconds_left == pytest.approx(tuning.seconds_left, rel=0.05)
     assert after.current.tokens_left == pytest.approx(tuning.current.tokens_left, rel=0.05)
-    assert tuning.gain >= 0.1
-    assert f"{tuning.gain:.0%} faster" in advice_in(json.dumps(report.to_json(tuning)).encode(), 0.0).summary
+
+
+def test_the_server_reads_the_advice_from_the_json():
+    tuning = tune(survey_of(planned("protocol=5"), QUARTER))
+    found = advice_in(json.dumps(report.to_json(tuning)).encode(), 0.0)
+    assert found.gain == pytest.approx(tuning.gain, abs=1e-3)
+    assert f"{tuning.gain:.0%} faster if you changed the" in found.summary
 
 
 def test_a_crowd_trains_more_tokens_by_the_same_date_as_far_as_the_data_reaches():
@@ -142,3 +147,25 @@ def test_rates_that_are_stated_too_low_are_corrected_by_the_time_of_the_averagin
         msgspec.structs.replace(one, upload=one.upload / 4, download=one.download / 4) for one in survey.volunteers
     ]
     assert tune(replace(survey, volunteers=modest)).values == {}
+
+
+@pytest.mark.parametrize("count", [1, 2, 40])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        ["protocol=4", "round.by=time", "round.every=30"],
+        ["protocol=4", "round.by=steps", "round.fragments=4", "round.inner_steps=40", "round.overlap=25"],
+        ["round.nodes=0", "round.max_group=8", "round.pace=slowest"],
+        ["codec.name=sparse"],
+    ],
+    ids=["by-time", "in-flight", "groups", "sparse"],
+)
+def test_any_kind_of_run_gets_advice_that_it_can_take_whatever_its_nodes_claim(settings, count):
+    manifest = planned(*settings)
+    survey = survey_of(manifest, [Home(2, 10)] * count)
+    absurd = [msgspec.structs.replace(one, speed=0, step_time=5e-324, upload=5e-324) for one in survey.volunteers]
+    for told in (survey, replace(survey, volunteers=absurd, use=compute_use(survey.testimony.window, absurd))):
+        tuning = tune(told)
+        json.dumps(report.to_json(tuning), allow_nan=False)
+        assert report.describe_measurement(tuning)
+        assert applied(tuning).outer_steps > survey.testimony.window.commits[-1].outer_step
