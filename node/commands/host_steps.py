@@ -341,7 +341,7 @@ class Host:
             local=local,
             has_tickets=manifest.access.admit == "ticket",
             key=summary.key,
-            is_tunable=manifest.access.steerable and not manifest.stage_manifests,
+            on_advice=self._say if manifest.access.steerable and not manifest.stage_manifests else None,
         )
 
         def on_serving(served: dict[str, Any]) -> None:
@@ -352,7 +352,7 @@ class Host:
             else:
                 self._say_all([*summary.lines(fields), ""])
 
-        return run_to_end(serve(server, on_serving, print_warning, self._say), service=True)
+        return run_to_end(serve(server, on_serving, print_warning), service=True)
 
     def _say_all(self, lines: list[str]) -> None:
         for line in lines:

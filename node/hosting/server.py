@@ -49,23 +49,17 @@ class Server:
     has_tickets: bool
     key: Path | None
     """The owner's key, if it is on this machine."""
-    is_tunable: bool = False
-    """Whether ``atoll run tune`` can change the run."""
+    on_advice: Callable[[str], None] | None = None
+    """Prints a line of advice. It is None if ``atoll run tune`` cannot change the run."""
 
 
-async def serve(
-    server: Server,
-    on_serving: Callable[[dict[str, Any]], None],
-    warn: Callable[[str], None],
-    say: Callable[[str], None] = print,
-) -> int:
+async def serve(server: Server, on_serving: Callable[[dict[str, Any]], None], warn: Callable[[str], None]) -> int:
     """Run the server until it is cancelled or its bootstrap peer fails, and return that peer's exit code.
 
     Args:
         server: What to start.
         on_serving: Receives the output of ``atoll bootstrap --json``.
         warn: Prints a warning.
-        say: Prints a line of advice.
 
     Raises:
         ResourceError: Another process has stopped or killed the bootstrap peer, which never finishes by itself.
@@ -79,10 +73,10 @@ async def serve(
                 await _invite_observer(server, address, warn)
             on_serving(fields)
             duties = [asyncio.create_task(_observe(server, address, warn))]
-            if server.is_tunable:
+            if server.on_advice is not None:
                 shown = tune_command(fields["address"], server.key)
-                advising = keep_advising(server.folder.path, partial(_plan_once, server, address), shown, say)
-                duties.append(asyncio.create_task(advising))
+                plan = partial(_plan_once, server, address)
+                duties.append(asyncio.create_task(keep_advising(server.folder.path, plan, shown, server.on_advice)))
             try:
                 await bootstrap.wait()
             finally:

@@ -226,7 +226,7 @@ def test_host_and_doctor_take_the_options_of_the_commands_that_they_stand_for():
 
     assert flags("node") <= flags("doctor")
     made_up = {"--parameters", "--params", "--layers", "--width"}
-    assert flags("plan") - flags("host") == {"--output", "-o", "--force", "--helper-rate", *made_up}
+    assert flags("plan") - flags("host") == {"--output", "-o", "--force", "--helper-rate", "--timeout", *made_up}
     assert flags("bootstrap") - flags("host") == {"--archive", "--relay", "--share-data"}
     assert len(flags("host")) == sum(len(one.opts) for one in COMMANDS["host"].params), "two options share a flag"
 
