@@ -42,7 +42,7 @@ def bytes_per_token(preset: str, **sizes: int) -> float:
     """Return the bytes that one more token adds to a forward and backward pass in mixed precision."""
     context = 16
     spec = spec_of(ModelConfig.from_table({"preset": preset, "context": context, **sizes}))
-    network = spec.build(torch.from_numpy(spec.initial()))
+    network: Any = spec.build(torch.from_numpy(spec.initial()))
     totals = []
     for batch in (1, 2):
         network.zero_grad()

@@ -95,7 +95,7 @@ def main() -> int:
     options = parse()
     end_on_sigterm()
     rows = read_rows(options.json)
-    curves = {}
+    curves: dict[str, Curve] = {}
     for name in ("tuned", "untouched"):
         settings = vars(options) | {"json": None, "run": name}
         if (row := next((row for row in rows if row.get("settings") == settings), None)) is None:

@@ -26,7 +26,7 @@ from tests.simulated.support.surveyed import ledger_shares, serving_reports, sna
 
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.steering.changes import revise, with_same_budget
-from atoll.node.planning.live import forecast, report
+from atoll.node.planning.live import report
 from atoll.node.planning.live.tuning import Tuning, tune
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.rates import Caps
@@ -97,7 +97,12 @@ def play(world: World, rounds: int, seed: int) -> tuple[Survey, dict[str, float]
     async def inline(function: Any, *arguments: Any) -> Any:
         return function(*arguments)  # The virtual clock would run ahead of a real thread.
 
-    with serving_reports(), trial.machines.scale.applied(), patch.object(asyncio, "to_thread", inline):
+    with (
+        serving_reports(),
+        trial.machines.scale.applied(),
+        patch.object(asyncio, "to_thread", inline),
+        patch("atoll.node.monitor.run_client.print_warning"),  # These peers tell of no phases.
+    ):
         trial.open_ledger()
         survey = swarm.network.run(main()).survey
     trial.ledger.close()
@@ -121,7 +126,7 @@ def tune_at_real_scale(survey: Survey, world: World, recent: list[Manifest]) -> 
         survey, manifest=manifest, volunteers=volunteers, relay=factor * survey.relay, helper=factor * survey.helper
     )
     shape = ModelShape.from_parameters(parameters, context=int(manifest.model["context"]))
-    with patch.object(forecast.ModelShape, "from_parameters", lambda *_, **__: shape):
+    with patch.object(ModelShape, "from_parameters", lambda *_, **__: shape):
         return tune(real, recent, lambda: 10**12)
 
 

@@ -191,7 +191,7 @@ def plan(
         print_draft(draft, output, partial(typer.echo, err=as_json))
     if as_json:
         epochs = planned.epoch and planned.found.job.tokens / planned.epoch
-        more = {"epochs": epochs, "sources": source_uses(planned.found.job.tokens, planned.epoch)}
+        more: dict[str, Any] = {"epochs": epochs, "sources": source_uses(planned.found.job.tokens, planned.epoch)}
         more |= {"optimizer": planned.found.job.optimizer, "learning_rates": planned.learning_rates}
         print(json.dumps(report.to_json(planned.found) | {"manifest": draft and str(output)} | more))
     return 0 if planned.found.fits else ResourceError.exit_code
