@@ -96,11 +96,12 @@ def main() -> int:
     end_on_sigterm()
     rows = read_rows(options.json)
     curves: dict[str, Curve] = {}
+    row: Row | None
     for name in ("tuned", "untouched"):
         settings = vars(options) | {"json": None, "run": name}
         if (row := next((row for row in rows if row.get("settings") == settings), None)) is None:
             try:
-                row = {"settings": settings} | race(options, is_tuned=name == "tuned") | stamp()
+                row = {"settings": settings, **race(options, is_tuned=name == "tuned"), **stamp()}
             except (Unavailable, Failed, TooLate) as error:
                 print(f"error: {error}", file=sys.stderr)
                 return 1

@@ -66,6 +66,8 @@ class Forecaster:
         self.swarm = swarm
         self.manifest = survey.manifest
         self.server = Server(survey.relay, survey.helper if survey.manifest.round.helpers else 0.0)
+        # From protocol 5 on, each round makes up for the tokens that earlier ones have lacked.
+        self._has_token_budget = self.manifest.round.by == "tokens" and self.manifest.protocol >= 5
         self._choice = Choice.of(self.manifest)
         self._batch = int(self.manifest.inner["batch"])
         context = self.manifest.model.get("context")
@@ -108,7 +110,7 @@ class Forecaster:
         merged = self._merged_speed(found)
         speedup = merged / self._merged_speed(self._now)
         # A budget of tokens is used up by what counts, and a budget of rounds by all that is trained.
-        pace = speedup if self.manifest.is_elastic else found.tokens_per_second / self._now.tokens_per_second
+        pace = speedup if self._has_token_budget else found.tokens_per_second / self._now.tokens_per_second
         seconds_left = self._seconds_left() / pace
         rounds_left = seconds_left / (self.round_seconds * found.cycle / self._now.cycle)
         rounds = rounds_left * self._run_length()
@@ -130,7 +132,7 @@ class Forecaster:
         """Return the time to the end of the budget at the measured pace."""
         window = self.survey.testimony.window
         counted = window.commits[-1].tokens - window.start.tokens
-        if self.manifest.is_elastic and counted > 0:
+        if self._has_token_budget and counted > 0:
             return self.planned_rounds_left * self.manifest.round_tokens * window.seconds / counted
         return self.planned_rounds_left * self.round_seconds
 

@@ -169,3 +169,12 @@ def test_any_kind_of_run_gets_advice_that_it_can_take_whatever_its_nodes_claim(s
         json.dumps(report.to_json(tuning), allow_nan=False)
         assert report.describe_measurement(tuning)
         assert applied(tuning).outer_steps > survey.testimony.window.commits[-1].outer_step
+
+
+@pytest.mark.parametrize("protocol", [5, 6])
+def test_a_change_keeps_the_tokens_of_a_budget_although_slow_links_lose_some(protocol):
+    manifest = planned(f"protocol={protocol}")
+    tuning = tune(survey_of(manifest, SLOW_THIRD))
+    left = (manifest.budget.rounds - 20) * manifest.round_tokens
+    assert tuning.current.tokens_left == pytest.approx(left, rel=1e-3)
+    assert tuning.fullest.tokens_left == pytest.approx(left, rel=1e-3)
