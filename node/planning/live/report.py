@@ -191,12 +191,12 @@ def _limits(tuning: Tuning) -> list[str]:
         return lines
     if causes := _causes(tuning):
         lines.append(f"Only {best.merged_share:.0%} of the compute reaches the model, because {'; '.join(causes)}.")
+    if tuning.is_held_back:
+        return lines
     if fullest.merged_share < best.merged_share + NOTABLE:
         return [*lines, "No other setting that suits the rest of the run would bring much more."]
-    if fullest.learning_speed > best.learning_speed:
-        reason = "that gains too little to be worth a change"
-    else:
-        reason = f"that would {_loss_change(fullest, best)}, which outweighs the gain"
+    outcome = "leaves too little of" if fullest.learning_speed > best.learning_speed else "outweighs"
+    reason = f"that would {_loss_change(fullest, best)}, which {outcome} the gain"
     change = _changes(fullest, tuning.current) or "nothing"
     return [*lines, f"Changing {change} would bring {fullest.merged_share:.0%}, but {reason}."]
 
