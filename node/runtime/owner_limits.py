@@ -46,6 +46,10 @@ class OwnerLimits:
         self._months: dict[str, int] = {}
         """The bytes of each month that the clock has shown, with the most recently shown one last."""
         self._counted = 0
+        self._busiest_round = 0.0
+        """The most bytes that a roster has asked of this node in this month, in both directions together."""
+        self._examined = b""
+        """The id of the last commit that was read for it."""
         if options.max_traffic and (session.data.source == "hub" or "hf://" in str(session.manifest.data.get("path"))):
             session.event("warning", message="--max-traffic does not count this run's data, which comes from the Hub")
         with contextlib.suppress(OSError, ValueError):
@@ -61,14 +65,36 @@ class OwnerLimits:
         used = self._months.pop(month, 0) + round(OVERHEAD * (moved - self._counted))
         if month < previous:  # The clock was ahead, so that traffic belongs to this month.
             used += self._months[previous]
+        if month != previous:  # Otherwise a node whose rounds once outgrew the cap would never try again.
+            self._busiest_round = 0.0
         self._months[month] = used
         self._counted = moved
         return used
 
-    def look(self) -> None:
-        """Count the traffic, and set or withdraw each reason."""
+    def _read_newest_round(self) -> None:
+        """Learn this node's part in the averaging. With an open port among ten homes, it can be that of five nodes."""
+        from atoll.protocol.watch.compute.work import traffic_in
+
+        for chain in self._session.chains:
+            if (head := chain.store.seen.id) == self._examined:
+                continue
+            self._examined = head
+            with contextlib.suppress(AtollError, OSError):  # The peer itself reports a damaged store.
+                if (commit := chain.store.commit(head)) is not None and commit.body.chunks:
+                    traffic = traffic_in(commit.body.seal, chain.manifest).get(chain.transport.peer_id, 0.0)
+                    self._busiest_round = max(self._busiest_round, traffic)
+
+    def _reserve(self) -> float:
+        """Return the bytes of the round in flight, and of those that take the node's last work."""
         from atoll.protocol.watch.service import _round_bytes
 
+        manifest = self._session.manifest
+        self._read_newest_round()
+        each = max(2 * _round_bytes(manifest), self._busiest_round)
+        return OVERHEAD * each * (manifest.round.fragments + 1)
+
+    def look(self) -> None:
+        """Count the traffic, and set or withdraw each reason."""
         from .rest import TRAFFIC
 
         session, options, now = self._session, self._options, time.localtime()
@@ -77,10 +103,8 @@ class OwnerLimits:
         self._rest.set("owner", BY_OWNER if is_paused else "")
         self._rest.set("hours", "" if is_due else f"it trains only during {options.hours} {now.tm_zone}")
         if cap := options.max_traffic:
-            # The round in flight, and those that take the last work, move their bytes in both directions.
-            reserve = 2 * _round_bytes(session.manifest) * (session.manifest.round.fragments + 1)
             reason = f"further rounds would exceed this month's --max-traffic of {human_bytes(cap)}"
-            self._rest.set(TRAFFIC, reason if used + reserve > cap / options.box_size else "")
+            self._rest.set(TRAFFIC, reason if used + self._reserve() > cap / options.box_size else "")
 
     async def run(self) -> None:
         """Keep looking until cancelled, and save the month's traffic."""

@@ -8,7 +8,7 @@ from atoll.protocol.rules.commits import contributed
 from atoll.protocol.rules.cost import Load, shares_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.shares import counted_of
-from atoll.protocol.wire.messages import Body
+from atoll.protocol.wire.messages import Body, Seal
 
 
 class Work(msgspec.Struct, frozen=True, array_like=True):
@@ -26,27 +26,36 @@ class Work(msgspec.Struct, frozen=True, array_like=True):
     """The bytes of updates and averages that it has sent and received."""
 
 
+def traffic_in(seal: Seal, manifest: Manifest) -> dict[str, float]:
+    """Return the bytes of updates and averages that each member of a roster sends and receives, by peer id."""
+    load = Load.of(manifest.layout.wire(seal.fragment, seal.rank), manifest.codec.format, seal.members)
+    reduced = shares_of(seal.parts)
+    found = {}
+    for number, member in enumerate(seal.members):
+        # For each byte that it reduces, it exchanges one with every other member, in place of one with a reducer.
+        exchanges = 1 + (len(seal.members) - 2) * reduced.get(number, 0.0)
+        found[member.peer] = exchanges * (load.contribution + load.average)
+    return found
+
+
 def work_in(body: Body, manifest: Manifest) -> dict[str, Work]:
     """Return the work of each contributor to a sound commit, by peer id. A commit of leases has none."""
     if not body.chunks:
         return {}
     seal, layout = body.seal, manifest.layout
     size = layout.fragment(seal.fragment).parameters / layout.parameters
-    load = Load.of(layout.wire(seal.fragment, seal.rank), manifest.codec.format, seal.members)
     arrived = contributed(seal, body.chunks, layout)
     counted = counted_of(body, manifest)
-    reduced = shares_of(seal.parts)
+    traffic = traffic_in(seal, manifest)
     found = {}
     for number, member in enumerate(seal.members):
         if not member.weight:
             continue
-        # For each byte that it reduces, it exchanges one with every other member, in place of one with a reducer.
-        exchanges = 1 + (len(seal.members) - 2) * reduced.get(number, 0.0)
         found[member.peer] = Work(
             tokens=member.weight * size,
             step_tokens=member.weight / max(member.steps, 1),
             arrived=arrived[number],
             counted=min(counted[member.peer].share, arrived[number]),
-            traffic=exchanges * (load.contribution + load.average),
+            traffic=traffic[member.peer],
         )
     return found

@@ -186,6 +186,7 @@ def test_a_paused_node_stays_paused_and_keeps_the_traffic_of_its_month(atoll, ma
     session = SimpleNamespace(
         folder=Path("node"),
         manifest=manifest,
+        chains=[],
         data=SimpleNamespace(source="files"),
         transport=SimpleNamespace(bytes_sent=0, bytes_received=0),
         event=lambda *_, **__: None,

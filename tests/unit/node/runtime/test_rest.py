@@ -18,7 +18,9 @@ from atoll.node.runtime.options import NodeOptions
 from atoll.node.runtime.owner_limits import OwnerLimits, minutes_of
 from atoll.node.runtime.rest import Rest, Resting
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.rules.cost import Load
 from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.messages import GENESIS, Member, Part, Seal
 
 ADDRESS = f"atoll:{'ab' * 32}@/ip4/127.0.0.1/tcp/1/p2p/{Ed25519Signer.from_seed(bytes(32)).peer_id}"
 MODEL = {"width": 16, "heads": 2, "kv_heads": 2, "ffn": 32, "layers": 1, "context": 8}
@@ -33,11 +35,11 @@ def start(small_corpus, tmp_path):
         events, transport = [], SimpleNamespace(bytes_sent=0, bytes_received=0)
         session = SimpleNamespace(
             folder=tmp_path, manifest=manifest, transport=transport, data=SimpleNamespace(source=source),
-            event=lambda event, **fields: events.append(fields),
+            event=lambda event, **fields: events.append(fields), chains=[],
         )  # fmt: skip
         rest = Rest(session)
         limits = OwnerLimits(session, NodeOptions(ADDRESS, **options), rest)
-        return SimpleNamespace(limits=limits, rest=rest, transport=transport, events=events)
+        return SimpleNamespace(limits=limits, rest=rest, transport=transport, events=events, session=session)
 
     return start
 
@@ -88,6 +90,23 @@ def test_the_traffic_of_a_month_adds_up_across_restarts(start, monkeypatch):
     assert reasons_at(second, monkeypatch, "2030-01-31 13:00") == ["traffic"]
     assert reasons_at(second, monkeypatch, "2030-02-01 00:00") == []
     assert "does not count" in start("hub", max_traffic=10**9).events[0]["message"]
+
+
+@pytest.mark.parametrize(("peer", "reasons"), [("0", ["traffic"]), ("1", [])], ids=["open-port", "behind-nat"])
+def test_a_node_that_averages_for_the_others_keeps_more_of_its_cap_in_reserve(start, monkeypatch, peer, reasons):
+    manifest = start().session.manifest
+    members = [Member(str(number), bytes(16), 1, 1, 0, 0.0, 0.0, number == 0) for number in range(12)]
+    seal = Seal(bytes(32), 1, 0, GENESIS, "0", bytes(16), members, [Part(0, 0, manifest.layout.count)], False, 60.0)
+    commit = SimpleNamespace(body=SimpleNamespace(seal=seal, chunks=[b""]))
+    store = SimpleNamespace(seen=SimpleNamespace(id=b"head"), commit=lambda _: commit)
+    load = Load.of(manifest.layout.wire(0), manifest.codec.format, members)
+    # The only reducer exchanges the fragment with eleven others, so this cap is just too small for its last rounds.
+    node = start(max_traffic=round(11 * (load.contribution + load.average) * (manifest.round.fragments + 1)))
+    node.session.chains.append(SimpleNamespace(manifest=manifest, store=store, transport=SimpleNamespace(peer_id=peer)))
+    assert reasons_at(node, monkeypatch, "2030-01-30 12:00") == reasons
+    node.session.chains.clear()  # A node that rests closes its chain.
+    assert reasons_at(node, monkeypatch, "2030-01-30 12:01") == reasons
+    assert reasons_at(node, monkeypatch, "2030-02-01 00:00") == []
 
 
 def test_a_reason_interrupts_the_start_of_a_trainer(start):
