@@ -61,7 +61,7 @@ ASKED = 3
 PATIENCE = 10.0
 """Seconds to wait for one peer to send the manifest or its commit log. The status is shown without them."""
 POLLED, POLL_TIMEOUT = 16, 2.0
-"""The most peers that are asked how their training is going, and the seconds that they get to answer."""
+"""The most training nodes, and the most other peers, that are asked how they are, and the seconds for an answer."""
 
 
 @dataclass(frozen=True)
@@ -252,6 +252,15 @@ def _head(head: Head) -> dict[str, Any]:
         "height": head.height,
         "weight": head.weight,
     }
+
+
+def _to_poll(records: Sequence[Record]) -> list[Record]:
+    """Return the peers to ask. A crowd on standby must not displace the nodes from which the run is measured."""
+    asked = [record for record in records if record.state not in ("serving", "leaving") and record.addresses]
+    asked.sort(key=lambda record: not record.reachable)
+    training = [record for record in asked if record.state in LIVE]
+    others = [record for record in asked if record.state not in LIVE]
+    return [*training[:POLLED], *others[:POLLED]]
 
 
 class RunClient:
@@ -499,8 +508,7 @@ class RunClient:
                     )
 
         present = [record for record in snapshot.records if self.wall() - record.issued <= OVERDUE]
-        asked = [record for record in present if record.state not in ("serving", "leaving") and record.addresses]
-        await asyncio.gather(*map(poll, sorted(asked, key=lambda record: not record.reachable)[:POLLED]))
+        await asyncio.gather(*map(poll, _to_poll(present)))
         rests = {peer: one.details.rest for peer, one in found.items() if one.details and one.details.rest}
         return replace(
             snapshot,
