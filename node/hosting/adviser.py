@@ -50,7 +50,7 @@ def tune_command(address: str, key: Path | None) -> str:
 
 
 def advice_in(output: bytes, now: float) -> Advice | None:
-    """Return the advice in a planner's JSON if it is notable. Raises :class:`ValueError` if that is no report."""
+    """Return the advice in a planner's JSON if it is notable. Raises ``msgspec.DecodeError`` for other bytes."""
     report = msgspec.json.decode(output, type=_Report)
     advised = report.advice
     gain = (1 + advised.gain) * (1 + (advised.server.gain if advised.server else 0.0)) - 1
@@ -77,7 +77,7 @@ async def keep_advising(
         pause = min(2 * pause, LOOK_EVERY)
         try:
             advice = advice_in(await plan(), time.time())
-        except ValueError:
+        except msgspec.DecodeError:
             continue  # No peer has answered. The last advice expires by itself.
         write_advice(folder, advice)
         if advice is not None and time.time() - told.get(advice.phase, 0.0) > REPEAT_AFTER:

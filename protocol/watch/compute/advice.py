@@ -37,6 +37,6 @@ def write_advice(folder: Path, advice: Advice | None) -> None:
 
 def read_advice(folder: Path) -> Advice | None:
     """Return the stored advice, or None if there is none or the file is damaged."""
-    with contextlib.suppress(OSError, ValueError), (folder / FILE).open("rb") as file:
+    with contextlib.suppress(OSError, ValueError, msgspec.DecodeError), (folder / FILE).open("rb") as file:
         return msgspec.json.decode(file.read(MAX_BYTES), type=Advice)
     return None
