@@ -28,6 +28,7 @@ _DENSITY = "codec.density"
 _MODEL = ("preset", "model", "context", "lora", "base_dtype")
 _SIZES = {f"model.{name}": name for name in (*PRESETS[DEFAULT_PRESET], "tied")}
 _PREDICTED = {FLAGS[name] for name in (*_SEARCHED, *_MODEL, "from_scratch", "optimizer")} | {
+    "protocol",
     "round.silence",
     "round.pace",
     "round.allowance",

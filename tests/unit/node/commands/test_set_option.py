@@ -217,6 +217,11 @@ def test_an_unused_setting_gets_a_warning(line, message, capsys):
     assert message in error if message else not error
 
 
+def test_the_protocol_changes_a_plan_and_so_gets_no_warning(capsys):
+    assert run(words(f"{PLAN} --preset 10m protocol=5")) == 0
+    assert "no effect" not in capsys.readouterr().err
+
+
 def test_a_plan_predicts_with_its_settings_and_writes_them(capsys):
     def planned(line):
         assert run(words(f"{PLAN} {line}")) == 0
