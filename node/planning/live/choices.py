@@ -21,6 +21,8 @@ LENGTHS = (1 / 12, 1 / 8, 1 / 6, 1 / 4, 1 / 3, 1 / 2, 2 / 3, 1, 1.5, 2, 3, 4, 6,
 """The factors on the length of a round."""
 MANY = 0.25
 """Seats are added only for at least this share of further nodes, because a few come and go all the time."""
+FEWEST_SEATS = 2
+"""The fewest seats that are added. A node on standby has shown no work, so a single one must not change a run."""
 
 
 @dataclass(frozen=True)
@@ -109,7 +111,7 @@ def _seats(manifest: Manifest, present: int) -> list[tuple[int, int]]:
         return found
     most = min(present, scaling.TESTED_GROUP)
     for seats in sorted({round(math.sqrt(most * rules.max_group)), most}):
-        if seats >= (1 + MANY) * rules.max_group:
+        if seats >= max((1 + MANY) * rules.max_group, rules.max_group + FEWEST_SEATS):
             # The batch of all nodes grows with the seats. A smaller share of it would slow each node's steps.
             nodes = next(
                 n for n in range(rules.nodes, seats + 1) if scaling.seats(n, int(manifest.inner["batch"])) >= seats

@@ -87,10 +87,7 @@ async def examine(
     epoch_tokens = _no_epoch if keeps_budget else await _epoch_reader(client, survey, folder)
     tuning = await aside(partial(tune, survey, _recent_settings(phase, client.wall()), epoch_tokens))
     lines = [*report.describe_measurement(tuning), "", *report.describe_advice(tuning)]
-    verdict = Verdict(phase, lines, report.to_json(tuning))
-    if survey.testimony.witnesses < WITNESSES:
-        verdict.warnings.append("with fewer than three nodes, a single one can falsify this measurement")
-    return verdict, tuning
+    return Verdict(phase, lines, report.to_json(tuning), report.warnings(tuning)), tuning
 
 
 def _check(manifest: Manifest) -> None:

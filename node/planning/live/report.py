@@ -12,6 +12,7 @@ from atoll.node.monitor.console import several
 from atoll.node.organiser.drafts.scaling import TESTED_GROUP
 from atoll.protocol.base.units import format_rate
 from atoll.protocol.rules.pace import acceptable
+from atoll.protocol.watch.compute.witnesses import WITNESSES
 from atoll.protocol.watch.recruiting import unit_of
 
 from ..units import count, duration
@@ -57,6 +58,20 @@ def describe_advice(tuning: Tuning) -> list[str]:
     else:
         lines = ["No setting is worth changing."]
     return [*lines, *_limits(tuning), *_remedy(tuning)]
+
+
+def warnings(tuning: Tuning) -> list[str]:
+    """Return the ways in which the volunteers could have falsified the advice."""
+    survey = tuning.forecaster.survey
+    found = []
+    if survey.testimony.witnesses < WITNESSES:
+        found.append("with fewer than three nodes, a single one can falsify this measurement")
+    if "round.max_group" in tuning.values and survey.manifest.access.admit == "open":
+        found.append(
+            "the nodes on standby have shown no work, and in an open run one person can pose as many; if the new "
+            "seats stay empty, undo the change with `atoll run set`"
+        )
+    return found
 
 
 def summary(tuning: Tuning) -> str:

@@ -141,6 +141,19 @@ def test_one_lying_node_cannot_steer_the_advice(homes, claims):
     assert found.best.speed == pytest.approx(honest.best.speed, rel=0.15)
 
 
+def test_one_node_that_claims_to_stand_by_adds_no_seat_to_a_small_run():
+    manifest = planned("round.nodes=3", "round.max_group=4", "round.quorum=3")
+    assert "round.max_group" not in tune(survey_of(manifest, [Home()] * 5, 400)).values
+    assert tune(survey_of(manifest, [Home()] * 6, 400)).values["round.max_group"] == 6
+
+
+@pytest.mark.parametrize(("admit", "count"), [("open", 1), ("ticket", 0)])
+def test_seats_for_identities_that_cost_nothing_come_with_a_warning(admit, count):
+    tuning = tune(survey_of(planned(f"access.admit={admit}"), CROWD, 400))
+    assert "round.max_group" in tuning.values
+    assert len(report.warnings(tuning)) == count
+
+
 def test_rates_that_are_stated_too_low_are_corrected_by_the_time_of_the_averaging():
     survey = survey_of(planned("protocol=5"), AS_PLANNED)
     modest = [
