@@ -23,6 +23,8 @@ ENOUGH = 0.85
 """With a lower share of the compute in the model, the report says why it stays so low."""
 NOTABLE = 0.05
 """The smallest share of the compute that is named as a cause."""
+LEAST_LOSS = 0.005
+"""Links that lose a smaller share of the compute are not called too slow. The bar shows them as 0 %."""
 STRETCHED = 1.25
 """Rounds that hold this multiple of their planned tokens are pointed out."""
 
@@ -224,7 +226,11 @@ def _causes(tuning: Tuning) -> list[str]:
     if (waiting := len(swarm.nodes) - found.job.nodes) >= NOTABLE * len(swarm.nodes):
         untested = f", and groups of more than {TESTED_GROUP} are untested" if found.job.nodes >= TESTED_GROUP else ""
         causes.append(f"there is no seat for {several(waiting, 'node')}{untested}")
-    if slow := sum(machine.count for kind, machine in enumerate(found.job.machines) if found.share(kind) < 1):
+    slow = sum(machine.count for kind, machine in enumerate(found.job.machines) if found.share(kind) < 1)
+    # The stated rates are lower bounds, so the model can find links too slow that have lost nothing.
+    if tuning.best.choice == tuning.current.choice and shares["slow_links"] < LEAST_LOSS:
+        slow = 0
+    if slow:
         up = format_rate(acceptable(found.round.sufficient_up))
         down = format_rate(found.advised_down)
         causes.append(f"the links of {several(slow, 'node')} are too slow, and would need {up} up and {down} down")

@@ -103,6 +103,15 @@ def test_a_gain_that_costs_more_in_learning_is_refused_with_the_reason():
     assert "outweighs the gain" in advice(tuning)
 
 
+def test_links_that_have_lost_no_work_are_not_blamed():
+    survey = survey_of(planned("protocol=5"), CROWD, done=planned("protocol=5").budget.rounds - 1)
+    modest = [msgspec.structs.replace(one, upload=one.upload / 20) for one in survey.volunteers[:3]]
+    tuning = tune(replace(survey, volunteers=[*modest, *survey.volunteers[3:]]))
+    assert tuning.current.prediction.round.portions
+    assert "there is no seat" in advice(tuning)
+    assert "too slow" not in advice(tuning)
+
+
 def test_a_run_near_its_end_is_not_changed():
     manifest = planned("protocol=5")
     assert tune(survey_of(manifest, QUARTER, done=manifest.budget.rounds - 4)).values == {}
