@@ -344,6 +344,7 @@ class Host:
             local=local,
             has_tickets=manifest.access.admit == "ticket",
             key=summary.key,
+            on_advice=self._say if manifest.access.steerable and not manifest.stage_manifests else None,
         )
 
         def on_serving(served: dict[str, Any]) -> None:
