@@ -1,11 +1,13 @@
-"""Varies the demo's default settings one at a time, and compares the loss at equal CPU time.
+"""Varies the default settings one at a time: the demo's at equal CPU time, or a new run's at equal tokens.
 
 Simulated peers take turns in this process. Each takes its inner steps, and the mean of their encoded pseudo-gradients
 makes one outer step (DiLoCo, arXiv:2311.08105), using the protocol's codecs and outer optimizer. Each variant's speed
 is measured first, to choose a number of rounds that takes the given CPU time. Learning-rate schedules end with the run.
+``--new-run`` makes the trials of :mod:`bench.support.rules_study` instead, which need a C++ compiler.
 ::
 
     python -m bench.learning_sweep --cpu-seconds 60 --write sweep.md
+    python -m bench.learning_sweep --new-run rules cost8 --json trials.json
 """
 
 from __future__ import annotations
@@ -23,8 +25,9 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy as np
 import torch
+from bench.support import rules_study
 from bench.support.common import Row, add_rows, stamp
-from bench.support.options import above_zero, output, pattern, rows_file
+from bench.support.options import above_zero, at_least, output, pattern, rows_file
 
 from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
 from atoll.node.models.tensor_specs import count_parameters, tensor_specs
@@ -133,8 +136,18 @@ def main() -> None:
     parser.add_argument("--variants", help="a JSON list of variants to run instead of the built-in ones")
     parser.add_argument("--write", type=output, help="append the table to this file")
     parser.add_argument("--json", type=rows_file, help="append the result rows to this JSON file")
+    parser.add_argument("--new-run", nargs="+", choices=rules_study.PARTS, help="test the rules of a new run instead")
+    parser.add_argument("--seeds", type=at_least(1), default=3, help="the seeds of each trial of --new-run")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
+    if arguments.new_run:
+        if arguments.only or arguments.variants or arguments.write:
+            parser.error("--only, --variants and --write are for the demo's variants; leave them out with --new-run")
+        study = rules_study.Study(arguments.json, arguments.seeds)
+        for part in arguments.new_run:
+            for line in getattr(study, part)():
+                print(line, flush=True)
+        return
     variants = [Variant(**v) for v in json.loads(arguments.variants)] if arguments.variants else VARIANTS
     if arguments.only:
         variants = [variant for variant in variants if arguments.only.search(variant.name)]

@@ -23,6 +23,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.organiser.drafts.manifest_draft import Tables, initial_digest
 from atoll.node.organiser.drafts.new_draft import DraftOptions, make_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.organiser.drafts.scaling import default_quorum
 from atoll.node.training.evaluate import Evaluator
 from atoll.node.training.learner import Learner
 
@@ -34,6 +35,7 @@ PLANNED, SEQUENCE = 8, 1.0
 """The planned nodes, and the virtual seconds that a usual one needs for a sequence."""
 CASES: dict[str, list[float]] = {
     "8": [1] * 8,
+    "2": [1] * 2,
     "3": [1] * 3,
     "6": [1] * 6,
     "unequal": [4, 4, *[1] * 6],
@@ -75,7 +77,7 @@ def train(case: str, seed: int, options: argparse.Namespace) -> tuple[float, flo
     torch.set_num_threads(1)
     words = [f"model.{key}={value}" for key, value in (MODEL | {"seed": seed}).items()] + options.set
     given = RunSettings.read({"preset": "tiny", "batch": options.batch}, words)
-    run = make_draft(DraftOptions(given, options.tokens, PLANNED)).manifest
+    run = make_draft(DraftOptions(given, options.tokens, options.planned)).manifest
     tables = Tables.of(run.model_dump())
     run = run.replace(state={"theta0": initial_digest(tables.model, run.layout)})
     evaluator, start = Evaluator(tables.model, tables.data), spec_of(tables.model).initial()
@@ -126,13 +128,19 @@ def train(case: str, seed: int, options: argparse.Namespace) -> tuple[float, flo
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.volunteers.crowd", description=__doc__)
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), help="the first is the reference")
+    parser.add_argument("--cases", nargs="+", choices=CASES, help="the first is the reference")
+    parser.add_argument("--planned", type=at_least(2), default=PLANNED, help="the nodes that the run is planned for")
     parser.add_argument("--tokens", type=at_least(1), default=256_000)
     parser.add_argument("--batch", type=at_least(1), default=2, help="the sequences of a planned node")
     parser.add_argument("--seeds", type=at_least(1), default=3)
     parser.add_argument("--jobs", type=at_least(1), default=1)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="another manifest setting")
     options = parser.parse_args()
+    quorum = default_quorum(options.planned, options.planned, is_divided=True)
+    possible = [case for case, speeds in CASES.items() if len(speeds) >= quorum]
+    options.cases = options.cases or possible
+    if too_few := [case for case in options.cases if case not in possible]:
+        parser.error(f"--cases: {too_few[0]} has fewer volunteers than the quorum of {quorum}; lower --planned")
     with ProcessPoolExecutor(options.jobs, multiprocessing.get_context("spawn")) as pool:
         runs = {case: [pool.submit(train, case, s, options) for s in range(options.seeds)] for case in options.cases}
         first: list[float] = []

@@ -4,12 +4,14 @@ It needs root. ``atoll host`` trains a model on Python's own sources, with its d
 are behind NAT, on links with a fifth as much up as down. Every second one has a quarter of the others' speed, because
 its trainer is stopped for three quarters of the time. Between two and eight are present, and they leave by SIGKILL.
 
-Afterwards, one process trains on as many tokens with the batch of all nodes together, once for each of ``--rates``.
+Afterwards, one process trains on as many tokens with the batch of all nodes together, once for each pair of
+``--rates`` and ``--momenta``.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import multiprocessing
 import os
@@ -112,16 +114,14 @@ class Rehearsal:
         return [(one["tokens"], one["val_loss"]) for one in self.server.wait("the last loss", evaluations, PATIENCE)]
 
 
-def alone(text: str, tokens: int, factor: float) -> Curve:
-    """Train the manifest's model in this process, with its learning rates times ``factor``."""
+def alone(text: str, tokens: int, factor: float, momentum: float) -> Curve:
+    """Train the manifest's model in this process, with its learning rates times ``factor`` and this momentum."""
     torch.set_num_threads(1)
     manifest = Manifest.from_toml(text)
     tables = Tables.of(manifest.model_dump())
     rates = {"lr": factor * tables.inner.lr, "adamw_lr": factor * tables.inner.adamw_lr}
-    inner, each = (
-        tables.inner.model_copy(update=rates | {"batch": manifest.batch}),
-        manifest.batch * tables.model.context,
-    )
+    inner = tables.inner.model_copy(update=rates | {"batch": manifest.batch, "momentum": momentum})
+    each = manifest.batch * tables.model.context
     evaluator, weights, steps = Evaluator(tables.model, tables.data), spec_of(tables.model).initial(), tokens // each
     learner = Learner(tables.model, inner, 1, steps, evaluator.corpus.train, weights, device="cpu")
     curve: Curve = []
@@ -143,7 +143,7 @@ def plot(swarm: Curve, single: Curve, contributors: Curve, path: Path) -> None:
     FigureCanvasAgg(figure)
     above, below = figure.subplots(2, sharex=True, height_ratios=(3, 1))
     above.plot(*columns(swarm), color="#0b7a75", label="atoll: unequal nodes behind NAT that come and go")
-    above.plot(*columns(single), color="#c2410c", linestyle="--", label="one process with a tuned learning rate")
+    above.plot(*columns(single), color="#c2410c", linestyle="--", label="one tuned process")
     above.set(ylabel="validation loss", ylim=(0.95 * min(swarm[-1][1], single[-1][1]), 1.1 * single[0][1]))
     above.legend()
     below.fill_between(*columns(contributors), step="pre", color="#0b7a75", alpha=0.35, linewidth=0)
@@ -163,13 +163,20 @@ def rehearse(options: argparse.Namespace) -> Row:
         return {"contributors": run.play(), "losses": run.losses(), "manifest": run.manifest.to_toml()} | stamp()
 
 
+def momentum_of(text: str) -> float:
+    if not 0 <= float(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text} where a number from 0 to below 1 is needed")
+    return float(text)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.volunteers.rehearsal", description=__doc__)
     parser.add_argument("--preset", default="tiny")
     parser.add_argument("--tokens", type=at_least(1), default=16_500_000)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="another manifest setting")
     parser.add_argument("--mbit", type=above_zero, default=20.0, help="the rate of an uplink")
-    parser.add_argument("--rates", type=above_zero, nargs="+", default=[1, 2], help="factors on the run's rates")
+    parser.add_argument("--rates", type=above_zero, nargs="+", default=[0.6, 1], help="factors on the run's rates")
+    parser.add_argument("--momenta", type=momentum_of, nargs="+", default=[0.85, 0.95], help="for the one process")
     parser.add_argument("--plot", type=Path, default=Path("rehearsal.png"))
     parser.add_argument("--json", type=output, metavar="FILE", help="keep the curves, and reuse those that it holds")
     options = parser.parse_args()
@@ -187,13 +194,16 @@ def main() -> int:
         f"the swarm: loss {loss:.4f} after {tokens:,} tokens, {tokens / options.tokens:.1%} of the budget", flush=True
     )
     with ProcessPoolExecutor(os.cpu_count(), multiprocessing.get_context("spawn")) as pool:
-        missing = [factor for factor in options.rates if f"{factor:g}" not in curves]
-        runs = {pool.submit(alone, row["manifest"], tokens, factor): f"{factor:g}" for factor in missing}
+        runs = {}
+        for factor, momentum in itertools.product(options.rates, options.momenta):
+            name = f"{factor:g} times the rates and a momentum of {momentum:g}"
+            if name not in curves:
+                runs[pool.submit(alone, row["manifest"], tokens, factor, momentum)] = name
         for run in as_completed(runs):
             curves[runs[run]] = run.result()
             write_rows(options.json, rows)
-    for factor, curve in curves.items():
-        print(f"one process at {factor} times the rates: loss {curve[-1][1]:.4f}")
+    for name, curve in curves.items():
+        print(f"one process at {name}: loss {curve[-1][1]:.4f}")
     best = min(curves.values(), key=lambda curve: curve[-1][1])
     print(f"the swarm's loss is {loss / best[-1][1] - 1:+.1%} from the best; see {options.plot}")
     plot(row["losses"], best, row["contributors"], options.plot)

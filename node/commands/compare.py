@@ -33,11 +33,16 @@ def compare(
         option("--tokens", "Tokens in each run, such as 1M. Rounds stay whole.", default="from the manifests", min=1),
     ] = None,
     peers: Annotated[
-        int | None, option("--peers -n", "Peers in each run.", default="from the study, or 4", min=1, max=64)
+        int | None,
+        option("--peers -n", "Peers in each run.", default="from the study or round.nodes, or 4", min=1, max=64),
     ] = None,
     real: Annotated[bool, option("--real", "Run real nodes on this machine instead of simulated peers.")] = False,
     out: Annotated[Path, option("--out -o", "The output folder. Reuse it to resume.", "DIR")] = Path("runs/compare"),
     baseline: Annotated[bool, option("--baseline", "Add data-parallel training with a learning-rate sweep.")] = False,
+    token_cost: Annotated[
+        bool,
+        option("--token-cost", "State how many times the tokens of one tuned process each row needs.", group=VERDICT),
+    ] = False,
     margin: Annotated[
         float | None,
         option("--margin", "How much worse a row may be, such as 1%. 0 means better.", "PERCENT", min=0, max=1000),
@@ -86,7 +91,7 @@ def compare(
 
     if not run:
         warn_unused(ctx, "with --no-run", "jobs", "minutes")
-    elif real and study is None and not baseline:
+    elif real and study is None and not (baseline or token_cost):
         warn_unused(ctx, "with --real, whose runs are made one at a time", "jobs")
     options = CompareOptions(
         manifests=tuple(manifests or ()),
@@ -108,6 +113,7 @@ def compare(
         any_code=any_code,
         run=run,
         as_json=json,
+        token_cost=token_cost,
     )
     ctx.obj["state"] = out
     return run_compare(options)

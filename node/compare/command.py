@@ -34,6 +34,7 @@ from .runner import Runner
 from .scenario import Scenario
 from .study import check_rows, read_study, with_measures
 from .supported import read_manifest
+from .token_cost import SHORTER, process_rows
 
 INTERRUPTED = 130
 MUON_KEYS = ("inner.lr", "inner.momentum")
@@ -48,7 +49,8 @@ class CompareOptions:
     max_seeds: int | None = None
     tokens: int | None = None
     peers: int | None = None
-    """The number of peers in rows that do not set their own. With None, the study's value or 4 is used."""
+    """The number of peers in rows that do not set their own. With None, it is the study's value, or else the
+    manifest's ``round.nodes``, or else 4."""
     out: Path = Path("runs/compare")
     real: bool = False
     """Whether rows use real nodes unless they set ``scenario.real`` themselves."""
@@ -65,6 +67,8 @@ class CompareOptions:
     any_code: bool = False
     run: bool = True
     as_json: bool = False
+    token_cost: bool = False
+    """Whether to add the baseline and the other rows of :mod:`.token_cost`."""
 
 
 def run_compare(options: CompareOptions) -> int:
@@ -230,7 +234,7 @@ def read(options: CompareOptions) -> Study:
             Row(
                 name,
                 manifest,
-                Scenario.of(scenario, str(path)),
+                Scenario.for_run(manifest, scenario, str(path)),
                 names[0] if number else None,
                 options.margin if number else None,
             )
@@ -253,20 +257,25 @@ def chosen(study: Study, options: CompareOptions) -> list[Row]:
     first = study.rows[0].name
     again = aa_row(study.rows[0]).name
     against = {row.name: row.against for row in study.rows}
-    added: dict[str, str | None] = {BASELINE: first} if options.baseline else {}
+    adding = {BASELINE: "--baseline"} if options.baseline else {}
+    if options.token_cost:
+        adding = dict.fromkeys((BASELINE, *SHORTER), "--token-cost")
+    baselines = set(adding)
     if options.aa:
-        added[again] = first
-    for name in added.keys() & against.keys():
-        option, without = ("--baseline", "leave it out") if name == BASELINE else ("--aa", "pass --no-aa")
-        raise ConfigError(f"{option} adds a row {name!r}, but that name is taken; {without}, or rename your row")
-    wanted = _matching({first: against[first], **added, **against}, options.only)
-    baseline = options.baseline and BASELINE in wanted
+        adding[again] = "--aa"
+    for name in adding.keys() & against.keys():
+        without = "pass --no-aa" if name == again else "leave it out"
+        raise ConfigError(f"{adding[name]} adds a row {name!r}, but that name is taken; {without}, or rename your row")
+    wanted = _matching({first: against[first], **dict.fromkeys(adding, first), **against}, options.only)
+    baseline = bool(baselines & wanted)
     # The baseline matches the first row's tokens, which may depend on that row's time budget.
     rows = list(with_measures(study.rows, options.link, {first, *wanted} if baseline else wanted))
     if options.aa and again in wanted:
         rows.insert(1, aa_row(rows[0]))
     if baseline:
-        rows.insert(1, baseline_row(rows[0], options.rates, options.tokens or study.tokens))
+        tokens = options.tokens or study.tokens
+        row = baseline_row(rows[0], options.rates, tokens)
+        rows[1:1] = process_rows(row, tokens) if options.token_cost else [row]
     return [row for row in rows if row.name in wanted]
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import pairwise
 from typing import Any
 
 from blake3 import blake3
@@ -16,6 +17,7 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import LATER, OPTIONAL, Manifest
 from atoll.protocol.rules.versions import FEATURES
 
+from .division import seated
 from .rows import Row, changed
 from .scenario import Scenario
 from .ticks import groups, round_ticks, run_ticks
@@ -36,6 +38,11 @@ WITHOUT_EFFECT: Mapping[str, tuple[str, ...]] = {
 real nodes."""
 NEWER = OPTIONAL.keys() & {(feature.section, feature.key) for feature in FEATURES if feature.version >= 4}
 """The fields that stored runs may lack. They stay out of a key while they have their defaults."""
+_PLAIN_ROUNDS = {
+    "by": "steps", "every": 0, "overlap": 0, "merge": "carry", "eager": 0.5, "fragments": 1, "packing": "balanced",
+    "least_steps": 0, "weights": "tokens",
+}  # fmt: skip
+"""The ``[round]`` fields with which a baseline's rounds can have any length."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +69,7 @@ class Job:
     def describe(self) -> dict[str, Any]:
         """Return everything that a worker needs to make this run, as JSON-compatible values."""
         dump = self.manifest.model_dump(exclude={"name", "owner", "signature", "access"})
-        return {"manifest": dump, "scenario": self.row.scenario.model_dump(), "seed": self.seed}
+        return {"manifest": dump, "scenario": self.row.scenario.to_table(), "seed": self.seed}
 
     def subjects(self) -> list[str]:
         """Return the keys of this run that ignore the code version, with the preferred one first.
@@ -130,6 +137,8 @@ class Job:
         scenario = {**described["scenario"], **once}
         if scenario["budget"] == "wall":  # The number of rounds already reflects the budget.
             scenario["budget"] = "tokens"
+        if self.manifest.batch and not real:
+            scenario["divided"] = True  # Keeps apart stored runs in which every peer had the planned batch.
         if not real:
             del scenario["real"], scenario["again"]
         if real or self.manifest.round.by != "time":
@@ -173,7 +182,7 @@ def _rounds(row: Row, seed: int, tokens: int | None) -> int:
     rounds = round(ticks / each) * groups(scenario, manifest.round)
     if rounds < 1:
         raise UsageError(
-            f"row {row.name!r}: its budget of {ticks:.1f} inner steps is less than one round, which takes {each}; "
+            f"row {row.name!r}: its budget of {ticks:.1f} inner steps is less than one round, which takes {each:.0f}; "
             f"give --tokens {math.ceil(each * each_tick)} or more"
         )
     return rounds
@@ -230,12 +239,10 @@ def baseline_row(reference: Row, rates: tuple[float, ...], tokens: int | None) -
             "not known in advance and the baseline cannot match them; remove --baseline, or make the first row a "
             "simulated one"
         )
+    if reference.manifest.batch:
+        return _divided_baseline(reference, rates, tokens)
     scenario = Scenario(method="data-parallel", peers=was.peers, step_time=was.step_time)
-    row = replace(
-        reference, name=BASELINE, scenario=scenario, against=reference.name, margin=None, chosen={}, measure=None,
-        manifest=reference.manifest.replace(outer={"period": 1}),  # It may have fewer rounds than the period.
-        sweep={"scenario.rate": rates} if len(rates) > 1 else {},
-    )  # fmt: skip
+    row = _as_baseline(reference, scenario, rates)
     theirs = job(reference, 0, tokens)
     steps = theirs.ticks if was.budget == "time" else round(theirs.ticks * _pace(reference.manifest, was))
     with contextlib.suppress(UsageError):  # One round may be longer than the whole reference run.
@@ -243,24 +250,50 @@ def baseline_row(reference: Row, rates: tuple[float, ...], tokens: int | None) -
             return row
     # The baseline uses rounds only to count steps, so choose a round length that divides the total.
     most = reference.manifest.round.inner_steps
-    rules = {
-        "by": "steps", "every": 0, "overlap": 0, "merge": "carry", "eager": 0.5, "fragments": 1, "packing": "balanced",
-        "least_steps": 0, "weights": "tokens",
-        "inner_steps": next(each for each in range(most, 0, -1) if steps % each == 0),
-    }  # fmt: skip
+    rules = _PLAIN_ROUNDS | {"inner_steps": next(each for each in range(most, 0, -1) if steps % each == 0)}
     return replace(
         row, manifest=changed(row.manifest, {"round": rules}), tokens=steps * was.peers * _step_tokens(row.manifest),
     )  # fmt: skip
 
 
+def _as_baseline(reference: Row, scenario: Scenario, rates: tuple[float, ...]) -> Row:
+    return replace(
+        reference, name=BASELINE, scenario=scenario, against=reference.name, margin=None, chosen={}, measure=None,
+        manifest=reference.manifest.replace(outer={"period": 1}),  # It may have fewer rounds than the period.
+        sweep={"scenario.rate": rates} if len(rates) > 1 else {},
+    )  # fmt: skip
+
+
+def _divided_baseline(reference: Row, rates: tuple[float, ...], tokens: int | None) -> Row:
+    """Implement :func:`baseline_row` for a divided batch. Rounds of one step let it match any number of tokens."""
+    was = reference.scenario
+    row = _as_baseline(reference, Scenario(method="data-parallel", peers=was.peers, step_time=was.step_time), rates)
+    changes = {"round": _PLAIN_ROUNDS | {"inner_steps": 1}, "budget": {"by": "steps"}}
+    return replace(row, manifest=changed(row.manifest, changes), tokens=job(reference, 0, tokens).tokens)
+
+
 def _pace(manifest: Manifest, scenario: Scenario) -> float:
-    """Return the inner steps per peer and tick, averaged over all peers and the whole run."""
+    """Return the multiple of ``inner.batch`` that a peer trains on in a tick, averaged over all peers and the run."""
     peers = [(scenario.speed(peer), scenario.life(peer)) for peer in range(scenario.peers)]
-    if not scenario.idle:
+    if manifest.batch and scenario.peers > manifest.round.max_group:
+        return _seated_speed(manifest, scenario) / len(peers)
+    if not scenario.idle or manifest.batch:  # Peers that divide a batch end their steps together, so none waits.
         return sum(speed * life for speed, life in peers) / len(peers)
     each = round_ticks(scenario, manifest.round, _step_tokens(manifest))
     most = manifest.round.inner_steps
     return sum(min(int(each * speed), most) * life for speed, life in peers) / (each * len(peers))
+
+
+def _seated_speed(manifest: Manifest, scenario: Scenario) -> float:
+    """Return the total speed of the peers that have seats, averaged over the run. Standbys replace those who die."""
+    moments = sorted({0.0, 1.0, *(share for death in scenario.deaths for share in (death.begins, death.ends))})
+    total = 0.0
+    trainers: Sequence[int] = []
+    for begin, end in pairwise(moments):
+        online = [peer for peer in range(scenario.peers) if scenario.alive(peer, begin)]
+        trainers = seated(manifest.round, online, trainers)
+        total += (end - begin) * sum(scenario.speed(peer) for peer in trainers)
+    return total
 
 
 def _step_tokens(manifest: Manifest) -> int:

@@ -15,6 +15,7 @@ from atoll.protocol.base.disk import replace_file
 
 from .analysis import Line, curve, step_seconds
 from .link import Link
+from .token_cost import TokenCost, token_cost
 
 COLUMNS = (
     "row",
@@ -56,10 +57,12 @@ def build(lines: Sequence[Line], link: Link, given_step: float | None) -> dict[s
             "tried": dict(line.tried),
             "sweep_points": len(row.variants()),
             "at_the_end": [key for key, value in row.chosen.items() if _at_the_end(value, row.sweep.get(key, ()))],
-            "scenario": row.scenario.model_dump(),
+            "scenario": row.scenario.to_table(),
             "commits": sorted({result["commit"] for result in line.results.values()}),
             "code": sorted({result["code"] for result in line.results.values()}),
         }
+        if (cost := token_cost(line, lines)) is not None:
+            entry["token_cost"] = cost._asdict()
         if line.whole:
             means = curve(line, seconds, link)
             entry |= {key: line.mean(key) for key in ("tokens", "bytes", "commits", "voids", "lost")} | {
@@ -125,16 +128,21 @@ _ENDS = (
     " A sweep's best value was the lowest or highest one tried, so a better value may lie outside its range. "
     "Use --study to widen the range of: {rows}."
 )
+_COSTS = (
+    "\n\nToken cost, a row's tokens divided by those with which tuned data-parallel training reaches its loss: {rows}."
+)
 
 
 def notes(report: Mapping[str, Any]) -> str:
     """Return the text below the table, which explains the columns."""
     real = [entry["name"] for entry in report["rows"] if entry["scenario"]["real"]]
     ends = [f"{entry['title']}: {', '.join(keys)}" for entry in report["rows"] if (keys := entry["at_the_end"])]
+    costs = [f"{entry['name']} {TokenCost(**cost)}" for entry in report["rows"] if (cost := entry.get("token_cost"))]
     return (
         _NOTES.format(link=report["link"])
         + (_REAL.format(rows=", ".join(real)) if real else "")
         + (_ENDS.format(rows="; ".join(ends)) if ends else "")
+        + (_COSTS.format(rows="; ".join(costs)) if costs else "")
     )
 
 

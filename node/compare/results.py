@@ -21,6 +21,7 @@ from atoll.protocol.base.state_folder import folder_error
 
 FILE = "results.jsonl"
 SOURCES = (
+    "node/compare/division.py",
     "node/compare/local_round.py",
     "node/compare/lowrank.py",
     "node/compare/scheduler.py",

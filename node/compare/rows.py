@@ -9,6 +9,7 @@ from typing import Any
 
 from atoll.node.models.presets import PRESETS
 from atoll.node.organiser.drafts.manifest_draft import DERIVED, PINNED, complete
+from atoll.node.organiser.drafts.scaling import seats
 from atoll.node.organiser.drafts.spellings import normalised
 from atoll.protocol.rules.manifest import Manifest, RoundSection
 
@@ -103,6 +104,11 @@ def changed(manifest: Manifest, changes: Mapping[str, Any]) -> Manifest:
     for section, key in DERIVED:
         if raw[section][key] != usual[section][key]:
             bare[section][key] = raw[section][key]
+    # A new run derives these two, so they follow a change of the inner steps, the fragments, the batch or the nodes.
+    if manifest.trains_through:
+        del bare["round"]["overlap"]
+    if manifest.batch and manifest.round.max_group == seats(manifest.round.nodes, int(manifest.inner["batch"])):
+        del bare["round"]["max_group"]
     if "preset" in changes.get("model", {}):
         sizes = PRESETS[raw["model"]["preset"]].items()
         bare["model"] = {key: value for key, value in bare["model"].items() if (key, value) not in sizes}

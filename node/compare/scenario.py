@@ -9,6 +9,9 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 
 from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.base.validation_errors import explain
+from atoll.protocol.rules.manifest import Manifest
+
+MAX_PEERS = 64
 
 
 class Death(NamedTuple):
@@ -36,6 +39,7 @@ _NOT_REAL = {
     "idle": "real nodes keep training until a round starts",
     "lost": "loopback loses no messages",
     "void": "real rounds abort only on real failures",
+    "delay": "a real round takes as long as its messages",
     "left_out": "the protocol always keeps a lost contribution",
     "deaths": "the comparison does not stop nodes",
     "fragments": "set manifest.round.fragments",
@@ -48,14 +52,14 @@ _NOT_REAL = {
 class Scenario(BaseModel):
     """The conditions of one run.
 
-    Simulated time is counted in *ticks*. In one tick, a peer of speed v takes v inner steps.
+    Simulated time is counted in *ticks*. In one tick, a peer of speed v trains on v × ``inner.batch`` sequences.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=False, allow_inf_nan=False)
 
     method: Literal["diloco", "data-parallel"] = "diloco"
     """``data-parallel`` uses one optimizer, and averages the gradients of all peers' batches in every step."""
-    peers: int = Field(default=4, ge=1, le=64)
+    peers: int = Field(default=4, ge=1, le=MAX_PEERS)
     budget: Literal["tokens", "time", "wall"] = "tokens"
     """What the row has in common with its reference: the total ``tokens``, the ``time`` in ticks, or the ``wall``
     time on the link, including transfers."""
@@ -67,6 +71,8 @@ class Scenario(BaseModel):
     """The share of contributions that do not arrive."""
     void: float = Field(default=0.0, ge=0, lt=1)
     """The share of rounds that are aborted."""
+    delay: int | None = Field(default=None, ge=0)
+    """The inner steps that pass during a round, up to ``round.overlap``; see :func:`.ticks.delay_ticks`."""
     left_out: Literal["keep", "drop", "residual"] = "keep"
     """What happens to a lost contribution. It stays in the local weights (``keep``, as in the protocol), is
     discarded (``drop``), or moves into the error-feedback residual (``residual``)."""
@@ -131,6 +137,25 @@ class Scenario(BaseModel):
             return cls.model_validate(dict(table))
         except ValidationError as error:
             raise ConfigError(f"{where}: {explain(error, cls)}") from None
+
+    @classmethod
+    def for_run(cls, manifest: Manifest, table: Mapping[str, Any], where: str) -> Scenario:
+        """Like :meth:`of`, but by default with the peers that ``manifest`` is planned for, if it says so."""
+        nodes = manifest.round.nodes
+        if "peers" in table or not nodes:
+            return cls.of(table, where)
+        if table.get("speeds") and isinstance(table["speeds"], list):
+            nodes = len(table["speeds"])
+        elif nodes > MAX_PEERS:
+            raise ConfigError(
+                f"{where}: the run is planned for {nodes} nodes, but a comparison has at most {MAX_PEERS} peers; let "
+                "fewer divide its batch with --peers"
+            )
+        return cls.of({**table, "peers": nodes}, where)
+
+    def to_table(self) -> dict[str, Any]:
+        """Return the settings as they are stored. An unset ``delay`` is left out, as in older results."""
+        return self.model_dump(exclude={"delay"} if self.delay is None else None)
 
     def speed(self, peer: int) -> float:
         return self.speeds[peer] if self.speeds else 1.0

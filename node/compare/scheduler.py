@@ -17,11 +17,13 @@ from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.codecs.base import Codec
 from atoll.protocol.diloco.layout import ChunkLayout, FragmentedLayout
 from atoll.protocol.diloco.overlap import Merge, Overlap, left
+from atoll.protocol.rules.counting.budget import stretch_of
 from atoll.protocol.rules.manifest import Manifest
 
+from .division import batches, seated
 from .link import Transfer
 from .scenario import Scenario
-from .ticks import counted_tokens, pause_ticks, run_ticks
+from .ticks import counted_tokens, delay_ticks, pause_ticks, run_ticks
 
 
 def feedback(manifest: Manifest, scenario: Scenario) -> float:
@@ -45,6 +47,13 @@ class Counters:
     before: list[int]
     """Pending inner steps that were taken before the fragment's last commit."""
     alive: bool = field(default=True, kw_only=True)
+    """Whether the peer is online and, in a run with a divided batch, has a seat."""
+    batch: int = field(default=0, kw_only=True)
+    """The sequences in the peer's current step."""
+    spare: float = field(default=0.0, kw_only=True)
+    """With a divided batch, the sequences that the peer has had time for, but that have not filled a step yet."""
+    owed: float = field(default=0.0, kw_only=True)
+    """With a divided batch, the fraction of a sequence that its steps so far have lacked."""
 
 
 @dataclass
@@ -104,6 +113,8 @@ class Scheduler(ABC, Generic[PeerT]):
         self.traffic = Traffic()
         self.peers: list[PeerT] = []
         self.commits = self.voids = self.lost = 0
+        self.committed_tokens = 0.0
+        """The tokens that commits have counted. Each fragment's commit counts its share of a token."""
         self.stepped = 0
         """The tick of the last outer step."""
         self.tau = 0
@@ -118,7 +129,7 @@ class Scheduler(ABC, Generic[PeerT]):
         self.codec: Codec = get_codec(codec.format)
         self.averages: Codec = averages_codec(codec.format)
         self.feedback = feedback(self.manifest, self.scenario)
-        self.tau = rules.overlap
+        self.tau = delay_ticks(self.scenario, rules, trains_through=self.manifest.trains_through)
         self.overlap = Overlap(Merge(rules.merge), outer.lr, outer.momentum, rules.mix, rules.eager)
         self.layout = _layout(self.manifest, self.scenario)
         count = self.layout.fragments
@@ -141,8 +152,12 @@ class Scheduler(ABC, Generic[PeerT]):
         The last tick flushes: it runs rounds until no peer has uncommitted steps.
         """
         share = (now - 1) / self.ticks
+        online = [number for number in range(len(self.peers)) if self.scenario.alive(number, share)]
+        before = [number for number, peer in enumerate(self.peers) if peer.alive]
+        trainers = seated(self.manifest.round, online, before)
+        divided = batches(self.manifest, self.scenario, trainers) if self.manifest.batch else {}
         for number, peer in enumerate(self.peers):
-            alive = self.scenario.alive(number, share)
+            alive = number in trainers
             if alive and not peer.alive:
                 self._restart(peer)
                 self._on_rejoin(peer)
@@ -151,9 +166,11 @@ class Scheduler(ABC, Generic[PeerT]):
                     if flight is not None:
                         flight.entered.pop(number, None)
             peer.alive = alive
-            speed = self.scenario.speed(number)
-            for _ in range(int(speed * now) - int(speed * (now - 1)) if alive else 0):
+            if not alive:
+                continue
+            for batch in self._steps_in_tick(number, now, divided.get(number)):
                 if not (self.scenario.idle and self._has_all_steps(number)):
+                    peer.batch = batch
                     self._train(peer)
         last = now == self.ticks
         for fragment, flight in enumerate(self.rounds):
@@ -168,6 +185,21 @@ class Scheduler(ABC, Generic[PeerT]):
                 self._end(fragment, self._freeze(fragment, now), now, flush=True)
 
     # ---------------------------------------------------------------- peers
+
+    def _steps_in_tick(self, number: int, now: int, share: float | None) -> list[int]:
+        """Return the batch of each step that a peer ends in this tick. ``share`` is its part of a divided batch."""
+        speed = self.scenario.speed(number)
+        if share is None:
+            return [self.inner.batch] * (int(speed * now) - int(speed * (now - 1)))
+        peer = self.peers[number]
+        peer.spare += speed * self.inner.batch
+        steps = []
+        # A share of 2.5 sequences is reached by alternating between 2 and 3.
+        while (batch := int(share + peer.owed + 1e-9)) <= peer.spare + 1e-9:
+            peer.owed += share - batch
+            peer.spare -= batch
+            steps.append(batch)
+        return steps
 
     def _train(self, peer: PeerT) -> None:
         # The learning rate follows the run's outer steps and the peer's uncommitted steps, as on a node with one
@@ -209,13 +241,20 @@ class Scheduler(ABC, Generic[PeerT]):
         if rules.by == "tokens":
             held = counted_tokens([self.peers[number].tokens[fragment] for number in able], rules, rules.weight_cap)
             turn = len(self.fragments) if self.numbers[fragment] else fragment + 1
-            return len(able) >= quorum and held >= rules.every * turn / len(self.fragments)
+            return len(able) >= quorum and held >= self._round_tokens() * turn / len(self.fragments)
         if rules.by == "time":
             # As in the protocol, the fragments take turns, and the interval starts at the last outer step.
             turn = self.commits % len(self.fragments) == fragment and not any(self.rounds)
             return turn and len(able) >= quorum and now - self.stepped >= pause_ticks(self.scenario, rules)
         wanted = self.manifest.inner_steps(self.rank)
         return sum(self.peers[number].steps[fragment] >= wanted for number in able) >= quorum
+
+    def _round_tokens(self) -> float:
+        """Return the tokens at which the next round is due. With a divided batch, they keep the run on its budget."""
+        rules = self.manifest.round
+        if not rules.nodes:
+            return rules.every
+        return rules.every * stretch_of(self.commits, self.committed_tokens, self.manifest)
 
     def _freeze(self, fragment: int, now: int) -> Round:
         """Start a round with every peer that can contribute, or with the first ``max_group`` of them."""
@@ -280,6 +319,8 @@ class Scheduler(ABC, Generic[PeerT]):
         self.commits += 1
         self.outer_steps[fragment] += 1
         self.stepped = now
+        tokens = [flight.entered[number].tokens for number in arrived]
+        self.committed_tokens += counted_tokens(tokens, self.manifest.round) / len(self.fragments)
         self._on_commit(fragment, flight, arrived)
         for number, entry in flight.entered.items():
             peer = self.peers[number]
@@ -315,7 +356,7 @@ class Scheduler(ABC, Generic[PeerT]):
 
     def _inner_step(self, peer: PeerT, outer: int, steps: int) -> int:
         """Take one inner step at this point of the learning-rate schedule, and return the tokens that count."""
-        return self.step_tokens
+        return peer.batch * self.model.context
 
     def _has_skipped_steps(self, peer: PeerT) -> bool:
         """Whether the optimizer skipped the peer's latest inner step."""

@@ -36,6 +36,7 @@ from atoll.protocol.rules.commits import bitmap
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import NO_DIGEST, Body, Member
 
+from .division import seated, steps_per_tick
 from .link import pack_transfers
 from .local_round import average, commit_body, roster
 from .lowrank import LowRank
@@ -148,10 +149,16 @@ class Simulation(Scheduler[_Peer]):
             "bytes": self.traffic.total,
             "curve": self.curve,
             "transfers": pack_transfers(self.traffic.transfers),
-            "step_seconds": self.training_seconds / max(self.steps, 1),
+            "step_seconds": self.training_seconds / self._planned_steps(),
             "cpu_seconds": time.process_time() - began,
             "digest": blake3(self.params.tobytes()).hexdigest()[:16],
         }
+
+    def _planned_steps(self) -> float:
+        """Return the work so far in the steps that a tick stands for. Steps of a divided batch have other sizes."""
+        if self.manifest.batch and self.scenario.method != "data-parallel":
+            return max(self.tokens / self.step_tokens, 1)
+        return max(self.steps, 1)
 
     def _point(self, now: int) -> None:
         if self.curve and self.curve[-1]["tick"] == now:
@@ -167,18 +174,19 @@ class Simulation(Scheduler[_Peer]):
 
     def _learner(self, host: Floats, batch: int | None = None) -> Learner:
         inner = self.inner if batch is None else self.inner.model_copy(update={"batch": batch})
+        at_once = self.manifest.batch or self.inner.batch
         text = self.evaluator.corpus.train
         learner = Learner(
-            self.model, inner, self.inner_steps, self.schedule, text, host, device="cpu", micro_batch=self.inner.batch
+            self.model, inner, self.inner_steps, self.schedule, text, host, device="cpu", micro_batch=at_once
         )
         learner.units.seed += self.scenario.data_seed
         return learner
 
-    def _step(self, learner: Learner, outer: int, steps: int) -> int:
+    def _step(self, learner: Learner, batch: int, outer: int, steps: int) -> int:
         """Take one inner step on the next unused samples. Return its tokens, or 0 if the optimizer skipped it."""
         began = time.process_time()
-        units = np.arange(self.cursor, self.cursor + learner.inner.batch)
-        self.cursor += learner.inner.batch
+        units = np.arange(self.cursor, self.cursor + batch)
+        self.cursor += batch
         learner.step(units, outer, steps)
         self.training_seconds += time.process_time() - began
         self.steps += 1
@@ -196,13 +204,13 @@ class Simulation(Scheduler[_Peer]):
         residual = np.zeros_like(self.params) if self.feedback else None
         return _Peer(
             **vars(counters),
-            learner=self._learner(self.params.copy()),
+            learner=self._learner(self.params.copy(), self.manifest.batch or None),
             replica=self._replica(self.params.copy(), self.momentum.copy(), residual),
             frozen=np.empty_like(self.params),
         )
 
     def _inner_step(self, peer: _Peer, outer: int, steps: int) -> int:
-        return self._step(peer.learner, outer, steps)
+        return self._step(peer.learner, peer.batch, outer, steps)
 
     def _has_skipped_steps(self, peer: _Peer) -> bool:
         return bool(peer.learner.in_vain)
@@ -364,17 +372,21 @@ def _round_trip(values: Floats, codec: Codec) -> tuple[Floats, int]:
 class DataParallel(Simulation):
     """The data-parallel baseline: one optimizer, which in every step averages the gradient over one batch per peer.
 
+    With ``round.nodes``, every step has the run's whole batch instead, however many peers divide it.
     Its traffic is that of one ring all-reduce of float32 gradients per step.
     """
 
     def begin(self) -> None:
-        self.learner = self._learner(self.params, self.inner.batch * self.scenario.peers)
+        self.learner = self._learner(self.params, self.manifest.batch or self.inner.batch * self.scenario.peers)
+        self.pace = steps_per_tick(self.manifest.round, self.scenario) if self.manifest.batch else 1.0
 
     def tick(self, now: int) -> None:
-        outer, steps = divmod(now - 1, self.inner_steps)
-        self._step(self.learner, outer, steps)
-        self.commits = now
-        self._account(now, self.scenario.peers, 4 * self.params.size, 4 * self.params.size)
+        members = len(seated(self.manifest.round, range(self.scenario.peers)))
+        while self.commits < int(now * self.pace + 1e-9):
+            outer, steps = divmod(self.commits, self.inner_steps)
+            self._step(self.learner, self.learner.inner.batch, outer, steps)
+            self.commits += 1
+            self._account(now, members, 4 * self.params.size, 4 * self.params.size)
 
 
 def simulate(manifest: Manifest, scenario: Scenario, seed: int, on_progress: Progress) -> dict[str, Any]:

@@ -150,7 +150,7 @@ def _row(
     row = Row(
         name,
         manifest,
-        Scenario.of(scenario, where),
+        Scenario.for_run(manifest, scenario, where),
         against or None,
         margin,
         _whole(table.get("seeds"), f"{where}: seeds"),
@@ -201,6 +201,11 @@ def check_rows(rows: Iterable[Row]) -> None:
                     f'row {row.name!r}: manifest.round.by = "time" cannot be combined with scenario.fragments, whose '
                     "rounds overlap; set manifest.round.fragments instead"
                 )
+        if (row.scenario.delay or 0) > rules.overlap:
+            raise ConfigError(
+                f"row {row.name!r}: scenario.delay = {row.scenario.delay} exceeds manifest.round.overlap = "
+                f"{rules.overlap}, after which the peers stop training; lower the delay, or raise the overlap"
+            )
         if rules.by != "steps" and row.scenario.idle:
             raise ConfigError(
                 f"row {row.name!r}: scenario.idle stops peers after their inner steps, but manifest.round.by = "

@@ -1,6 +1,7 @@
 """Converts a run's rounds into ticks, the unit of simulated time.
 
-In one tick, a peer of speed 1 takes one inner step. These functions assume that no peer fails.
+In one tick, a peer of speed 1 trains on ``inner.batch`` sequences. That is one inner step, unless the run divides its
+batch (:mod:`.division`). These functions assume that no peer fails.
 """
 
 from __future__ import annotations
@@ -8,9 +9,9 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.rules.manifest import RoundSection
 
+from .division import allowed_tokens, seated, steps_per_tick
 from .scenario import Scenario
 
 
@@ -23,16 +24,20 @@ def run_ticks(scenario: Scenario, rounds: int, section: RoundSection, step_token
         section: The manifest's ``[round]`` table.
         step_tokens: The tokens in one inner step.
     """
-    return -(-rounds * round_ticks(scenario, section, step_tokens) // groups(scenario, section))
+    ticks = rounds * round_ticks(scenario, section, step_tokens) / groups(scenario, section)
+    return math.ceil(ticks - 1e-9)
 
 
-def round_ticks(scenario: Scenario, section: RoundSection, step_tokens: int) -> int:
-    """Return the number of ticks from one round of a fragment to its next round.
+def round_ticks(scenario: Scenario, section: RoundSection, step_tokens: int) -> float:
+    """Return the mean number of ticks from one round of a fragment to its next round.
 
     The result depends on ``section.by``. With ``steps``, the peers that a round waits for must finish theirs. With
     ``tokens``, all peers together must train on ``section.every`` tokens. With ``time``, each fragment must have had
     its turn; if the step time is unknown, as it is for real nodes, the ``steps`` rule serves as an estimate.
     """
+    timed = section.by == "time" and scenario.step_time is not None
+    if section.nodes and (scenario.method == "data-parallel" or not timed):
+        return _divided_round_ticks(scenario, section, step_tokens)
     if scenario.method == "data-parallel":
         return section.inner_steps
     fastest = sorted((scenario.speed(peer) for peer in range(scenario.peers)), reverse=True)
@@ -41,7 +46,6 @@ def round_ticks(scenario: Scenario, section: RoundSection, step_tokens: int) -> 
         while counted_tokens([int(ticks * speed) * step_tokens for speed in fastest], section) < section.every:
             ticks += 1
         return ticks
-    timed = section.by == "time" and scenario.step_time is not None
     majority = min(scenario.peers // 2 + 1, section.max_group) if section.is_guarded else 1
     speed = fastest[min(max(section.quorum, majority), scenario.peers) - 1]
     ticks = 1
@@ -49,15 +53,38 @@ def round_ticks(scenario: Scenario, section: RoundSection, step_tokens: int) -> 
         ticks += 1
     if timed:
         # Between two outer steps, one fragment's round first becomes due and then runs to its end.
-        return (max(ticks, pause_ticks(scenario, section)) + section.overlap) * section.fragments
+        return (max(ticks, pause_ticks(scenario, section)) + delay_ticks(scenario, section)) * section.fragments
     return ticks
+
+
+def _divided_round_ticks(scenario: Scenario, section: RoundSection, step_tokens: int) -> float:
+    """Implement :func:`round_ticks` for a divided batch. Such a run keeps to its budget, so nothing is rounded."""
+    if section.by != "tokens":
+        return section.inner_steps / steps_per_tick(section, scenario)
+    trainers = seated(section, range(scenario.peers))
+    in_a_tick = [math.ceil(scenario.speed(peer) * step_tokens) for peer in trainers]
+    return section.every / counted_tokens(in_a_tick, section)
+
+
+def delay_ticks(scenario: Scenario, section: RoundSection, *, trains_through: bool = False) -> int:
+    """Return the ticks from the start of a round to its commit.
+
+    A round takes its whole overlap, unless ``scenario.delay`` is shorter. If the peers train through rounds, the
+    overlap says nothing about the links, and a round takes the quarter of its inner steps that the planner aims at.
+    """
+    steps = section.overlap
+    if scenario.delay is not None:
+        steps = min(steps, scenario.delay)
+    elif trains_through:
+        steps = min(steps, section.inner_steps // 4)
+    if section.nodes:
+        return round(steps / steps_per_tick(section, scenario))
+    return steps
 
 
 def counted_tokens(tokens: Sequence[int], section: RoundSection, cap: int = 2**63) -> int:
     """Return how many of the peers' uncommitted ``tokens`` count towards a round, if each counts up to ``cap``."""
-    if section.is_guarded:
-        tokens = counted_within(tokens, [section.allowance] * len(tokens))
-    return sum(min(count, cap) for count in tokens)
+    return sum(min(count, cap) for count in allowed_tokens(section, tokens))
 
 
 def pause_ticks(scenario: Scenario, section: RoundSection) -> int:
@@ -71,4 +98,6 @@ def pause_ticks(scenario: Scenario, section: RoundSection) -> int:
 
 def groups(scenario: Scenario, section: RoundSection) -> int:
     """Return how many rounds it takes for every peer to contribute once, given ``max_group``."""
-    return 1 if scenario.method == "data-parallel" else -(-scenario.peers // section.max_group)
+    if scenario.method == "data-parallel" or section.nodes:
+        return 1  # Nobody takes turns.
+    return -(-scenario.peers // section.max_group)

@@ -83,6 +83,7 @@ def rounds_made(manifest: Manifest, scenario: Scenario, seed: int, planned: int)
     calm = not (
         scenario.lost or scenario.void or scenario.deaths or scenario.speeds or rules.max_group < scenario.peers
     )
+    calm &= rules.nodes in (0, scenario.peers)
     calm &= rules.by == "steps" and not (rules.overlap and rules.merge == "overwrite")
     if calm or scenario.real or scenario.method == "data-parallel":
         return planned  # Counting would take seconds for a long run.

@@ -33,6 +33,7 @@ TINY = {
     "volunteers.guest pause": ("", ""),
     "volunteers.guest ranks": ("", ""),
     "learning_sweep": ("--cpu-seconds 0.2", "del bench.VARIANTS[1:]"),
+    "learning_sweep --new-run": ("--seeds 1", "bench.rules_study.STEPS = 20"),
     # A machine may forbid cubic in a namespace, but always allows reno.
     "link": ("--mbit 100 --rtt 20 --peers 2 --params 100000 --repeats 1 --congestion reno", ""),
     "lowrank": ("--rounds 1", "bench.STEPS = 2; bench.WAYS = dict(list(bench.WAYS.items())[:2])"),
@@ -62,7 +63,7 @@ TINY = {
     "volunteers.goodput": ("--nodes 3 --mbit 40 --tokens 1000000 --seconds 45", ""),
     "volunteers.speeds": ("--factor 2 --rounds 1", "bench.SETTLING = 1"),
     "volunteers.rehearsal": (
-        "--preset demo --tokens 400000 --rates 1",
+        "--preset demo --tokens 400000 --rates 1 --momenta 0.85",
         "bench.PRESENT = 3, 4; sys.argv += ['--plot', MODEL + '.png']",
     ),
     "web": ("--peers 3 --commits 20", "bench.measure = lambda *given, measure=bench.measure: measure(*given[:4], 1)"),

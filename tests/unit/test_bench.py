@@ -79,6 +79,8 @@ def test_a_row_names_the_commit_of_the_code_that_was_measured(tmp_path: Path, mo
         ("codec_levels", "--only nonsense", "--only: no codec's name contains 'nonsense'"),
         ("learning_sweep", "--only nonsense", "--only: no variant has a name that matches 'nonsense'"),
         ("learning_sweep", "--only (", "argument --only: '(' is no regular expression"),
+        ("learning_sweep", "--new-run rules --only lr", "leave them out with --new-run"),
+        ("volunteers.crowd", "--cases 2", "2 has fewer volunteers than the quorum of 3"),
         ("utilisation", "--peers 1", "argument --peers: 1 where 2 is the least"),
         ("utilisation", "--steps 5 --overlap 9", "overlapped: round: overlap = 9 exceeds inner_steps = 5"),
         ("utilisation", "--preset nonsense", "plain: [model] preset: there is no 'nonsense'"),
@@ -95,6 +97,29 @@ def test_wrong_options_are_named_before_anything_is_measured(
         importlib.import_module(f"bench.{module}").main()
     assert ended.value.code == 2
     assert said.replace("{}", str(tmp_path)) in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.slow
+def test_stacked_replicas_learn_what_separate_learners_learn() -> None:
+    import numpy as np
+    from bench.support.replicas import Replicas
+
+    from atoll.node.models.catalog import spec_of
+    from atoll.node.models.config import InnerConfig, ModelConfig
+    from atoll.node.training.learner import Learner
+
+    model = ModelConfig.from_table({"width": 16, "layers": 1, "heads": 2, "ffn": 48, "context": 16})
+    inner = InnerConfig(batch=2, warmup=0, momentum=0.85, grad_clip=0.1)
+    text = np.random.default_rng(0).integers(0, 256, 5000, np.uint8)
+    start = spec_of(model).initial()
+    replicas = Replicas(model, inner, start, 3)
+    learners = [Learner(model, inner, 1, 4, text, start.copy(), device="cpu") for _ in range(3)]
+    for step, units in enumerate(np.arange(24).reshape(4, 3, 2)):
+        replicas.step(np.stack([learners[0].samples.batch(own).tokens for own in units]), step / 4)
+        for learner, own in zip(learners, units, strict=True):
+            learner.step(own, step, 0)
+    expected = np.stack([learner.host.numpy() for learner in learners])
+    assert np.linalg.norm(replicas.weights() - expected) < 0.001 * np.linalg.norm(expected - start)
 
 
 FREED = """

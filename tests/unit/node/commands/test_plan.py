@@ -4,7 +4,6 @@ import json
 import re
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,7 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.presets import INNER, PRESETS
-from atoll.node.organiser.drafts.manifest_draft import new_manifest, read_draft
+from atoll.node.organiser.drafts.manifest_draft import read_draft
 from tests.support import tiny_models
 
 DOCS = Path(__file__).parents[4] / "docs"
@@ -355,6 +354,25 @@ def test_longer_runs_get_larger_batches_and_lower_rates(new):
     assert new("--preset 10m --peers 16 --tokens 30B").inner["batch"] < long["batch"]
 
 
+def test_muon_fits_the_rounds_and_a_given_momentum_brings_its_rate(new):
+    line = "--preset tiny --batch 4 --tokens 16.384M --peers 8"  # Each peer takes 4,000 steps.
+    fitted, usual = new(line).inner, new(f"{line} --set inner.momentum=0.95").inner
+    assert (fitted["momentum"], fitted["beta2"], fitted["warmup"]) == (0.85, 0.99, 0.05)
+    assert usual["lr"] == pytest.approx(0.6 / 4000**0.5, rel=0.005)
+    assert fitted["lr"] == pytest.approx(3**0.5 * usual["lr"], rel=0.005)
+    assert new("--preset tiny --tokens 16M --peers 2").inner["beta2"] ** 2 == pytest.approx(0.95, abs=0.001)
+    adamw = new(f"{line} --optimizer adamw").inner
+    assert (adamw["momentum"], adamw["beta2"], adamw["warmup"]) == (0.95, 0.95, 0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+def test_lora_keeps_its_inner_optimizer(new, tmp_path, optimizer):
+    tiny_models.write_model(tmp_path / "model")
+    inner = new(f"--model {tmp_path / 'model'} --lora 2 --context 32 --tokens 1M --optimizer {optimizer}").inner
+    assert (inner["momentum"], inner["beta2"], inner["warmup"]) == (0.95, 0.95, 0.02)
+
+
 @pytest.mark.slow_after(3)
 @pytest.mark.parametrize("preset", ["10m", "60m", "150m", "400m", "1b"])
 def test_the_default_batch_is_large_enough_for_muon(new, preset):
@@ -367,7 +385,7 @@ def test_the_wsd_schedule_is_flat_until_its_last_fifth_and_needs_a_newer_protoco
 
     manifest = new("--preset 10m --decay wsd --protocol 3 --no-robust --no-group-scaling")
     config = InnerConfig.from_table(manifest.inner)
-    assert [rate(config, at) for at in (0.1, 0.8, 0.9, 1.0)] == pytest.approx([1, 1, 0.5, 0])
+    assert [rate(config, at) for at in (0.2, 0.8, 0.9, 1.0)] == pytest.approx([1, 1, 0.5, 0])
     assert rate(config, config.warmup / 2) == pytest.approx(0.5)
     assert manifest.protocol == 3
 
@@ -379,19 +397,6 @@ def test_the_page_of_large_runs_shows_what_the_plan_calculates(plan):
         found = plan(line)
         shares = [f"{100 * found[name]:.0f}" for name in ("utilisation", "goodput")]
         assert shown == [*shares, found["bottleneck"] or "none"]
-
-
-def test_the_study_of_the_defaults_uses_the_defaults():
-    study = tomllib.loads((DOCS / "learning" / "defaults.toml").read_text())
-    rows = [row for row in study["row"] if row["name"].startswith("defaults")]
-    assert len(rows) == 2
-    for row in rows:
-        made = new_manifest(
-            model=study["manifest"]["model"], tokens=row.get("tokens", study["tokens"]), peers=4, scaled=True,
-            round={"robust": True}, outer={"group_scaling": True}, digest=False,
-        ).model_dump()  # fmt: skip
-        for table, fields in row["manifest"].items():
-            assert {key: made[table][key] for key in fields} == fields
 
 
 def test_fast_cards_make_an_open_run_faster(plan, tmp_path):

@@ -436,7 +436,7 @@ def test_schedules_span_the_run(text: str, rules: dict[str, Any], circumstances:
     run = Simulation(planned, Scenario(**circumstances), 3, lambda *_: None)
     found: list[float] = []
 
-    def step(learner: Any, outer: int, steps: int) -> int:
+    def step(learner: Any, batch: int, outer: int, steps: int) -> int:
         found.append(learner.progress(outer, steps))
         return int(learner.tokens_per_step)
 

@@ -1,0 +1,104 @@
+"""Trains many copies of a tiny built-in model in one batched pass, with the node's inner optimizer.
+
+Call overhead is most of the step of such a model, so eight stacked copies cost far less than eight learners.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import cast
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from torch.fx.experimental.proxy_tensor import make_fx
+from torch.nn.attention import SDPBackend, sdpa_kernel
+
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.network import Network
+from atoll.node.models.tensor_specs import count_parameters
+from atoll.node.models.transformer import Transformer
+from atoll.node.training.optim import InnerOptimizer
+
+Floats = NDArray[np.float32]
+Gradients = Callable[[list[Tensor], Tensor], list[Tensor]]
+
+
+class Replicas:
+    """Copies of a model that each have their own weights, samples and optimizer state.
+
+    Args:
+        model: The ``[model]`` table.
+        inner: The ``[inner]`` table. Its ``batch`` is that of one copy.
+        start: The flat weights from which all copies start.
+        count: The number of copies.
+        is_compiled: Whether to compile the pass, which pays after a few thousand steps.
+    """
+
+    def __init__(
+        self, model: ModelConfig, inner: InnerConfig, start: Floats, count: int, *, is_compiled: bool = False
+    ) -> None:
+        single = Transformer(model, torch.from_numpy(start))
+        self._stacks = [weights.detach().expand(count, *weights.shape).clone() for weights in single.named.values()]
+        # The optimizer sees the copies of a matrix as one tall matrix, whose parts Muon orthogonalises separately.
+        named = {
+            name: nn.Parameter(stack.flatten(0, 1)) for name, stack in zip(single.named, self._stacks, strict=True)
+        }
+        matrices = {name: rows * count for name, rows in single.matrices.items()}
+        stacked = SimpleNamespace(named=named, matrices=matrices, embeddings=single.embeddings)
+        # Each copy has clipped its own gradient already.
+        self.optimizer = InnerOptimizer(cast(Network, stacked), inner.model_copy(update={"grad_clip": 0.0}))
+        unseeded = model.model_copy(update={"seed": 0})  # All seeds share one compiled pass.
+        self._gradients = _gradient_pass(unseeded, count, inner.batch, inner.grad_clip, is_compiled)
+
+    def step(self, tokens: NDArray[np.int64], progress: float) -> None:
+        """Take an inner step on ``tokens`` [copies, batch, context + 1], at ``progress`` (0 to 1) of the run."""
+        gradients = self._gradients(self._stacks, torch.from_numpy(tokens))
+        for parameter, gradient in zip(self.optimizer.parameters, gradients, strict=True):
+            parameter.grad = gradient.reshape(parameter.shape).contiguous()
+        self.optimizer.step(progress, norm=0.0)
+
+    def weights(self) -> Floats:
+        """Return the flat weights of all copies as a new array [copies, parameters]."""
+        return torch.cat([stack.flatten(1) for stack in self._stacks], dim=1).numpy()
+
+    def move(self, shift: Floats) -> None:
+        """Add ``shift`` [copies, parameters] to the weights."""
+        sizes = [stack[0].numel() for stack in self._stacks]
+        for stack, part in zip(self._stacks, torch.from_numpy(shift).split(sizes, dim=1), strict=True):
+            stack += part.view_as(stack)
+
+
+@functools.cache
+def _gradient_pass(model: ModelConfig, count: int, batch: int, clip: float, is_compiled: bool) -> Gradients:
+    """Return a function from the stacked weights and tokens to the stacked, clipped gradients."""
+    single = Transformer(model, torch.zeros(count_parameters(model)))
+    paths = {id(parameter): path for path, parameter in single.named_parameters()}
+    names = [paths[id(parameter)] for parameter in single.named.values()]
+
+    def loss(weights: list[Tensor], tokens: Tensor) -> Tensor:
+        logits = torch.func.functional_call(single, dict(zip(names, weights, strict=True)), tokens[:, :-1])
+        return F.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
+
+    def clipped(weights: list[Tensor], tokens: Tensor) -> list[Tensor]:
+        gradients = torch.func.grad(loss)(weights, tokens)
+        if not clip:
+            return list(gradients)
+        norm = torch.stack([gradient.square().sum() for gradient in gradients]).sum().sqrt()
+        factor = (clip / (norm + 1e-6)).clamp(max=1.0)
+        return [gradient * factor for gradient in gradients]
+
+    def stacked(weights: list[Tensor], tokens: Tensor) -> list[Tensor]:
+        with sdpa_kernel(SDPBackend.MATH):  # The fused attention of a CPU cannot be batched over copies.
+            return list(torch.vmap(clipped)(weights, tokens))
+
+    if not is_compiled:
+        return stacked
+    weights = [parameter.detach().expand(count, *parameter.shape).clone() for parameter in single.named.values()]
+    tokens = torch.zeros(count, batch, model.context + 1, dtype=torch.int64)
+    torch._dynamo.config.recompile_limit = 64  # It counts the passes of all shapes together.
+    return torch.compile(make_fx(stacked)(weights, tokens), dynamic=False)

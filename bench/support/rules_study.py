@@ -1,0 +1,224 @@
+"""Tests the rules of a new run at equal tokens, against other settings and against one tuned process.
+
+Equal nodes are :class:`.replicas.Replicas`, whose plain mean takes the protocol's outer step. Codecs, clipping and
+faults are left to ``bench.volunteers.crowd`` and ``atoll compare``, which cost several times as much.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import fmean
+
+import numpy as np
+
+from atoll.node.compare.statistics import paired
+from atoll.node.compare.token_cost import cost_on_curve
+from atoll.node.data.units import Units
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.organiser.drafts.new_draft import DraftOptions, make_draft
+from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.training.evaluate import Evaluator
+from atoll.protocol.diloco.outer_step import outer_step
+from atoll.protocol.rules.manifest import Manifest
+
+from .common import Row, read_rows, stamp, write_rows
+from .replicas import Replicas
+
+CONTEXT = 32
+STEPS = 1200
+COMPILED_FROM = 200
+"""Shorter trials, as in the tests, do not compile their pass."""
+PLAIN = {"momentum": 0.95, "rate": 3**-0.5, "beta2": 0.95, "warmup_steps": 40}
+"""The usual settings of one process, against which the rules are tested."""
+RATES, MOMENTA = (0.6, 1.0, 1.5), (0.75, 0.85, 0.95)
+"""The factors on Muon's rate, and the momenta, with which the one process is tuned."""
+TUNING_SEED = 1000
+
+
+@dataclass(frozen=True)
+class Trial:
+    """A new run with a token budget. The fields that are None keep their defaults."""
+
+    planned: int = 8
+    nodes: int = 8
+    """The nodes that divide the batch. One alone is a plain process without outer steps."""
+    batch: int = 16
+    """The sequences in a step of all nodes together."""
+    width: int = 32
+    inner_steps: int = 10
+    delay: int = 0
+    """The inner steps that the nodes take while a round is running."""
+    share: float = 1.0
+    """Of :data:`STEPS`."""
+    rate: float = 1.0
+    """A factor on Muon's rate."""
+    momentum: float | None = None
+    beta2: float | None = None
+    warmup_steps: int | None = None
+
+    @property
+    def steps(self) -> int:
+        return round(self.share * STEPS)
+
+    @property
+    def tokens(self) -> int:
+        return self.steps * self.batch * CONTEXT
+
+
+@functools.cache
+def _new_run(planned: int, batch: int, width: int, inner_steps: int, tokens: int) -> Manifest:
+    sizes = {"width": width, "layers": 2, "heads": 2, "kv_heads": 2, "ffn": 3 * width, "context": CONTEXT}
+    words = [f"model.{key}={value}" for key, value in sizes.items()]
+    given = RunSettings.read({"batch": batch // planned, "inner_steps": inner_steps}, words)
+    return make_draft(DraftOptions(given, tokens, planned)).manifest
+
+
+def settings_of(trial: Trial, seed: int) -> Row:
+    """Return everything that a trial's loss depends on, so that a stored loss is not reused after a default changes."""
+    run = _new_run(trial.planned, trial.batch, trial.width, trial.inner_steps, trial.tokens)
+    inner = dict(run.inner)
+    inner["batch"] = trial.batch // trial.nodes
+    inner["lr"] = round(trial.rate * float(inner["lr"]), 6)
+    if trial.momentum is not None:
+        inner["momentum"] = trial.momentum
+    if trial.beta2 is not None:
+        inner["beta2"] = trial.beta2
+    if trial.warmup_steps is not None:
+        inner["warmup"] = min(trial.warmup_steps / trial.steps, 0.5)
+    settings = {"model": {**run.model, "seed": seed}, "inner": inner, "nodes": trial.nodes, "steps": trial.steps}
+    if trial.nodes > 1:
+        settings |= {
+            "inner_steps": trial.inner_steps,
+            "delay": trial.delay,
+            "outer": [run.outer.lr, run.outer.momentum],
+        }
+    return settings
+
+
+@functools.cache
+def _evaluator(model: ModelConfig) -> Evaluator:
+    return Evaluator(model, DataConfig())
+
+
+def train(settings: Row) -> float:
+    """Return the held-out loss of the run that :func:`settings_of` describes."""
+    model = ModelConfig.from_table(settings["model"])
+    inner = InnerConfig.from_table(settings["inner"])
+    nodes, steps = settings["nodes"], settings["steps"]
+    evaluator = _evaluator(model.model_copy(update={"seed": 0}))
+    text = evaluator.corpus.train
+    sequences = Units(len(text), CONTEXT, model.seed).batch(text, np.arange(steps * nodes * inner.batch))
+    weights = spec_of(model).initial()
+    replicas = Replicas(model, inner, weights, nodes, is_compiled=steps >= COMPILED_FROM)
+    momentum = np.zeros_like(weights)
+
+    def commit(frozen: np.ndarray) -> None:
+        outer_step(weights, momentum, weights - frozen.mean(axis=0), *settings["outer"])
+        replicas.move(weights - frozen)  # Steps since the snapshot are carried over, as with round.merge = "carry".
+
+    frozen = None
+    for step, tokens in enumerate(sequences.reshape(steps, nodes, inner.batch, -1), 1):
+        replicas.step(tokens, (step - 1) / steps)
+        if nodes == 1 or step == steps:
+            continue
+        into_round = step % settings["inner_steps"]
+        if into_round == 0:
+            frozen = replicas.weights()
+        if frozen is not None and into_round == settings["delay"]:
+            commit(frozen)
+            frozen = None
+    if nodes == 1:
+        return evaluator.loss(replicas.weights()[0])
+    if frozen is not None:
+        commit(frozen)
+    commit(replicas.weights())
+    return evaluator.loss(weights)
+
+
+class Study:
+    """Trains the trials that ``file`` lacks, and adds each to it. Its public methods yield the lines of the report."""
+
+    def __init__(self, file: Path | None, seeds: int) -> None:
+        self._file = file
+        self._rows = read_rows(file)
+        self._seeds = range(seeds)
+
+    def _loss(self, trial: Trial, seed: int) -> float:
+        settings = settings_of(trial, seed)
+        for row in self._rows:
+            if row.get("settings") == settings:
+                return float(row["loss"])
+        began = time.process_time()
+        loss = train(settings)
+        self._rows.append({"settings": settings, "loss": loss, "cpu_seconds": time.process_time() - began} | stamp())
+        write_rows(self._file, self._rows)
+        return loss
+
+    def _losses(self, trial: Trial) -> dict[int, float]:
+        return {seed: self._loss(trial, seed) for seed in self._seeds}
+
+    def _against(self, name: str, trial: Trial, reference: Trial) -> str:
+        losses, others = self._losses(trial), self._losses(reference)
+        change = paired(losses, others)
+        if change is None:
+            return f"{name}: diverged"
+        wins = sum(losses[seed] < others[seed] for seed in self._seeds)
+        return (
+            f"{name}: {fmean(losses.values()):.4f} against {fmean(others.values()):.4f}, "
+            f"{change.mean:+.1f} ± {change.half_width:.1f} %, lower with {wins} of {change.seeds} seeds"
+        )
+
+    def rules(self) -> Iterator[str]:
+        """Compare a new run with the plain settings, at two sizes and two lengths of a round."""
+        for width in (32, 48):
+            for inner_steps in (10, 100):
+                trial = Trial(width=width, inner_steps=inner_steps)
+                yield self._against(f"width {width}, H = {inner_steps}", trial, replace(trial, **PLAIN))
+
+    def late(self) -> Iterator[str]:
+        """The same while the nodes train through rounds."""
+        yield self._against("rounds that take 5 steps", Trial(delay=5), Trial(delay=5, **PLAIN))
+
+    def ablations(self) -> Iterator[str]:
+        """Take back one rule at a time."""
+        # The rate follows from the momentum, so the usual momentum comes with the usual rate.
+        for keys in (("momentum", "rate"), ("rate",), ("beta2",), ("warmup_steps",)):
+            plain = Trial(**{key: PLAIN[key] for key in keys})
+            yield self._against(f"the plain {' and '.join(keys)}", plain, Trial())
+
+    def crowd(self) -> Iterator[str]:
+        """Let the six nodes that get seats divide the batch of a run that is planned for two."""
+        planned = Trial(planned=2, nodes=2, batch=12)
+        yield self._against("six nodes instead of two", replace(planned, nodes=6), planned)
+
+    def cost8(self) -> Iterator[str]:
+        """State the cost in tokens of eight nodes."""
+        yield from self._cost(Trial())
+
+    def cost32(self) -> Iterator[str]:
+        """The same for 32 nodes, which need a batch of at least one sequence each."""
+        yield from self._cost(Trial(planned=32, nodes=32, batch=32))
+
+    def _cost(self, swarm: Trial) -> Iterator[str]:
+        process = self._tuned(replace(swarm, nodes=1))
+        yield f"one process is best at {process.rate} times the rate and a momentum of {process.momentum}"
+        yield self._against(f"{swarm.nodes} nodes and that process", swarm, process)
+        # A shorter run has its own schedule, and the higher rates that a new run of that length gets.
+        budgets = [replace(process, share=share) for share in (1.0, 0.7, 0.45)]
+        curve = [(budget.tokens, fmean(self._losses(budget).values())) for budget in budgets]
+        cost = cost_on_curve(swarm.tokens, fmean(self._losses(swarm).values()), curve)
+        yield f"{swarm.nodes} nodes need {cost or 'an unknown multiple of'} its tokens"
+
+    def _tuned(self, process: Trial) -> Trial:
+        """Return the process with its best rate, and then its best momentum at that rate."""
+        loss = functools.partial(self._loss, seed=TUNING_SEED)
+        process = min((replace(process, rate=rate) for rate in RATES), key=loss)
+        return min((replace(process, momentum=momentum) for momentum in MOMENTA), key=loss)
+
+
+PARTS = ("rules", "late", "ablations", "crowd", "cost8", "cost32")
