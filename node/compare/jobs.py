@@ -174,6 +174,9 @@ def _rounds(row: Row, seed: int, tokens: int | None) -> int:
         ticks = theirs.ticks if scenario.budget == "time" else theirs.tokens / each_tick
     elif (asked := row.tokens or tokens) is not None:
         ticks = asked / each_tick
+    elif scenario.deaths and manifest.batch and manifest.round.by == "tokens":
+        # Such a run keeps its budget, so it takes longer while peers are offline.
+        ticks = manifest.budget.rounds * manifest.round.every / each_tick
     else:
         return manifest.budget.rounds
     if round(ticks) == run_ticks(scenario, manifest.budget.rounds, manifest.round, step_tokens):

@@ -94,6 +94,12 @@ def test_a_standby_takes_the_seat_of_a_dead_peer_and_keeps_it(manifest: Manifest
     assert job(Row("a", manifest, Scenario(**scenario)), 0, None).tokens == run.tokens
 
 
+def test_a_run_that_loses_peers_takes_longer_and_keeps_its_budget(manifest: Manifest) -> None:
+    scenario = {"peers": 4, "deaths": [[0, 0, 1], [1, 0.2, 0.6]]}
+    longer = job(Row("a", manifest, Scenario(**scenario)), 0, None).manifest
+    assert Steps(longer, **scenario).tokens == pytest.approx(TOKENS, rel=0.01)
+
+
 def test_training_through_rounds_does_not_delay_them_by_the_whole_overlap(manifest: Manifest) -> None:
     assert manifest.round.overlap == STEPS
     assert Steps(manifest, peers=2).tau == STEPS // 4
