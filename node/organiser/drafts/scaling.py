@@ -44,8 +44,8 @@ CROWD, SPARE_SEATS = 1.5, 4
 TESTED_GROUP = 64
 WARMUP_STEPS, MIN_WARMUP, MAX_WARMUP = 40, 0.02, 0.2
 USUAL_MOMENTUM, MUON_MOMENTUM = 0.95, 0.85
-"""Muon's usual momentum remembers 20 steps, and so keeps pushing along a node's own drift after the outer step has
-undone it. That of a new run remembers about 7, and the outer momentum supplies the longer memory."""
+"""Muon's usual momentum remembers 20 steps, which is longer than a short round. That of a new run remembers about 7,
+and the outer momentum supplies the longer memory. In the small models that were tried, one process prefers it too."""
 WHOLE_BATCH_BETA2, MAX_BETA2 = 0.95, 0.99
 """AdamW's β₂ for one process with the whole batch, and the highest that has been tried."""
 MUON_WARMUP_STEPS = 200
