@@ -39,10 +39,6 @@ def compare(
     real: Annotated[bool, option("--real", "Run real nodes on this machine instead of simulated peers.")] = False,
     out: Annotated[Path, option("--out -o", "The output folder. Reuse it to resume.", "DIR")] = Path("runs/compare"),
     baseline: Annotated[bool, option("--baseline", "Add data-parallel training with a learning-rate sweep.")] = False,
-    token_cost: Annotated[
-        bool,
-        option("--token-cost", "State how many times the tokens of one tuned process each row needs.", group=VERDICT),
-    ] = False,
     margin: Annotated[
         float | None,
         option("--margin", "How much worse a row may be, such as 1%. 0 means better.", "PERCENT", min=0, max=1000),
@@ -73,6 +69,10 @@ def compare(
     any_code: Annotated[bool, option("--any-code", "Also use runs of other versions of the code.", group=RUNS)] = False,
     run: Annotated[bool, option("--run/--no-run", "Make the missing runs, or only show results.", group=RUNS)] = True,
     json: JsonOption = False,
+    token_cost: Annotated[
+        bool,
+        option("--token-cost", "State how many times the tokens of one tuned process each row needs.", group=VERDICT),
+    ] = False,
 ) -> int:
     """Train several manifests with simulated peers and compare their validation loss.
 
