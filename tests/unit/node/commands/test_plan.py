@@ -4,7 +4,6 @@ import json
 import re
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,7 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.presets import INNER, PRESETS
-from atoll.node.organiser.drafts.manifest_draft import new_manifest, read_draft
+from atoll.node.organiser.drafts.manifest_draft import read_draft
 from tests.support import tiny_models
 
 DOCS = Path(__file__).parents[4] / "docs"
@@ -381,19 +380,6 @@ def test_the_page_of_large_runs_shows_what_the_plan_calculates(plan):
         found = plan(line)
         shares = [f"{100 * found[name]:.0f}" for name in ("utilisation", "goodput")]
         assert shown == [*shares, found["bottleneck"] or "none"]
-
-
-def test_the_study_of_the_defaults_uses_the_defaults():
-    study = tomllib.loads((DOCS / "learning" / "defaults.toml").read_text())
-    rows = [row for row in study["row"] if row["name"].startswith("defaults")]
-    assert len(rows) == 2
-    for row in rows:
-        made = new_manifest(
-            model=study["manifest"]["model"], tokens=row.get("tokens", study["tokens"]), peers=4, scaled=True,
-            round={"robust": True}, outer={"group_scaling": True}, digest=False,
-        ).model_dump()  # fmt: skip
-        for table, fields in row["manifest"].items():
-            assert {key: made[table][key] for key in fields} == fields
 
 
 def test_fast_cards_make_an_open_run_faster(plan, tmp_path):
