@@ -317,6 +317,7 @@ class RoundTrigger:
             for peer in self._directory.recent(self._messenger.unreachable())
             if (claimed := self._heads.claimed.get(peer)) is not None
             and peer not in live
+            and not self._messenger.failing(peer)
             and head.height - behind <= claimed.height < head.height
         )
         if not any(late):

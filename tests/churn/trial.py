@@ -149,8 +149,8 @@ class Trial:
         period = self.ideal_of(manifest).period(self.machines.steps)
         return RECOVERS * manifest.round.silence + (ideal.PERIOD + ideal.PENDING + 1) * period
 
-    def check_progress(self, manifest_at, calm_since, absences=()):
-        """Close the ledger, and compare it with the ideal."""
+    def check_progress(self, manifest_at, calm_since, absences=(), end=None):
+        """Close the ledger, and compare it with the ideal until ``end``, by default until now."""
         swarm, ideals = self.swarm, {}
 
         def ideal_at(now):
@@ -161,7 +161,7 @@ class Trial:
         self.ledger.close()
         strikes = self.chaos.log if self.chaos is not None else []
         erased = [(strike.victims[0], strike.at) for strike in strikes if strike.kind in ERASING]
-        faults, end = ideal.faults_of(swarm.network, self.chaos), swarm.network.loop.time()
+        faults, end = ideal.faults_of(swarm.network, self.chaos), end or swarm.network.loop.time()
         judge = ideal.Judge(self.ledger, self.machines.volunteers(), faults, ideal_at, absences, erased)
         self.result.progress = judge.progress(calm_since, settled_until(swarm.swarms()[-1]), end)
         swarm.violations += self.result.progress.shortfalls(self.limits)
@@ -301,9 +301,17 @@ class FixedTrial(Trial):
             await asyncio.sleep(max(until - loop.time(), 2 * look))
             swarm.violations += blame.stop()
             self.check_budget()
-        self.check_progress(
-            lambda _: self.manifest, ended + RECOVERS * rules.silence if has_faults else 0, swarm.rests_taken
-        )
+        end = loop.time()
+        await self.land_round()
+        calm_since = ended + RECOVERS * rules.silence if has_faults else 0
+        self.check_progress(lambda _: self.manifest, calm_since, swarm.rests_taken, end)
+
+    async def land_round(self):
+        """Wait briefly for the round in flight. Its work would seem lost only because the trial ends."""
+        swarm, height = self.swarm, self.swarm.best.height
+        limit = swarm.network.loop.time() + self.manifest.round.silence
+        while swarm.best.height == height and swarm.network.loop.time() < limit:  # noqa: ASYNC110
+            await asyncio.sleep(self.ledger.every)
 
     def check_budget(self):
         self.result.budget, wrong = fairness.check_budget(self.swarm, self.dishonest)
