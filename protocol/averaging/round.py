@@ -31,6 +31,7 @@ from .contribution import Contribution, watched
 from .device_encoder import Encoded
 from .reassignment import Reassignment
 from .reducer import Reducer
+from .round_state import CHUNK_RETRY as CHUNK_RETRY
 from .round_state import Surroundings
 from .voting import Voting
 

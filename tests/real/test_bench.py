@@ -47,6 +47,7 @@ TINY = {
     "plan churn": ("", "bench.CHURN = bench.CHURN[:1]"),
     "plan links": ("--seconds 25", "bench.LINKS = bench.LINKS[1:2]"),
     "plan optimizer": ("--presets demo", ""),
+    "plan traffic": ("--presets demo", ""),
     "race": (
         "--tokens 50000 --conditions equal --systems hivemind",
         "from bench.race import command as bench; sys.argv += ['--folder', MODEL]",
@@ -65,6 +66,8 @@ TINY = {
     "homes": ("--nodes 3 --ports 0 --preset demo --rounds 1", "bench.SETTLING = bench.EARNING = 1"),
     "volunteers.crowd": ("--tokens 15000 --cases 3 attacked", ""),
     "volunteers.goodput": ("--nodes 3 --mbit 40 --tokens 1000000 --seconds 45", ""),
+    "volunteers.real_tuning": ("--seconds 90", ""),
+    "volunteers.simulated_tuning": ("full-relay --rounds 5", ""),
     "volunteers.speeds": ("--factor 2 --rounds 1", "bench.SETTLING = 1"),
     "volunteers.rehearsal": (
         "--preset demo --tokens 400000 --rates 1 --momenta 0.85",
@@ -75,7 +78,7 @@ TINY = {
 """For each benchmark, the options that make it tiny, and code that shrinks what has no option."""
 SHAPED = {
     "homes", "volunteers.goodput", "volunteers.rehearsal", "link", "pace links", "plan links", "stages link",
-    "utilisation", "race",
+    "utilisation", "race", "volunteers.real_tuning",
 }  # fmt: skip
 TEMPLATE = (
     "{% for turn in messages %}{{ turn.role }}: {{ turn.content }}<|endoftext|>{% endfor %}"

@@ -236,8 +236,9 @@ def test_an_edited_draft_is_what_new_would_have_made(
         text = text.replace(old, new)
     for comment in ("", "# mine\n"):
         Path("reef.toml").write_text(text + comment)
-        unsigned = new_manifest("reef", **options, access={"steerable": True}, round={"nodes": 2})
-        rules = {"robust": True, "check": True, "allowance": 1, "pace": "majority", "helpers": True}
+        guards = {"nodes": 2, "robust": True, "allowance": 1}
+        unsigned = new_manifest("reef", **options, access={"steerable": True}, round=guards)
+        rules = {"check": True, "pace": "majority", "helpers": True}
         unsigned = unsigned.replace(round=rules, outer={"group_scaling": True})
         assert read_draft("reef.toml") == unsigned
         assert run(["manifest", "sign", "reef.toml", "--key", "owner.key"]) == 0

@@ -15,7 +15,7 @@ def test_a_penalty_doubles_up_to_64_rounds_and_holds_for_one_role():
     for rounds in (4, 8, 16, 32, 64, 64):
         penalties.impose("a", Role.REDUCER, "it failed")
         clock[0] += rounds * ROUND - 1
-        assert [penalties.of(role) for role in Role] == [[], [], ["a"]]
+        assert [role for role in Role if penalties.of(role)] == [Role.REDUCER]
         clock[0] += 1
         assert not penalties.has("a", Role.REDUCER)
 
