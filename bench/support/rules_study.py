@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 import numpy as np
 
@@ -33,7 +34,7 @@ CONTEXT = 32
 STEPS = 1200
 COMPILED_FROM = 200
 """Shorter trials, as in the tests, do not compile their pass."""
-PLAIN = {"momentum": 0.95, "rate": 3**-0.5, "beta2": 0.95, "warmup_steps": 40}
+PLAIN: dict[str, Any] = {"momentum": 0.95, "rate": 3**-0.5, "beta2": 0.95, "warmup_steps": 40}
 """The defaults of a new run, against which the settings of :func:`_tuned_inner` are tested."""
 RATES, MOMENTA = (0.6, 1.0, 1.5), (0.75, 0.85, 0.95)
 """The factors on Muon's rate, and the momenta, with which the one process is tuned."""
