@@ -595,8 +595,9 @@ class Swarm:
             life.handed[fragment] = life.island.count
             return
         share = fields["contributors"].get(str(life.peer.transport.peer_id), 0.0)
-        roster = hash_of(life.peer.store.commit(bytes.fromhex(fields["id"])).body.seal).hex()
-        share = self.spent(share, is_slow=str(life.peer.transport.peer_id) in fields.get("slow", ()))
+        seal = life.peer.store.commit(bytes.fromhex(fields["id"])).body.seal
+        roster, slow = hash_of(seal).hex(), (seal.members[number] for number in seal.slow)
+        share = self.spent(share, is_slow=any(one.peer == life.peer.transport.peer_id and one.weight for one in slow))
         if life.island is None or not share or roster not in life.entered:
             return
         upto = max(life.entered[roster], life.handed[fragment])
