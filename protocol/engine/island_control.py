@@ -165,7 +165,9 @@ class IslandControl:
         They would lower the median steps and tokens of the roster, to which the others' work is scaled down.
         """
         brought = self.accounts.snapshot(snapshot, fragment)
-        return brought.tokens > 0 and brought.steps < self._core.rosters.fewest_steps and not self._core.winding_up
+        if not brought.leased or self._core.winding_up:
+            return False  # It will take no more steps, and a quorum may be waiting for these.
+        return brought.tokens > 0 and brought.steps < self._core.rosters.fewest_steps
 
     def _lease_for(self, brought: Snapshot) -> int:
         """Return how many sample units this peer wants to hold, given its work since the fragment's last round."""
