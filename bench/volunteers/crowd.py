@@ -71,6 +71,11 @@ class LearningIsland(SimulatedIsland):
         await super().resume(outer_step=outer_step, **more)
         self.outer_step = outer_step
 
+    async def move(self, runs: Any, *, outer_step: int, **more: Any) -> Any:
+        moved = await super().move(runs, outer_step=outer_step, **more)
+        self.outer_step = outer_step
+        return moved
+
 
 def train(case: str, seed: int, options: argparse.Namespace) -> tuple[float, float, float]:
     """Return the held-out loss, the virtual seconds, and the trained tokens as a share of the budget."""
@@ -121,6 +126,8 @@ def train(case: str, seed: int, options: argparse.Namespace) -> tuple[float, flo
         raise Failed(swarm.violations[0])
     lives = [life for each in swarm.lives.values() for life in each]
     islands = [life.island for life in lives if isinstance(life.island, LearningIsland)]
+    if max(island.outer_step for island in islands) < run.outer_steps - run.round.fragments:
+        raise Failed("the learning rate has not followed the outer steps")
     trained = sum(island.count for island in islands if island.sign > 0) * MODEL["context"]
     last = next(life.peer for life in lives if life.peer.head == swarm.best)
     return evaluator.loss(last.replica.params), seconds, trained / options.tokens

@@ -45,6 +45,7 @@ CASES = {
     "quarter-links": (QUARTER, 100),
     "slow-third": (with_slow_third(TWELVE), 100),
     "crowd": (4 * TWELVE, 100),
+    "crowd-fast-server": (4 * TWELVE, 400),
     "full-relay": (BEHIND_NAT, 25),
 }
 """The volunteers who come, and the Mbit/s of the server, which was planned with 100."""
