@@ -1,4 +1,4 @@
-"""Tests tuned settings for a new run at equal tokens, against its defaults and against one tuned process.
+"""Tests the rules of a new run at equal tokens, against other settings and against one tuned process.
 
 Equal nodes are :class:`.replicas.Replicas`, whose plain mean takes the protocol's outer step. Codecs, clipping and
 faults are left to ``bench.volunteers.crowd`` and ``atoll compare``, which cost several times as much.
@@ -35,7 +35,7 @@ STEPS = 1200
 COMPILED_FROM = 200
 """Shorter trials, as in the tests, do not compile their pass."""
 PLAIN: dict[str, Any] = {"momentum": 0.95, "rate": 3**-0.5, "beta2": 0.95, "warmup_steps": 40}
-"""The defaults of a new run, against which the settings of :func:`_tuned_inner` are tested."""
+"""The usual settings of one process, against which the rules are tested."""
 RATES, MOMENTA = (0.6, 1.0, 1.5), (0.75, 0.85, 0.95)
 """The factors on Muon's rate, and the momenta, with which the one process is tuned."""
 TUNING_SEED = 1000
@@ -43,7 +43,7 @@ TUNING_SEED = 1000
 
 @dataclass(frozen=True)
 class Trial:
-    """A new run with a token budget. The fields that are None come from :func:`_tuned_inner`."""
+    """A new run with a token budget. The fields that are None keep their defaults."""
 
     planned: int = 8
     nodes: int = 8
@@ -79,22 +79,10 @@ def _new_run(planned: int, batch: int, width: int, inner_steps: int, tokens: int
     return make_draft(DraftOptions(given, tokens, planned)).manifest
 
 
-def _tuned_inner(rate: float, trial: Trial) -> dict[str, float]:
-    """Return the fields of ``[inner]`` that are on trial. ``rate`` is Muon's default rate."""
-    tuned = {
-        "momentum": 0.85,
-        "lr": 3**0.5 * rate,  # With a third of the memory, the weights need this rate to wander as far.
-        "beta2": min(0.95 ** (1 / trial.planned), 0.99),  # A node sees only its share of the batch.
-        "warmup": min(200 / trial.steps, 0.2),
-    }
-    return {key: float(f"{value:.3g}") for key, value in tuned.items()}
-
-
 def settings_of(trial: Trial, seed: int) -> Row:
     """Return everything that a trial's loss depends on, so that a stored loss is not reused after a default changes."""
     run = _new_run(trial.planned, trial.batch, trial.width, trial.inner_steps, trial.tokens)
     inner = dict(run.inner)
-    inner |= _tuned_inner(float(inner["lr"]), trial)
     inner["batch"] = trial.batch // trial.nodes
     inner["lr"] = round(trial.rate * float(inner["lr"]), 6)
     if trial.momentum is not None:
@@ -187,7 +175,7 @@ class Study:
         )
 
     def rules(self) -> Iterator[str]:
-        """Compare the tuned settings with the defaults, at two sizes and two lengths of a round."""
+        """Compare a new run with the plain settings, at two sizes and two lengths of a round."""
         for width in (32, 48):
             for inner_steps in (10, 100):
                 trial = Trial(width=width, inner_steps=inner_steps)

@@ -175,7 +175,7 @@ def main() -> int:
     parser.add_argument("--tokens", type=at_least(1), default=16_500_000)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="another manifest setting")
     parser.add_argument("--mbit", type=above_zero, default=20.0, help="the rate of an uplink")
-    parser.add_argument("--rates", type=above_zero, nargs="+", default=[1, 2], help="factors on the run's rates")
+    parser.add_argument("--rates", type=above_zero, nargs="+", default=[0.6, 1], help="factors on the run's rates")
     parser.add_argument("--momenta", type=momentum_of, nargs="+", default=[0.85, 0.95], help="for the one process")
     parser.add_argument("--plot", type=Path, default=Path("rehearsal.png"))
     parser.add_argument("--json", type=output, metavar="FILE", help="keep the curves, and reuse those that it holds")

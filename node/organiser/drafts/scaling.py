@@ -43,6 +43,13 @@ CROWD, SPARE_SEATS = 1.5, 4
 """This multiple of the planned nodes may train, or this many more. That cost 1.7 % of loss with eight planned."""
 TESTED_GROUP = 64
 WARMUP_STEPS, MIN_WARMUP, MAX_WARMUP = 40, 0.02, 0.2
+USUAL_MOMENTUM, MUON_MOMENTUM = 0.95, 0.85
+"""Muon's usual momentum remembers 20 steps, which is longer than a short round. That of a new run remembers about 7,
+and the outer momentum supplies the longer memory. In the small models that were tried, one process prefers it too."""
+WHOLE_BATCH_BETA2, MAX_BETA2 = 0.95, 0.99
+"""AdamW's β₂ for one process with the whole batch, and the highest that has been tried."""
+MUON_WARMUP_STEPS = 200
+"""Twice the 100 steps over which :data:`MAX_BETA2` averages, so that the rate peaks after that average has settled."""
 
 
 def suited_batch(tokens: int) -> float:
@@ -76,6 +83,33 @@ def learning_rates(shape: ModelShape, tokens: float, steps: float, optimizer: st
     if optimizer != "muon":
         return {"adamw_lr": _rounded(min(adamw, INNER["adamw_lr"]))}
     return {"lr": _rounded(muon), "adamw_lr": _rounded(min(adamw, ADAMW_PER_MUON * muon))}
+
+
+def muon_settings(rate: float, steps: float, peers: int, momentum: float = MUON_MOMENTUM) -> dict[str, float]:
+    """Return the fields of ``[inner]`` that fit pre-training with Muon to rounds.
+
+    Args:
+        rate: Muon's rate from :func:`learning_rates`, which suits :data:`USUAL_MOMENTUM`.
+        steps: The steps that each peer takes.
+        peers: The number of peers.
+        momentum: Muon's momentum.
+    """
+    # Updates have a fixed size and keep their direction for 1 / (1 − momentum) steps. With a third of that memory,
+    # the weights need √3 times the rate to wander as far. Nothing beyond the two momenta has been tried.
+    memory = 1 / (1 - min(max(momentum, MUON_MOMENTUM), USUAL_MOMENTUM))
+    usual_memory = 1 / (1 - USUAL_MOMENTUM)
+    # A peer sees 1/peers of the batch, so it needs that many times the steps to average over as many tokens.
+    beta2 = min(WHOLE_BATCH_BETA2 ** (1 / peers), MAX_BETA2)
+    return {
+        "lr": _rounded(rate * math.sqrt(usual_memory / memory)),
+        "momentum": momentum,
+        "beta2": _rounded(beta2),
+        "warmup": _warmup(MUON_WARMUP_STEPS, steps),
+    }
+
+
+def _warmup(warmup_steps: int, steps: float) -> float:
+    return _rounded(min(max(warmup_steps / steps, MIN_WARMUP), MAX_WARMUP))
 
 
 def default_quorum(peers: int, max_group: int, *, is_divided: bool = False) -> int:
@@ -171,10 +205,13 @@ def scaled_settings(
     if not chosen & {"inner_steps", "every", "overlap", "fragments"}:
         steps_per_round = inner_steps(budget / step_tokens)
     steps = max(tokens / step_tokens, 1) if tokens else manifest["budget"]["rounds"] * steps_per_round
-    inner = {"batch": batch, "warmup": _rounded(min(max(WARMUP_STEPS / steps, MIN_WARMUP), MAX_WARMUP))}
+    inner = {"batch": batch, "warmup": _warmup(WARMUP_STEPS, steps)}
     inner |= {"decay": "linear", "final_lr": 0.0}  # arXiv:2502.15938
     if is_pretraining(model):
         inner |= learning_rates(shape, steps * step_tokens, steps, optimizer)
+        if optimizer == "muon":
+            momentum = manifest["inner"]["momentum"] if "momentum" in given["inner"] else MUON_MOMENTUM
+            inner |= muon_settings(inner["lr"], steps, peers, momentum)
     outer = {"lr": outer_rate(peers)} | for_lora
     if manifest["codec"]["name"] == "sparse":
         outer = {"lr": sparse_outer_rate(peers)} if manifest["codec"]["density"] > KEPT and not is_tuned else {}

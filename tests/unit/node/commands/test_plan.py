@@ -356,6 +356,25 @@ def test_longer_runs_get_larger_batches_and_lower_rates(new):
     assert new("--preset 10m --peers 16 --tokens 30B").inner["batch"] < long["batch"]
 
 
+def test_muon_fits_the_rounds_and_a_given_momentum_brings_its_rate(new):
+    line = "--preset tiny --batch 4 --tokens 16.384M --peers 8"  # Each peer takes 4,000 steps.
+    fitted, usual = new(line).inner, new(f"{line} --set inner.momentum=0.95").inner
+    assert (fitted["momentum"], fitted["beta2"], fitted["warmup"]) == (0.85, 0.99, 0.05)
+    assert usual["lr"] == pytest.approx(0.6 / 4000**0.5, rel=0.005)
+    assert fitted["lr"] == pytest.approx(3**0.5 * usual["lr"], rel=0.005)
+    assert new("--preset tiny --tokens 16M --peers 2").inner["beta2"] ** 2 == pytest.approx(0.95, abs=0.001)
+    adamw = new(f"{line} --optimizer adamw").inner
+    assert (adamw["momentum"], adamw["beta2"], adamw["warmup"]) == (0.95, 0.95, 0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+def test_lora_keeps_its_inner_optimizer(new, tmp_path, optimizer):
+    tiny_models.write_model(tmp_path / "model")
+    inner = new(f"--model {tmp_path / 'model'} --lora 2 --context 32 --tokens 1M --optimizer {optimizer}").inner
+    assert (inner["momentum"], inner["beta2"], inner["warmup"]) == (0.95, 0.95, 0.02)
+
+
 @pytest.mark.slow_after(3)
 @pytest.mark.parametrize("preset", ["10m", "60m", "150m", "400m", "1b"])
 def test_the_default_batch_is_large_enough_for_muon(new, preset):
@@ -368,7 +387,7 @@ def test_the_wsd_schedule_is_flat_until_its_last_fifth_and_needs_a_newer_protoco
 
     manifest = new("--preset 10m --decay wsd --protocol 3 --no-robust --no-group-scaling")
     config = InnerConfig.from_table(manifest.inner)
-    assert [rate(config, at) for at in (0.1, 0.8, 0.9, 1.0)] == pytest.approx([1, 1, 0.5, 0])
+    assert [rate(config, at) for at in (0.2, 0.8, 0.9, 1.0)] == pytest.approx([1, 1, 0.5, 0])
     assert rate(config, config.warmup / 2) == pytest.approx(0.5)
     assert manifest.protocol == 3
 
