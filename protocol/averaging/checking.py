@@ -24,7 +24,6 @@ from atoll.protocol.rules.deadline import chunk_seconds, slowest_link
 from atoll.protocol.rules.pace import Course
 from atoll.protocol.wire.control_messages import Doubt
 from atoll.protocol.wire.messages import Body, Seal, encode
-from atoll.protocol.wire.transport import PeerId
 
 from .checks import Checks
 from .device_encoder import Encoded
@@ -271,7 +270,7 @@ class Checking(RoundState):
         around, began = self.around, self.around.transport.now()
         if not frames:
             return []
-        asking = asyncio.get_running_loop().create_task(self._ask(self.peers[reducer], digest, frames))
+        asking = asyncio.get_running_loop().create_task(self._ask(reducer, digest, frames))
         try:
             while not (await asyncio.wait([asking], timeout=waits.RETRY(self.silence)))[0]:
                 if self.outcome.done() and around.messenger.epoch > began:
@@ -279,7 +278,6 @@ class Checking(RoundState):
                 # Averages that are still arriving share the links with the evidence.
                 since, patience = max(began, self._held_at, around.messenger.epoch), self._evidence_seconds()
                 is_late = around.transport.now() > since + patience
-                # A reducer that has left the round still delivers, unless it has restarted.
                 is_gone = reducer in self._gone and around.transport.now() > since + self.silence
                 if (is_gone or self._silent(reducer) > self.silence) and (is_late or not self.outcome.done()):
                     raise PeerUnreachable(f"nothing from its reducer in {self.silence:.1f} s")
@@ -290,14 +288,19 @@ class Checking(RoundState):
             asking.cancel()
             await asyncio.gather(asking, return_exceptions=True)
 
-    async def _ask(self, reducer: PeerId, digest: bytes, frames: int) -> list[bytes]:
+    async def _ask(self, reducer: int, digest: bytes, frames: int) -> list[bytes]:
         limit = signed_limit(self.around.replica.codec, self._chunks.chunk, self._merging)
+        peer = self.peers[reducer]
         while True:
+            has_left = reducer in self._gone
             try:
-                return await fetch(self.around.transport, reducer, self.roster_id + digest, frames, limit, self.silence)
+                return await fetch(self.around.transport, peer, self.roster_id + digest, frames, limit, self.silence)
             except PeerMisbehaved:
                 raise
             except (TransportError, TimeoutError):
+                # A reducer that has left the round still delivers, unless it has restarted and lost the evidence.
+                if has_left and not self.outcome.done():
+                    raise PeerUnreachable("its reducer has left the round") from None
                 await asyncio.sleep(waits.RETRY(self.silence))
 
     def _pass(self, digest: bytes) -> None:

@@ -90,6 +90,8 @@ class Calling:
     """Maps each peer that joined another coordinator's round to that coordinator."""
     refused: set[PeerId] = field(default_factory=set, kw_only=True)
     """The expected peers that have refused although they are at the base."""
+    unanswered: set[PeerId] = field(default_factory=set, kw_only=True)
+    """The expected peers that were heard during the matchmaking, and have not answered."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     fragment: int | None = None
     """The fragment to average. None means the one that is due at the base."""

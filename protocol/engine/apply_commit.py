@@ -285,7 +285,9 @@ class CommitApplier:
             relayed = sorted(relayed, key=lambda peer: (core.messenger.failing(peer), nearness(peer)))[:NEIGHBOURS]
         wait = seconds + waits.LATENCY(core.silence)
         slow = _slow_uplinks(seal)
-        has_direct = any(not core.messenger.failing(peer) and peer not in slow for peer in direct)
+        # A helper has only the averages that it has made, until it has fetched the others itself.
+        sources = direct if core.is_crowded else [peer for peer in direct if number_of(peer, seal) is not None]
+        has_direct = any(not core.messenger.failing(peer) and peer not in slow for peer in sources)
         last = (1 + RETRIES * bool(neighbours)) * wait if has_direct else 0.0
         delays = dict.fromkeys(direct, 0.0) | dict.fromkeys(neighbours, wait) | dict.fromkeys(relayed, last)
         return {peer: last + 2 * wait if peer in slow else delay for peer, delay in delays.items()}

@@ -12,8 +12,9 @@ from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, ResourceError, StateError, TransportError
 from atoll.protocol.rules.commits import check_child, number_of
+from atoll.protocol.rules.position import Position
 from atoll.protocol.sync.fetcher import Plan, Step
-from atoll.protocol.sync.forks import averages, lost_between, place_in, way_down
+from atoll.protocol.sync.forks import averages, last_with_effect, lost_between, place_in, way_down
 from atoll.protocol.sync.server import Declined
 from atoll.protocol.wire.messages import Body, Head, better, hash_of
 from atoll.protocol.wire.transport import PeerId
@@ -24,6 +25,7 @@ from .context import Context
 from .head_tracker import HeadTracker
 from .island_control import IslandControl
 from .island_update import IslandUpdate
+from .past_rosters import RECENT
 from .recent_commits import RecentCommits
 from .restore_state import StateRestorer
 from .round_runner import RoundRunner
@@ -348,11 +350,12 @@ class CatchUp:
         """Build the state of another head next to our own, and then switch to it.
 
         This leaves a fork, or fast-forwards over commits that peers no longer keep. Nothing is discarded until the new
-        state is complete and every commit on the way has been validated. Uncommitted progress is carried over if our
-        head is an ancestor of the new one and none of that progress was averaged in between. Otherwise it is dropped
-        and reported as lost.
+        state is complete and every commit on the way has been validated. Uncommitted progress is carried over if the
+        new chain has all commits that it depends on, and has averaged none of it. Otherwise it is dropped and reported
+        as lost.
         """
-        self._above = await self._transport.offload(way_down, plan, self._core.head, self._above, self._store.commit)
+        base = await self._transport.offload(self._last_with_effect)
+        self._above = await self._transport.offload(way_down, plan, base.head, self._above, self._store.commit)
         if plan.checkpoint is not None:
             start = plan.checkpoint
             await self._bring(start.donors, self._fetcher.download(start, self._store))
@@ -370,7 +373,7 @@ class CatchUp:
             except ResourceError as error:
                 self._events("warning", message=f"the island did not freeze: {error}")
         before, params = self._core.head, self._core.replica.params
-        leapt = await self._kept_over() if self._island is not None else None
+        leapt = await self._kept_over(base) if self._island is not None else None
         self._core.moving = True
         self._core.replica.adopt(replica.state, replica.position, replica.rank, residual=leapt is not None)
         self._ends.clear()
@@ -417,18 +420,24 @@ class CatchUp:
             self._disbelieve(_having(plan, step.position.head))
             raise
 
-    async def _kept_over(self) -> list[Body] | None:
-        """Return the commits up to the new head if our uncommitted progress can survive them, and take their leases.
+    def _last_with_effect(self) -> Position:
+        """Return our position without the last commits that only leased samples to others. Reads the disk."""
+        own = self._core.replica.position
+        entries = self._store.chain(own.head.id, max(own.head.height - RECENT, 1))
+        return last_with_effect(own, self._core.me, [entry.position for entry in entries], self._store.commit)
+
+    async def _kept_over(self, base: Position) -> list[Body] | None:
+        """Return the commits from ``base`` to the new head if our progress can survive them, and take their leases.
 
         It survives if no commit averaged any of it and its samples were not leased to another peer. The result is None
         if that is untrue or unknown.
         """
         assert self._island is not None
         replica, bodies = self._core.replica, list(self._above.values())[::-1]
-        if not bodies or bodies[0].parent != replica.position.head.id:
+        if not bodies or bodies[0].parent != base.head.id:
             return None
         try:
-            check_child(bodies[0], replica.position, self._core.manifest, self._layout)
+            check_child(bodies[0], base, self._core.manifest, self._layout)
         except PeerMisbehaved:
             return None  # That chain may have leased the samples that we used to other peers.
         if bodies[0].state != await replica.digest(self._transport):

@@ -161,8 +161,13 @@ class Coordinator:
         """Return whether over a quarter of the peers at our head have refused our first invitation on this base.
 
         They have penalised us, or expect an earlier candidate, and would lose the round. Nobody tells us otherwise.
+        The same goes for peers that we hear and that do not answer, because our messages may not reach them. If another
+        call has failed on this base, the fault is more likely theirs.
         """
-        return 4 * len(calling.refused) > len(calling.expected) + 1 and self._me not in self._succession.voids
+        missing = set(calling.refused)
+        if not self._succession.voids:
+            missing |= calling.unanswered
+        return 4 * len(missing) > len(calling.expected) + 1 and self._me not in self._succession.voids
 
     def _take_back(self, calling: Calling) -> None:
         """Move back in the order, and say so. The others would keep waiting for a peer that is alive and first."""
@@ -253,6 +258,7 @@ class Coordinator:
             # silent may be suspended or cut off, which is no fault.
             if self._messenger.heard(peer) > (began + window) / 2 and peer not in self._succession.slow:
                 self._penalties.miss(peer, Role.MEMBER, "it has ignored an invitation")
+                calling.unanswered.add(peer)
 
     async def _may_seal(self, calling: Calling, call: Call, own: Member, chosen: list[PeerId]) -> bool:
         """Act on what the answers have shown, and return whether the peers that joined should have their round."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
 from itertools import takewhile
 from statistics import median_high
@@ -55,6 +56,8 @@ class LeaderElection:
         """Those of them whose own stated links are slow, if another member can be called, perhaps through a relay."""
         self._stated: dict[str, bool] = {}
         """Whether each member of the last committed roster is reachable."""
+        self._deadline = 0.0
+        """The seconds that were allowed for the last committed round that averaged."""
         self.rosters = core.rosters
         self._led: dict[PeerId, int] = {}
         """Per coordinator, the height of its last commit."""
@@ -135,6 +138,7 @@ class LeaderElection:
         self.rosters.note(seal)
         self._stated = {member.peer: member.reachable for member in seal.members}
         if seal.parts:
+            self._deadline = seal.deadline
             peers = [PeerId(member.peer) for member in seal.members]
             self.slow = self.slow.difference(peers) | {peers[member] for member in seal.slow}
             relayed = self._core.relay_of(seal.members).reserved
@@ -265,6 +269,18 @@ class LeaderElection:
                 self._busy.setdefault(peer, (self._transport.now(), named))
                 self._penalties.miss(peer, Role.MEMBER, BUSY)
 
+    def _is_under_way(self, calling: Calling) -> bool:
+        """Return whether most members of the last roster are busy with one other round, which may still commit.
+
+        On slow links that round can take many failure timeouts, and a rival on the same base would only fork the run.
+        """
+        named = Counter(other for peer, other in calling.busy.items() if peer in self._stated)
+        is_in_time = self._transport.now() < self._core.base_since + self._deadline
+        return is_in_time and any(
+            2 * count > len(self._stated) and not self._is_passed_over(other) and other not in calling.entered
+            for other, count in named.items()
+        )
+
     def gives_way(self, calling: Calling, *, over: bool = False) -> bool:
         """Return whether we should yield, because invited peers report having joined a coordinator earlier in order.
 
@@ -278,6 +294,8 @@ class LeaderElection:
                 roster would be the smaller of two.
         """
         now = self._transport.now()
+        if self._is_under_way(calling):
+            return True
         # Yielding to a coordinator whose invitation we refuse would leave the round to the few who accept it.
         earlier = {
             peer: other

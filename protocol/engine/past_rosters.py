@@ -103,6 +103,8 @@ class PastRosters:
         self.fewest_steps = self._fewest_steps_after(seal)
         if seal.parts:
             self.contributors.append({member.peer for member in seal.members if member.weight})
+        elif not self.contributors and (training := {member.peer for member in seal.members if member.steps}):
+            self.contributors.append(training)  # The first round with work should not omit most peers either.
         for member in seal.members:
             self._speeds[PeerId(member.peer)] = token_speed(member, self._manifest)
             if member.weight:

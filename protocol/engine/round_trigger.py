@@ -11,7 +11,7 @@ from atoll.protocol.membership.directory import PUBLISH_EVERY, READ_EVERY
 from atoll.protocol.rules.pace import Slack, window_of
 from atoll.protocol.rules.stages import StageSchedule
 from atoll.protocol.wire.control_messages import Report
-from atoll.protocol.wire.messages import MAX_ROUND_GAP, Head
+from atoll.protocol.wire.messages import MAX_ROUND_GAP, Head, better
 from atoll.protocol.wire.transport import PeerId
 
 from .conduct.penalties import Role
@@ -28,6 +28,9 @@ LATE_COMMITS = 2
 CATCHING_UP = 8
 """The same where nodes train through rounds. If rounds follow each other at once, a slow downlink gains on the run only
 while they wait for it."""
+LATE_MARGIN = 1.5
+"""The wait for such a peer, as a multiple of the time in which its downlink must carry a commit. Its requests and its
+report take time too."""
 LONGEST_TRANSFER = 3
 """The most that a round's duration counts for in the wait for such a peer, in ideal transfers. The rest was a fault."""
 MEETING = PUBLISH_EVERY + 2 * READ_EVERY[1]
@@ -306,7 +309,7 @@ class RoundTrigger:
         A peer that misses a round can fetch its averages only after the commit. If the next round follows at once, it
         misses that one too, and so on for ever. The others train meanwhile. A downlink that can follow the run carries
         a commit in the planned time between two rounds, or in the time that a round takes if that is longer.
-        Nobody can delay a round for longer than that.
+        It gets half as much again, and nobody can delay a round for longer.
         """
         core, head = self._core, self._core.head
         if self._flights.several or not self._rules.nodes or len(live) >= self._rules.max_group:
@@ -318,17 +321,17 @@ class RoundTrigger:
             if (claimed := self._heads.claimed.get(peer)) is not None
             and peer not in live
             and not self._messenger.failing(peer)
-            and head.height - behind <= claimed.height < head.height
+            and claimed.height >= head.height - behind
+            and better(head, claimed)  # A peer on a lighter fork is about to follow too, however long that fork is.
         )
         if not any(late):
             return False
         now = self._transport.now()
-        self._reached(
-            now + waits.QUICK_POLL(self._silence)
-        )  # A late peer's arrival does not always wake the main loop.
+        # A late peer's arrival does not always wake the main loop.
+        self._reached(now + waits.QUICK_POLL(self._silence))
         longest = self.slack().interval
         if core.manifest.trains_through:
-            longest = max(longest, self._transfer_seconds)
+            longest = LATE_MARGIN * max(longest, self._transfer_seconds)
         if not (core.rosters.can_wait or core.winding_up):  # What the others train meanwhile would exceed the budget.
             longest = min(longest, waits.BRIEF(self._silence))
         return not self._reached(core.base_since + longest)
@@ -388,6 +391,8 @@ class RoundTrigger:
         """Reset the timers, because the next round is for another outer-step slot."""
         self.quorum_since = None
         self._fruitless = 0
+        # A pause that has grown with failed calls must not delay the next round, which this peer may have to call.
+        self.rests_until = min(self.rests_until, self._transport.now() + waits.BRIEF(self._silence))
 
     def forget(self, peer: PeerId) -> None:
         self._patience.pop(peer, None)

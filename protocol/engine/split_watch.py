@@ -43,6 +43,8 @@ class SplitWatch:
             return False
         if any(better(plan.offered[peer], core.head) and self._may_train(peer) for peer in holders):
             return False
+        if plan.head.weight == core.head.weight:
+            return True  # That chain has only granted more leases, and switching would drop our steps for nothing.
         now, known = core.transport.now(), self._other
         patience = self._rounds * period + waits.STOPPED_CHAIN(core.silence)
         if core.elapsed() > patience:

@@ -159,7 +159,10 @@ class _Direction:
             rate, self._probed, self._careful = min(max(rate, self.stated / 2), self.stated), 0.0, CAREFUL
             self._reached.clear()
         elif reading.is_portion:
-            rate, self._careful = min(rate, GROWTH[self._careful > 0] * self.stated), max(self._careful - 1, 0)
+            # A portion that has arrived is only a lower bound. A smaller one would show less still, since more of its
+            # time is latency.
+            rate = min(max(rate, self.stated), GROWTH[self._careful > 0] * self.stated)
+            self._careful = max(self._careful - 1, 0)
         elif reading.is_limit:
             # One bad round may be an accident, so the reading before it still counts.
             self._reached, self._probed = deque(list(self._reached)[-1:], MEMORY), 0.0

@@ -49,6 +49,7 @@ class Piece:
     limit: int
     holders: int = 0
     asked_at: float = 0.0
+    """When it was requested, or when its holder last delivered an earlier piece."""
     done: bool = False
 
 
@@ -177,6 +178,9 @@ class Downloader:
                 piece = owed.popleft()
                 piece.holders -= 1
                 collection.tries[peer] = 0
+                # The wait in the queue is no delay. If our own downlink is the limit, duplicates would only fill it.
+                for queued in owed:
+                    queued.asked_at = now()
                 average = now() - began if not average else 0.8 * average + 0.2 * (now() - began)
                 await collection.arrived(piece, data)
         finally:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.rules.commits import averaged_of, members_in
+from atoll.protocol.rules.commits import averaged_of, members_in, number_of
+from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.messages import Body, Commit, Head
 from atoll.protocol.wire.transport import PeerId
 
@@ -55,6 +56,28 @@ def lost_between(
             tokens += count if member.peer == peer else 0
         commit_id, height = known.body.parent, height - 1
     return Lost(commits, tokens, False)
+
+
+def last_with_effect(
+    own: Position, peer: PeerId, entries: Sequence[Position], commit: Callable[[bytes], Commit | None]
+) -> Position:
+    """Return the newest position of our chain on which a peer's uncommitted progress depends.
+
+    The commits after it have neither averaged anything nor leased samples to the peer, so it loses nothing with them.
+
+    Args:
+        own: The peer's position.
+        peer: The peer.
+        entries: The last positions of its chain, oldest first.
+        commit: Returns a logged commit by id, or None.
+    """
+    earlier = {position.head.id: position for position in entries}
+    while (last := commit(own.head.id)) is not None and last.body.parent in earlier:
+        number = number_of(peer, last.body.seal)
+        if last.body.chunks or any(lease.member == number for lease in last.body.leases):
+            break
+        own = earlier[last.body.parent]
+    return own
 
 
 def way_down(

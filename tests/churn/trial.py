@@ -292,7 +292,7 @@ class FixedTrial(Trial):
         """Let the run settle after the faults, and judge its progress, its fairness and its budget."""
         swarm, loop, rules = self.swarm, self.swarm.network.loop, self.manifest.round
         ended = self.result.seconds
-        swarm.violations += await calm(accounts, ended, look, limit)
+        swarm.violations += await calm(accounts, ended, look, limit, self.unable())
         has_faults = bool(self.args.faults or self.args.tickets)
         if self.args.protocol is None:
             await asyncio.sleep(max(ended + RECOVERS * rules.silence - loop.time(), 0) if has_faults else 0)
@@ -312,6 +312,13 @@ class FixedTrial(Trial):
         limit = swarm.network.loop.time() + self.manifest.round.silence
         while swarm.best.height == height and swarm.network.loop.time() < limit:  # noqa: ASYNC110
             await asyncio.sleep(self.ledger.every)
+
+    def unable(self):
+        """Return the peers of a new run whose downlinks cannot carry the averages as fast as they are made."""
+        if self.args.protocol is not None:
+            return []
+        best = self.ideal_of(self.manifest)
+        return [name for name in self.machines.steps if not best.share(name, best.period(self.machines.steps))]
 
     def check_budget(self):
         self.result.budget, wrong = fairness.check_budget(self.swarm, self.dishonest)
@@ -484,7 +491,7 @@ def check_refusals(swarm):
         swarm.violations.append(f"the ticket of p0 expired and that of p1 was revoked; refused were {swarm.refusals}")
 
 
-async def calm(accounts, since, look, limit):
+async def calm(accounts, since, look, limit, excused=()):
     """Wait until all peers are together and have contributed after ``since``, at two checks ``look`` seconds apart.
 
     Returns what is still missing after ``limit`` seconds, as sentences.
@@ -493,7 +500,7 @@ async def calm(accounts, since, look, limit):
     ends, good = loop.time() + limit, 0
     while True:
         await asyncio.sleep(min(look, max(ends - loop.time(), 0)))
-        missing = accounts.check_together(since + 1) + accounts.check_everyone_contributes(since)
+        missing = accounts.check_together(since + 1) + accounts.check_everyone_contributes(since, excused)
         good = 0 if missing else good + 1
         if good == 2 or loop.time() >= ends:
             return missing

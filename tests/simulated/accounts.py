@@ -536,13 +536,14 @@ class Accounts:
                 found.append(f"{name} is {place} at {now:.1f} s, {now - since:.0f} s after the last fault")
         return found
 
-    def check_everyone_contributes(self, since: float) -> list[str]:
-        """Every peer is in some commit after ``since``, or waits because every seat is taken."""
+    def check_everyone_contributes(self, since: float, excused=()) -> list[str]:
+        """Every peer but the ``excused`` is in some commit after ``since``, or waits because every seat is taken."""
         inside = {
             name
             for commit_id, commit in self.swarm.commits.items() if self.swarm.committed_at[commit_id] > since
             for name, units in self.swarm.brought(commit) if units
         }  # fmt: skip
+        inside |= set(excused)
         inside |= {name for name, lives in self.swarm.lives.items() if lives and lives[-1].peer.standby}
         inside |= {name for name, node in self.swarm.nodes.items() if node.rested_at > since or node.is_resting}
         return [f"{name} contributed nothing after {since:.1f} s" for name in self.swarm.hosts if name not in inside]

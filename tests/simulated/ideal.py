@@ -107,9 +107,11 @@ def round_length(rules, steps, step_tokens=STEP_TOKENS):
 
 
 def faults_of(network, chaos):
-    """Return the faults of a run. The network's record names the smaller side of a split."""
-    strikes = [strike for strike in (chaos.log if chaos is not None else []) if strike.kind != "split"]
-    return [*network.faults, *(Fault(strike.at, strike.until, frozenset(strike.victims)) for strike in strikes)]
+    """Return the faults of a run. A split names one of its sides, and is ``apart``."""
+    strikes = chaos.log if chaos is not None else []
+    splits = {strike.at for strike in strikes if strike.kind == "split"}
+    found = [fault._replace(apart=False) for fault in network.faults if fault.at not in splits]
+    return found + [Fault(each.at, each.until, frozenset(each.victims), each.kind == "split") for each in strikes]
 
 
 class Ideal:
@@ -167,6 +169,7 @@ class Judge:
 
     def progress(self, calm_since: float, settled: float, end: float) -> Progress:
         """Judge the run until ``end``. Faults ended at ``calm_since``, and work until ``settled`` had its rounds."""
+        self._faults = [self._with_losers(fault) if fault.apart else fault for fault in self._faults]
         healthy, judged = [], []
         for at, looks in groupby(self._ledger.looks, key=lambda look: look.at):
             ideal = self._ideal_at(at)
@@ -181,6 +184,29 @@ class Judge:
                 healthy += looks
                 judged.append((at, period, self._due(ideal, period, looks)))
         return self._summed(healthy, [moment for moment in judged if moment[2]], calm_since)
+
+    def _with_losers(self, split):
+        """Return a split whose victims are the side that has lost its work.
+
+        Any run can keep only one side's work. Either may stay, unless the other could have delivered twice as much.
+        """
+        sides = split.victims, frozenset(self._speeds) - split.victims
+        merged, possible = Counter(), Counter()
+        others = [fault for fault in self._faults if fault is not split]
+        for at, looks in groupby(self._ledger.looks, key=lambda look: look.at):
+            ideal = self._ideal_at(at)
+            if ideal is None or not split.at <= at < split.until:
+                continue
+            struck = {name for fault in others if fault.at <= at < fault.until for name in fault.victims}
+            looks = list(looks)
+            for side in sides:
+                merged[side] += sum(self._speeds[x.name] * x.parts.get("merged", 0.0) for x in looks if x.name in side)
+                names = [look.name for look in looks if look.name in side - struck]
+                if len(names) >= ideal.manifest.round.quorum:
+                    period = ideal.period(names)
+                    possible[side] += sum(self._speeds[name] * ideal.share(name, period) for name in names)
+        losers, winners = sorted(sides, key=lambda side: (merged[side], possible[side]))
+        return split._replace(victims=winners if possible[losers] > 2 * possible[winners] else losers)
 
     def _due(self, ideal, period, looks):
         """Return the looks at one moment that the ideal run merges, each with the share that it does."""
