@@ -99,6 +99,8 @@ class LinkMeter:
         is_portion = 0 < due < sum(part.count for part in seal.parts)
         upload, download = self._acknowledged_rate(is_portion), self._download
         if commit is None:
+            # A round that is aborted early has failed for another reason, whatever had not arrived by then.
+            is_late = is_late and account.seconds > self._allowed + self._silence
             is_cut = is_late or is_fruitless
         elif is_cut and is_portion:
             # Missing bytes show only that the link is slower than the portion needed, and not by how much.

@@ -409,6 +409,7 @@ class Round(Reassignment, Voting):
                 return
             self._give_up_if_hopeless()
             self._give_up_if_fruitless()
+            self._give_up_if_obsolete()
             if self._turn_at is None and self._in_turn():
                 self._turn_at = self.around.transport.now()
             if self.leader() == self.me:

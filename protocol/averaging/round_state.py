@@ -46,8 +46,8 @@ class Surroundings:
     layout: ChunkLayout
     replica: Replica
     events: Events
-    fetch: Callable[[Body, list[PeerId], Callable[[bytes], bytes | None]], Awaitable[list[bytes]]]
-    """Fetches a body's averaged chunks from several peers, skipping those already held. Raises TransportError."""
+    fetch: Callable[[Body, list[PeerId], Callable[[bytes], bytes | None], dict[PeerId, float]], Awaitable[list[bytes]]]
+    """Fetches a body's averaged chunks from several peers; see :meth:`.sync.fetcher.Fetcher.chunks`."""
     everyone: Callable[[], Iterable[PeerId]]
     obsolete: Callable[[], bool]
     """Returns whether a better head than the round's base is known, in which case this peer does not sign."""

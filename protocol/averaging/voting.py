@@ -17,7 +17,7 @@ from atoll.protocol.rules.averaged_chunk import check_all, clipping_of, idleness
 from atoll.protocol.rules.commits import check_body, check_child, make_body, new_votes, votes_needed
 from atoll.protocol.rules.deadline import ASSUMED, SLOWEST, encoded_size
 from atoll.protocol.wire.control_messages import Ballot, Committed
-from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Seal, Vote, hash_of, vote_bytes
+from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Part, Seal, Vote, hash_of, vote_bytes
 from atoll.protocol.wire.transport import PeerId
 
 from .checking import Checking
@@ -217,7 +217,7 @@ class Voting(Checking):
             return
         count, needed = len(self.members), self._needed
         floor, messenger = self.started, self.around.messenger
-        lost = set(self._gone)
+        lost = {member for member in self._gone if member < count}  # A helper that has left had no vote.
         if self.around.transport.now() - floor > (patience := waits.CERTAINLY_GONE(self.silence)):
             lost |= {
                 member for member in range(count)
@@ -235,6 +235,11 @@ class Voting(Checking):
             self.outcome.set_exception(
                 RoundVoid(f"{len(lost)} of {count} members are gone or do not sign, {needed} are needed")
             )
+
+    def _give_up_if_obsolete(self) -> None:
+        """Abort a round that this member would no longer sign, instead of waiting for its deadline."""
+        if self.signed is None and not self.outcome.done() and self.around.obsolete():
+            self.outcome.set_exception(RoundVoid("a better head than its base is known"))
 
     def hindered(self) -> bool:
         """Return whether the coordinator of this finished round spoiled or delayed it as a reducer or with its link."""
@@ -399,8 +404,14 @@ class Voting(Checking):
             voters = list(proposal.votes) if proposal is not None else []
             ordered = [*voters, *(m for m in range(len(self.members)) if m not in voters)]
             donors = [self.peers[m] for m in ordered if m != self.me and self._alive(m)]
+            # The download ends only with its last chunk, which must not wait in a slow uplink.
+            delays = {self.peers[member]: waits.REPEAT(self.silence) for member in self._slow}
+            if is_committed and self.me in self._slow:
+                for stream in self._work.values():
+                    stream.cancel()  # It would bring the same chunks a second time.
             try:
-                for entry, data in zip(body.chunks, await around.fetch(body, donors, self.held.get), strict=True):
+                fetched = await around.fetch(body, donors, self.held.get, delays)
+                for entry, data in zip(body.chunks, fetched, strict=True):
                     self.held[entry.hash] = data
             except TransportError:
                 await self._changed.wait(waits.RETRY(self.silence))
@@ -421,15 +432,16 @@ class Voting(Checking):
             parts = [part for part in parts if not self._work[part.first, part.count].done()]
             if self.has_commit and self._deferred:
                 # A reducer that has left the round does not answer a deferred stream, so only one that delivers counts.
-                parts = [
-                    part for part in parts
-                    if self.chunks[part.first + part.count - 1] is None
-                    and (part.first not in self._deferred or self.chunks[part.first] is not None)
-                ]  # fmt: skip
+                parts = [part for part in parts if self._delivers(part)]
             since = max(since, self._held_at)
             patience += 2 * len(parts) * self._download_seconds / len(self.chunks)
         are_alive = all(self._alive(part.reducer) and part.reducer not in self._distrusted for part in parts)
         return bool(parts) and are_alive and self.around.transport.now() - since < patience
+
+    def _delivers(self, part: Part) -> bool:
+        """Return whether a partition lacks averages, and its stream either was never deferred or has brought one."""
+        chunks = self.chunks[part.first : part.first + part.count]
+        return None in chunks and (part.first not in self._deferred or any(chunks))
 
     @cached_property
     def _download_seconds(self) -> float:

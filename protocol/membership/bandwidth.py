@@ -216,8 +216,8 @@ class Rates:
 
     def recall(self, upload: float, download: float) -> None:
         """State what the previous process stated. A slow link that states nothing holds up a whole round."""
-        self._up.at_least(upload)
-        self._down.at_least(download)
+        self._up.read(Reading(upload, is_sure=True, is_limit=False))
+        self._down.read(Reading(download, is_sure=True, is_limit=False))
 
     def round(self, account: Account, ended: float, readings: tuple[Reading, Reading] | None = None) -> None:
         """Update the estimate from a round that has just ended, at time ``ended``.
