@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection
 from itertools import takewhile
 from statistics import median_high
@@ -274,12 +273,17 @@ class LeaderElection:
 
         On slow links that round can take many failure timeouts, and a rival on the same base would only fork the run.
         """
-        named = Counter(other for peer, other in calling.busy.items() if peer in self._stated)
-        is_in_time = self._transport.now() < self._core.base_since + self._deadline
-        return is_in_time and any(
-            2 * count > len(self._stated) and not self._is_passed_over(other) and other not in calling.entered
-            for other, count in named.items()
-        )
+        if self._transport.now() >= self._core.base_since + self._deadline:
+            return False
+        for other in dict.fromkeys(calling.busy.values()):
+            # That coordinator's own answer may be stuck behind its uploads.
+            inside = {other, *(peer for peer, named in calling.busy.items() if named == other)}
+            is_credible = other not in {self._me, *calling.entered, *calling.refused} and not self._is_passed_over(
+                other
+            )
+            if is_credible and 2 * len(inside & self._stated.keys()) > len(self._stated):
+                return True
+        return False
 
     def gives_way(self, calling: Calling, *, over: bool = False) -> bool:
         """Return whether we should yield, because invited peers report having joined a coordinator earlier in order.
@@ -294,7 +298,7 @@ class LeaderElection:
                 roster would be the smaller of two.
         """
         now = self._transport.now()
-        if self._is_under_way(calling):
+        if over and self._is_under_way(calling):
             return True
         # Yielding to a coordinator whose invitation we refuse would leave the round to the few who accept it.
         earlier = {

@@ -30,9 +30,6 @@ from .options import parse
 from .result import Result, describe, describe_time
 from .trial import simulate
 
-MANY = 20
-"""The number of seeds from which compiling the kernels pays. They save a sixth of the time, and give the same bits."""
-
 
 def code() -> str:
     """Return a short hash of the code that decides a result: the protocol, the planner and the simulation."""
@@ -48,17 +45,18 @@ def code() -> str:
 
 
 def results(args: argparse.Namespace, seeds: Sequence[int]) -> Generator[Result]:
-    """Yield the results as they come. Some are missing if a worker is killed."""
-    compiled = len(seeds) >= MANY or args.scenario is not None
+    """Yield the results as they come. Some are missing if a worker is killed.
+
+    The kernels are always compiled. They round clipping differently from numpy, and a replay must give the same run.
+    """
     if args.jobs == 1 or len(seeds) < 2:
-        if compiled:
-            kernels.warm_up()
+        kernels.warm_up()
         yield from (simulate(args, seed) for seed in seeds)
         return
     # Workers are not forked, because numerical libraries may have threads here.
     context = multiprocessing.get_context("spawn")
     others = set(multiprocessing.active_children())
-    pool = ProcessPoolExecutor(min(args.jobs, len(seeds)), context, begin_worker, (compiled,))
+    pool = ProcessPoolExecutor(min(args.jobs, len(seeds)), context, begin_worker)
     try:
         for future in as_completed([pool.submit(simulate, args, seed) for seed in seeds]):
             yield future.result()
@@ -197,12 +195,11 @@ def replay(given: list[str], seed: int) -> str:
     return shlex.join(["python", "-m", "tests.churn", *kept, "--seed", str(seed)])
 
 
-def begin_worker(compiled: bool) -> None:
+def begin_worker() -> None:
     """Set up a worker, which ends with its parent."""
     die_with_parent()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    if compiled:
-        kernels.warm_up()
+    kernels.warm_up()
     collect_rarely()
 
 

@@ -35,7 +35,7 @@ SHORT = ["--protocol", "3", "--peers", "3..4", "--rounds", "4", "--step-time", "
 @pytest.mark.long
 def test_many_seeds_use_compiled_kernels_and_give_the_same_traces() -> None:
     args = churn.parse(["--protocol", "3", "--peers", "3", "--rounds", "2", "--step-time", "0.5", "--vary"])
-    seeds = range(batch.MANY)
+    seeds = range(20)
     with kernels.using(kernels.NUMPY):
         plain = [churn.simulate(args, seed).trace for seed in seeds]
     kernels.configure()

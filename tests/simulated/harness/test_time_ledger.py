@@ -138,3 +138,19 @@ def test_the_tolerance_of_the_mean_covers_the_clipping_of_nearly_equal_contribut
         worst = max(worst, np.abs(found - wanted.mean(axis=0)).max() / (magnified * rounding))
         assert magnified > 10 * merged.CANCELLATION
     assert 0 < worst < 1
+
+
+def test_either_side_of_a_split_may_stay_unless_the_other_has_twice_its_speed():
+    def reached(steps, winners):
+        volunteers = {f"p{number}": ideal.Volunteer(step) for number, step in enumerate(steps)}
+        looks = [
+            Look(at, name, {"merged" if name in winners else "aborted": 1.0})
+            for at in range(200)
+            for name in volunteers
+        ]
+        best, split = ideal.Ideal(RUN, volunteers), Fault(0, 200, frozenset(["p0", "p1"]), apart=True)
+        judge = ideal.Judge(SimpleNamespace(looks=looks, every=1.0), volunteers, [split], lambda _: best)
+        return judge.progress(200, 200, 200).whole
+
+    assert reached([1, 1, 1.5, 1.5], ["p0", "p1"]) == reached([1, 1, 1.5, 1.5], ["p2", "p3"]) == 1
+    assert reached([1, 1, 3, 3], ["p2", "p3"]) == reached([1, 1, 1, 1], []) == 0

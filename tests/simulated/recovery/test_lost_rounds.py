@@ -8,6 +8,7 @@ import itertools
 import pytest
 
 from atoll.protocol.engine.conduct.penalties import Role
+from atoll.protocol.engine.round_runner import RoundRunner
 from atoll.protocol.wire.messages import hash_of
 
 from ..support.small_swarms import SILENCE
@@ -161,3 +162,53 @@ def test_a_peer_without_samples_gets_some_before_a_long_round_and_does_not_lower
     assert seals[0].leases
     assert contributors(swarm, seals[1]) == {"p0", "p1", "p2"}
     assert entry(seals[2], "p3").weight > 0
+
+
+def test_peers_outside_a_long_round_start_no_rival_to_it():
+    swarm = elastic_swarm([0.5] * 2, parameters=1 << 18, bandwidth=20_000)
+
+    async def main():
+        await until(lambda: swarm.best.height >= 3)
+        await asyncio.sleep(1)
+        await until(lambda: swarm.life("p0").peer._flights)
+        for name in ("p2", "p3", "p4"):
+            swarm.add(name, upload=1e6, download=1e6)
+            swarm.disks[name].files = dict(swarm.disks["p0"].files)
+        height = swarm.best.height
+        await until(lambda: swarm.best.height > height)
+
+    assert contributors(swarm, play(swarm, main())[-1]) == {"p0", "p1"}
+
+
+def test_a_coordinator_whose_calls_do_not_arrive_lets_another_call():
+    swarm = elastic_swarm([0.3] * 6)
+
+    async def main():
+        await until(
+            lambda: all(swarm.life(name).peer.head.outer_step >= 3 for name in swarm.steps) if swarm.commits else False
+        )
+        await asyncio.sleep(0.5)
+        first = swarm.name_of(swarm.life("p0").peer._succession.ordered()[0])
+        deaf = [name for name in swarm.steps if name != first][:2]
+        swarm.network.cut(first, deaf, one_way=True)
+        height = swarm.best.height
+        await until(lambda: swarm.best.height > height)
+        assert contributors(swarm, swarm.commits[swarm.best.id].body.seal) >= set(deaf)
+
+    play(swarm, main())
+
+
+def test_a_round_on_an_outdated_base_ends_at_once(monkeypatch):
+    swarm, began = elastic_swarm([2.0] * 4, **LONG_ROUNDS), []
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        sealed = len(swarm.seals)
+        await until(lambda: len(swarm.seals) > sealed)
+        began.append(swarm.network.loop.time())
+        with monkeypatch.context() as patched:
+            patched.setattr(RoundRunner, "_obsolete", lambda *_: True)
+            await until(lambda: swarm.named("void"))
+
+    play(swarm, main())
+    assert swarm.named("void")[0][0] < began[0] + SILENCE

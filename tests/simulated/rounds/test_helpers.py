@@ -97,6 +97,20 @@ def test_the_members_take_over_from_a_failed_helper_within_the_round(fault, monk
     assert after < 1.2 * ALONE
 
 
+def test_helpers_that_leave_cannot_abort_a_round(monkeypatch):
+    swarm = homes(3, relay=2, helps=True)
+    add_helper(swarm, 20)
+    leaving = []
+
+    def leave(current):
+        leaving.append(current.roster_id)
+        swarm.network.at(swarm.network.loop.time() + 1, current.end)
+
+    rounds(swarm, 2, lambda: on_helper_round(monkeypatch, leave))
+    assert leaving.count(leaving[0]) == 2
+    assert told(swarm, "void") == []
+
+
 def test_a_lying_helper_is_proven_and_replaced(monkeypatch):
     swarm = homes(relay=20, helps=True)
     swarm.conduct["bootstrap"], swarm.lied["bootstrap"] = "huge", []

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from atoll.protocol.averaging.link_meter import LinkMeter
 from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.engine.link_report import LinkReport
@@ -75,6 +76,23 @@ def test_a_portion_that_passes_as_one_burst_does_not_make_its_member_fast():
     assert stated(FAST, is_limit=False) == FAST / 10
     assert stated(FAST / 16, is_limit=True) == FAST / 16
     assert stated(FAST, is_limit=False) == pytest.approx(1.1 * FAST / 16)
+    for _ in range(5):  # A portion that has arrived shows only a lower bound.
+        assert stated(FAST / 40, is_limit=False) == pytest.approx(1.1 * FAST / 16)
+
+
+@pytest.mark.parametrize(("seconds", "is_limit"), [(4.0, False), (20.0, True)])
+def test_an_aborted_round_shows_a_slow_link_only_if_it_had_its_time(seconds, is_limit):
+    seal = sealed(FAST, FAST, FAST)
+    account = Account(seal, 0, 1.0, 1.0, seconds, 0, 0, whole=False)
+    readings = LinkMeter(seal, 0, silence=5.0, allowed=10.0).readings(account, None)
+    assert [reading.is_limit for reading in readings] == [is_limit] * 2
+
+
+def test_recalled_rates_outlast_one_slow_round():
+    rates, slow = Rates(0.0), Reading(FAST / 20, is_sure=True, is_limit=False)
+    rates.recall(FAST, FAST)
+    rates.round(Account(sealed(FAST, FAST, FAST), 0, 1.0, 1.0, 10.0, 0, 0, whole=True), 0.0, (slow, slow))
+    assert (rates.upload, rates.download) == (FAST, FAST)
 
 
 def test_a_slow_newcomer_that_has_sent_nothing_is_told_its_portion():

@@ -72,3 +72,16 @@ def test_below_what_is_kept_nothing_counts() -> None:
     assert lost(chain("1", "2x", "3x") | new, head("3x", 3), head("9", 9), path=path[:-1]) == (2, 20, True)
     assert lost(chain("3x", parent=b"2x", height=2) | new, head("3x", 3), head("9", 9), path=path) == (1, 10, True)
     assert lost(new, head("3x", 3), head("9", 9), path=path) == (0, 0, True), "a full disk has kept none of the fork"
+
+
+@pytest.mark.parametrize(
+    ("third", "fourth", "kept"), [("b", "b", "2"), ("a", "b", "3"), ("b", "a", "4"), ("averaged", "b", "3")]
+)
+def test_progress_does_not_depend_on_commits_that_only_lease_to_others(third, fourth, kept) -> None:
+    commits = chain("1", "2", "3", "4")
+    for name, what in {"2": "averaged", "3": third, "4": fourth}.items():
+        body = commits[name.encode()].body
+        body.chunks = [None] if what == "averaged" else []
+        body.leases = [SimpleNamespace(member="ab".find(what))]
+    positions = [SimpleNamespace(head=head(str(height), height)) for height in range(1, 5)]
+    assert forks.last_with_effect(positions[-1], PeerId("a"), positions, commits.get).head.id == kept.encode()

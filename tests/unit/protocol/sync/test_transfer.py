@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -30,6 +31,7 @@ from atoll.protocol.rules.commits import START
 from atoll.protocol.sim.network import SimNetwork, SimTransport
 from atoll.protocol.storage.checkpoints import blob_span
 from atoll.protocol.storage.store import Store
+from atoll.protocol.sync.download import Piece
 from atoll.protocol.sync.fetcher import RETRIES, Fetcher, Plan
 from atoll.protocol.sync.server import (
     PROTOCOL,
@@ -788,6 +790,26 @@ def test_a_slow_donor_does_not_hold_up_the_others() -> None:
     arrived(store)
     assert alone.reports == {}
     assert world.network.loop.clock < alone.network.loop.clock
+
+
+def test_a_slow_downlink_gets_no_piece_twice() -> None:
+    blobs = [bytes([number]) * 10_000 for number in range(13)]
+    held = {blake3(blob).digest(): blob for blob in blobs}
+    pieces = [Piece(index, name, GetChunk(name), 10_000) for index, name in enumerate(held)]
+
+    async def program(transport: Transport, fetcher: Fetcher, donors: list[PeerId]) -> None:
+        world.network.hosts["joiner"].bandwidth(upload=1e6, download=20_000)
+        await fetcher._downloader.collect(pieces, donors, lambda index, data: None)
+
+    def serve(name: bytes) -> bytes:
+        asked.append(name)
+        return held[name]
+
+    asked: list[bytes] = []
+    donors = {name: lambda transport: Donor(transport, empty(), recent=serve) for name in "abcd"}
+    world = World(**donors)
+    world.run(program)
+    assert sorted(asked) == sorted(held)
 
 
 @settings(max_examples=40, deadline=None)
