@@ -196,10 +196,14 @@ class Coordinator:
         fragment = self._layout.due(self._core.head.outer_step) if leases else self._core.fragment
         nonce, head = self._transport.nonce(), self._core.head
         seen = Shown(self._manifest, self._layout, self._signer)
-        calling = Calling(nonce, self._core.next_round, head, set(chosen), leases, fragment=fragment, seen=seen)
+        invited = [*chosen, *spare][: self._manifest.round.max_group - 1]
+        # Peers that have passed us over send us no reports, so only their answers can tell us.
+        members = {member.peer for member in self._core.rosters.members}
+        expected = {peer for peer in invited if peer in live or (peer in members and self._heads.is_here(peer))}
+        calling = Calling(nonce, self._core.next_round, head, expected, leases, fragment=fragment, seen=seen)
         self._engagement.begin_call(calling)
         call = Call(nonce, calling.round, fragment, head, leases)
-        self._messenger.post_all([*chosen, *spare][: self._manifest.round.max_group - 1], call)
+        self._messenger.post_all(invited, call)
         if self._manifest.round.helpers and not leases and (offered := self._core.directory.helpers()):
             self._transport.random.shuffle(offered)
             unfit = self._rounds.unfit()
@@ -229,6 +233,7 @@ class Coordinator:
             if call.leases
             else max(window, frozen + waits.REPEAT(self._silence))
         )
+        repeat_at = frozen + waits.QUICK_POLL(self._silence)
         while not calling.complete() and self._transport.now() < window and not self._core.stopping:
             calling.changed.clear()
             await self._rounds.land_beside()
@@ -241,17 +246,20 @@ class Coordinator:
                     calling.answer(peer)
                 # A slow peer's answer may be stuck behind the traffic of the last round, and that of a penalised one
                 # may never come. The round needs neither once it has a quorum.
-                is_late = self._transport.now() - frozen > waits.BRIEF(self._silence) + live[peer].step_time
+                step_time = live[peer].step_time if peer in live else slowest
+                is_late = self._transport.now() - frozen > waits.BRIEF(self._silence) + step_time
                 is_doubtful = peer in self._succession.slow or self._penalties.has(peer, Role.MEMBER)
+                is_doubtful = is_doubtful or peer not in live
                 if is_late and is_doubtful and self._is_quorum(calling, own):
                     calling.answer(peer)
                 # A penalised coordinator that is honest releases its members as soon as the others refuse it.
                 if is_late and peer in calling.busy and self._penalties.has(calling.busy[peer], Role.COORDINATOR):
                     calling.answer(peer)
             try:
-                async with asyncio.timeout(waits.QUICK_POLL(self._silence)):
+                async with asyncio.timeout(max(repeat_at - self._transport.now(), 0)):
                     await calling.changed.wait()
             except TimeoutError:
+                repeat_at = self._transport.now() + waits.QUICK_POLL(self._silence)
                 self._messenger.post_all(list(calling.busy), call)
         for peer in calling.expected - calling.answered - calling.busy.keys():
             # A peer that is heard but does not answer is still invited, but is not awaited for a while. One that fell

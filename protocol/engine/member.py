@@ -161,8 +161,7 @@ class RoundMember:
             entered = await self._training.enter(call)
             if self._manifest.round.helpers and (share := self._transport.relayed_share()) is not None:
                 self._messenger.post(coordinator, Relayed(share))
-            self._messenger.post(coordinator, Enter(call.call, entered[0], self._flights.seen()))
-            sealed = await self._await_seal(coordinator)
+            sealed = await self._await_seal(coordinator, Enter(call.call, entered[0], self._flights.seen()))
             if sealed is not None:
                 mine = next((m for m in sealed.seal.members if m.peer == self._me), None)
                 if mine != entered[0] or sealed.seal.base != call.base:
@@ -182,11 +181,16 @@ class RoundMember:
                 await self._training.withdraw(call)
             self._engagement.be_free()
 
-    async def _await_seal(self, coordinator: PeerId) -> Sealed | None:
-        """Wait for the sealed roster. Return None if the coordinator gives up, falls silent or takes too long."""
+    async def _await_seal(self, coordinator: PeerId, entry: Enter) -> Sealed | None:
+        """Send our entry and wait for the roster. Return None if the coordinator gives up or takes too long."""
         assert self._engagement.sealed is not None
-        entered = self._transport.now()
+        entered = sent_at = self._transport.now()
+        self._messenger.post(coordinator, entry)
         while not self._engagement.sealed.done():
+            if self._transport.now() - sent_at > self._silence:
+                # A coordinator that has restarted is not silent. It releases us once it hears of its forgotten call.
+                sent_at = self._transport.now()
+                self._messenger.post(coordinator, entry)
             waited = self._transport.now() - entered
             silent = self._messenger.silent_for(coordinator, entered)
             if silent > self._silence or waited > waits.SEAL(self._silence):

@@ -85,6 +85,8 @@ class RoundTrigger:
         log."""
         self._transfer_seconds = 0.0
         """The duration of the last round that averaged with this peer."""
+        self._asked_at = float("-inf")
+        """When this peer last asked the late peers for a sign of life."""
         self._narrow: tuple[Head, set[PeerId], float] | None = None
         """While a due round would omit most peers: its base, the peers seen on it, and when the last became ready."""
         self._fruitless = 0
@@ -136,7 +138,10 @@ class RoundTrigger:
         rules, step = self._rules, self._step(self._reports.live())
         steps = self._training.accounts.inner_steps / rules.fragments
         interval = self._schedule.seconds if rules.by == "time" else steps * step
-        window = window_of(interval, rules.fragments) if self._core.manifest.trains_through else 0.0
+        window = 0.0
+        if self._core.manifest.trains_through:
+            # A slow member's first chunk leaves only when its stream has opened.
+            window = window_of(interval, rules.fragments) + waits.LATENCY(self._silence)
         return Slack(interval, min(rules.overlap, steps) * step, window)
 
     def _step(self, live: dict[PeerId, Report]) -> float:
@@ -315,18 +320,23 @@ class RoundTrigger:
         if self._flights.several or not self._rules.nodes or len(live) >= self._rules.max_group:
             return False
         behind = CATCHING_UP if core.manifest.trains_through else LATE_COMMITS
-        late = (
+        late = [
             peer
             for peer in self._directory.recent(self._messenger.unreachable())
             if (claimed := self._heads.claimed.get(peer)) is not None
             and peer not in live
             and not self._messenger.failing(peer)
+            and self._messenger.silent_for(peer, core.base_since) <= self._silence
             and claimed.height >= head.height - behind
             and better(head, claimed)  # A peer on a lighter fork is about to follow too, however long that fork is.
-        )
-        if not any(late):
+        ]
+        if not late:
             return False
         now = self._transport.now()
+        if now > self._asked_at + waits.KEEP_ALIVE(self._silence):
+            # At its own head it reports to other candidates, but it answers a report if it is alive.
+            self._asked_at = now
+            self._messenger.post_all(late, live[self._me])
         # A late peer's arrival does not always wake the main loop.
         self._reached(now + waits.QUICK_POLL(self._silence))
         longest = self.slack().interval

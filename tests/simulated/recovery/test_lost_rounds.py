@@ -8,6 +8,7 @@ import itertools
 import pytest
 
 from atoll.protocol.engine.conduct.penalties import Role
+from atoll.protocol.engine.coordinator import Coordinator
 from atoll.protocol.engine.round_runner import RoundRunner
 from atoll.protocol.wire.messages import hash_of
 
@@ -212,3 +213,43 @@ def test_a_round_on_an_outdated_base_ends_at_once(monkeypatch):
 
     play(swarm, main())
     assert swarm.named("void")[0][0] < began[0] + SILENCE
+
+
+def test_a_coordinator_that_restarts_during_its_call_is_not_penalised(monkeypatch):
+    swarm, struck = elastic_swarm([0.3] * 4), []
+
+    async def restart(coordinator, *_):
+        struck.append(swarm.name_of(coordinator._me))
+        await asyncio.Event().wait()
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        with monkeypatch.context() as patched:
+            patched.setattr(Coordinator, "_may_seal", restart)
+            await until(lambda: struck)
+        swarm.crash(struck[0], power_cut=True)
+        swarm.restart(struck[0])
+        height = swarm.best.height
+        await until(lambda: swarm.best.height > height)
+
+    play(swarm, main())
+    assert [name for name in swarm.steps if swarm.life(name).peer._core.penalties.of(Role.COORDINATOR)] == []
+
+
+def test_a_round_waits_only_briefly_for_a_late_peer_that_is_dead():
+    swarm, times = elastic_swarm([0.3] * 4, parameters=65536, bandwidth=20_000), []
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 3)
+        sealed = len(swarm.seals)
+        await until(lambda: len(swarm.seals) > sealed)
+        await asyncio.sleep(1)
+        swarm.hosts["p3"].freeze()
+        height = swarm.best.height
+        await until(lambda: swarm.best.height > height)
+        times.append(swarm.network.loop.time())
+        await until(lambda: len(swarm.seals) > sealed + 1)
+        times.append(swarm.network.loop.time())
+
+    play(swarm, main())
+    assert times[1] - times[0] < 2 * SILENCE
