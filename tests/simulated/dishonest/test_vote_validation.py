@@ -227,7 +227,7 @@ def test_a_member_does_not_vote_in_an_expired_or_obsolete_round(why: str, monkey
         return [voted(leader, leader.true())]
 
     async def nothing() -> None:
-        """Timers may stand still: this one would have ended the round."""
+        """Stand in for the task that would have aborted the round. Its timer may stand still."""
 
     def told(current: Round) -> None:
         if rounds or current.seal.coordinator != f"sim-{HOSTILE}" or not current.seal.parts:
@@ -235,7 +235,7 @@ def test_a_member_does_not_vote_in_an_expired_or_obsolete_round(why: str, monkey
         rounds.append(current)
         if why == "a better head is known":
             current.around = replace(current.around, obsolete=lambda: True)
-        elif why:
+        if why:
             current._lead = nothing  # type: ignore[method-assign]
 
     scene = Scene(monkeypatch, propose)

@@ -145,6 +145,7 @@ def test_an_aborted_round_is_retried_before_later_rounds_in_flight_commit(monkey
         if weighed and current.place == 6 and (not failed or failed.get("round") == current.seal.round):
             failed["round"] = current.seal.round
             current.around.obsolete = lambda: True
+            current._give_up_if_obsolete = lambda: None
 
             async def later() -> None:
                 await asyncio.sleep(3.0)
