@@ -99,7 +99,7 @@ test-install: wheel ## install from the wheel, a git URL and a zip archive, and 
 CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.protocol.base.host_limits import cores; print(cores())')
 .PHONY: churn
 churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set of seeds
-	$(CHURN) --scenario 150m --rounds 3
+	$(CHURN) --scenario 150m --rounds 4
 	$(CHURN) --scenario slow-links --rounds 4 --expect 0:budget
 	$(CHURN) --scenario qlora --rounds 6
 	$(CHURN) --scenario day-and-night --rounds 1

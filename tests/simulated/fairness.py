@@ -5,6 +5,8 @@ from __future__ import annotations
 from atoll.protocol.rules.commits import contributed
 from atoll.protocol.wire.messages import hash_of
 
+from .time_ledger import allowed_tokens
+
 BUDGET = 0.03
 """The share by which a run may miss its budget, in either direction."""
 
@@ -55,14 +57,18 @@ class Blame:
 
 
 def averaged_tokens(swarm, names):
-    """Return the tokens that these peers have trained and the final chain has averaged, by their islands' count."""
+    """Return the tokens that these peers have trained and the final chain has averaged, by their islands' count.
+
+    Tokens beyond a member's allowance are cut from its update, so the ledger does not count them as merged either.
+    """
     total = 0.0
     for commit in swarm.chain(swarm.best_head().id):
         body, roster = commit.body, swarm.commit_rosters[hash_of(commit.body)].hex()
-        for member, share in zip(body.seal.members, contributed(body.seal, body.chunks, swarm.layout), strict=True):
-            name = swarm.name_of(member.peer)
+        for number, share in enumerate(contributed(body.seal, body.chunks, swarm.layout)):
+            name = swarm.name_of(body.seal.members[number].peer)
             if name in names and (brought := swarm.contributions.get((name, roster))) is not None:
-                total += share * swarm.share(body) * brought.count * swarm.life(name).island.tokens_per_unit
+                trained = brought.count * swarm.life(name).island.tokens_per_unit
+                total += share * swarm.share(body) * min(trained, allowed_tokens(swarm, body, number))
     return total
 
 

@@ -6,6 +6,7 @@ commits of the final chain. It reads the islands, the rosters and the commits, a
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
@@ -107,6 +108,15 @@ def shares(looks, weights):
     return {kind: totals[kind] / whole for kind in KINDS} if whole else {}
 
 
+def allowed_tokens(swarm, body, number):
+    """Return the most tokens that count for a member of a commit."""
+    rules = swarm.manifest.round
+    if not rules.is_guarded:
+        return math.inf
+    usual = median_high([member.weight for member in body.seal.members if member.weight] or [0])
+    return max(speeds(body, swarm.manifest)[number], OPEN_SPEED if rules.nodes else 1) * usual
+
+
 def kept_of(swarm, body, number, trained):
     """Return the share of a member's ``trained`` tokens that robust merging and the limits of a run leave."""
     members, rules = body.seal.members, swarm.manifest.round
@@ -114,7 +124,7 @@ def kept_of(swarm, body, number, trained):
     kept = min(rules.weight_cap / trained, 1.0)
     if rules.is_guarded:
         allowance = speeds(body, swarm.manifest)[number]
-        most_tokens = max(allowance, OPEN_SPEED if rules.nodes else 1) * median_high(each.weight for each in bringing)
+        most_tokens = allowed_tokens(swarm, body, number)
         most_steps = allowance * max(median_high(each.steps for each in bringing), 1)
         kept *= min(most_tokens / member.weight, most_steps / max(member.steps, 1), 1.0)
     return kept * (1 - body.clipped[number] / 255) if body.clipped else kept
