@@ -28,6 +28,7 @@ COLUMNS = [
     ("kills", "kills", ""),
     ("lateness", "steps late", ".1%"),
     ("busy", "cores busy", ".0%"),
+    ("commit", "commit", ""),
 ]
 
 

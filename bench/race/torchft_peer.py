@@ -115,7 +115,11 @@ def train(orders: Orders) -> None:
             before = manager.current_step()
             trainee.compute_gradient()
             trainee.optimizer.step()
-            if manager.current_step() == before:
+            commits = manager.current_step() - before
+            has_synced = diloco._local_step == 0
+            if commits != int(has_synced):  # Its commit has failed, or it has loaded the others' state.
+                trainee.lose_steps()
+            if not commits:
                 continue
             trainee.save(global_weights(diloco))
             if trainee.is_budget_spent:

@@ -25,6 +25,13 @@ def read_orders() -> Orders:
     return msgspec.json.decode(sys.argv[1], type=Orders)
 
 
+def _append(counter: Path, count: int) -> int:
+    """Add to a number that processes share as the size of a file, and return the sum."""
+    with counter.open("ab", buffering=0) as file:
+        file.write(bytes(count))
+        return file.tell()
+
+
 class Inner(torch.optim.Optimizer):
     """atoll's inner optimizer with torch's interface, so that the race compares systems instead of optimizers.
 
@@ -57,6 +64,9 @@ class Trainee:
         self.model = spec.build(torch.from_numpy(spec.initial()))
         self.parameters = list(self.model.named.values())
         self.optimizer = Inner(InnerOptimizer(self.model, orders.settings.inner))
+        self._pending = self._folder / f"{self._volunteer.name}.pending"
+        """Has a byte for each sample unit that this node has trained since its last average."""
+        self.lose_steps()  # Those of a killed process.
         self.batch = BATCH
         if orders.is_balanced:
             self.batch = round(BATCH * orders.course.relative_speed(orders.node))
@@ -79,7 +89,9 @@ class Trainee:
         """Leave the gradient of a new batch in the parameters, and sleep until only the update is left of the step."""
         began = time.time()
         end = self._take_units()
-        self.optimizer.progress = min(end * CONTEXT / self._orders.course.tokens, 1.0)
+        _append(self._pending, self.batch)
+        kept = end - _append(self._folder / "lost", 0)
+        self.optimizer.progress = min(kept * CONTEXT / self._orders.course.tokens, 1.0)
         tokens = self._samples.batch(np.arange(end - self.batch, end)).tokens
         self.optimizer.zero_grad()
         self.model.loss(torch.from_numpy(tokens).long()).backward()
@@ -95,12 +107,16 @@ class Trainee:
 
         Neither library divides the data or counts tokens exactly. A file with a byte for each unit does both for free.
         """
-        with (self._folder / "units").open("ab", buffering=0) as units:
-            units.write(bytes(self.batch))
-            return units.tell()
+        return _append(self._folder / "units", self.batch)
+
+    def lose_steps(self) -> None:
+        """Take the steps since the last average out of the budget and the schedule, as atoll's chain does."""
+        _append(self._folder / "lost", _append(self._pending, 0))
+        self._pending.unlink()
 
     def save(self, tensors: list[torch.Tensor]) -> None:
         """Keep averaged weights, which are scored after the race."""
+        self._pending.unlink(missing_ok=True)
         flat = torch.cat([tensor.detach().flatten() for tensor in tensors])
         path = self._folder / f"{self._volunteer.name}-{time.time_ns()}.new"
         flat.numpy().tofile(path)

@@ -127,6 +127,9 @@ def learning_rates(given: RunSettings, found: Prediction) -> dict[str, float]:
     if scaling.is_pretraining(model) and "lora_rank" not in model:
         steps = max(job.tokens / (found.settings.batch * job.shape.context * found.replicas), 1)
         rates |= scaling.learning_rates(job.shape, job.tokens, steps, job.optimizer)
+        if job.optimizer == "muon":
+            momentum = given.values.get("inner.momentum", scaling.MUON_MOMENTUM)
+            rates |= scaling.muon_settings(rates["lr"], steps, found.replicas, momentum)
     keys = ("lr", "adamw_lr") if job.optimizer == "muon" else ("adamw_lr",)
     return {key: given.values.get(f"inner.{key}", rates[key]) for key in keys}
 
