@@ -2,7 +2,7 @@
 
 The peers are those of ``atoll compare``, so the reducer and the outer step are the protocol's own. A poisoning peer
 trains like the others and sends a multiple of its pseudo-gradient. All runs of a case train on the same tokens, and
-have the quorum of ``atoll manifest new --peers``::
+have a batch for each peer and a quorum of more than half::
 
     python -m bench.merging poisoned speeds crowded --seeds 2
 
