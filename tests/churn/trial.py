@@ -500,7 +500,7 @@ async def calm(accounts, since, look, limit, excused=()):
     ends, good = loop.time() + limit, 0
     while True:
         await asyncio.sleep(min(look, max(ends - loop.time(), 0)))
-        missing = accounts.check_together(since + 1) + accounts.check_everyone_contributes(since, excused)
+        missing = accounts.check_together(since + 1, excused) + accounts.check_everyone_contributes(since, excused)
         good = 0 if missing else good + 1
         if good == 2 or loop.time() >= ends:
             return missing

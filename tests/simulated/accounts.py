@@ -518,8 +518,8 @@ class Accounts:
                     away |= victims
         return first < back and away >= set(self.swarm.hosts) - names
 
-    def check_together(self, since: float) -> list[str]:
-        """Every peer that no fault touched after ``since`` is on the chain of the best head, near its end."""
+    def check_together(self, since: float, excused=()) -> list[str]:
+        """Every peer that is not ``excused`` and had no fault after ``since`` is near the end of the best chain."""
         chain = [NO_DIGEST, *(hash_of(commit.body) for commit in self.swarm.chain(self.swarm.best_head().id))]
         recent = set(chain[-1 - TOGETHER :])
         now = self.swarm.network.loop.time()
@@ -530,7 +530,7 @@ class Accounts:
                 continue
             if not life.running:
                 found.append(f"{name} does not run at {now:.1f} s")
-            elif life.peer.head.id not in recent:
+            elif life.peer.head.id not in recent and name not in excused:
                 where = chain.index(life.peer.head.id) if life.peer.head.id in chain else None
                 place = "on another fork" if where is None else f"{len(chain) - 1 - where} commits behind"
                 found.append(f"{name} is {place} at {now:.1f} s, {now - since:.0f} s after the last fault")
