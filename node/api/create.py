@@ -28,6 +28,7 @@ from atoll.protocol.base.errors import NonFinite, StateError, UsageError
 from atoll.protocol.codecs import DENSITIES
 from atoll.protocol.codecs.sparse import NEW_DENSITY
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.versions import lowest_version
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.wire.identity import load_or_create_identity
 
@@ -79,7 +80,7 @@ def create_run(
         inner_steps: The optimizer steps of a peer between two averages of the same weights.
         rounds: The number of times that every weight is averaged.
         batch_size: The typical samples in one step of one peer. It sizes the first leases of the sampler, and caps a
-            contribution's weight at that of eight rounds. Without it, the cap is practically off.
+            contribution's weight at that of eight rounds, or 32 with ``peers``. Without it, the cap is practically off.
         peers: The number of peers that you expect. Giving it turns on robust merging (docs/spec/dishonest-members.md).
             Those present then divide ``peers`` times ``batch_size`` by speed, as ``Run.batch_size`` tells them.
         quorum: The number of peers that a round needs. The default is a third of ``peers``, from 2 to 9.
@@ -216,7 +217,10 @@ def _store(inventory: Inventory, initial: dict[str, torch.Tensor], frozen: dict[
 
 def _sign(raw: dict[str, Any], path: Path, key: Path, overwrite: bool) -> str:
     """Complete, sign and write the manifest with its files, and return its text."""
-    unsigned = Manifest.from_dict(complete(raw))
+    full = complete(raw)
+    # The model's marks may have set a version, and the rules may need a higher one.
+    full["protocol"] = max(full["protocol"], lowest_version(full))
+    unsigned = Manifest.from_dict(full)
     verify(unsigned)
     text = to_toml(unsigned.sign(load_or_create_identity(key)))
     try:

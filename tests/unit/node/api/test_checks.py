@@ -145,6 +145,12 @@ def test_the_fingerprint_tolerates_another_type_but_not_another_base(create, org
             check_base(ModuleTensors(model), inventory)
 
 
+@pytest.mark.parametrize("options", [{"local": "own"}, {"averaged": "ema"}, {"share_frozen": False}])
+def test_marks_work_in_a_run_whose_peers_divide_the_batch(create, options):
+    manifest = create(WithCopy(), peers=8, **options)
+    assert (manifest.round.nodes, manifest.protocol) == (8, 5)
+
+
 @pytest.mark.parametrize("share_frozen", [True, False])
 @pytest.mark.parametrize("requires_grad", [True, False])
 def test_load_takes_a_model_whatever_it_trains(create, monkeypatch, share_frozen, requires_grad):
