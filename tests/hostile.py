@@ -736,16 +736,16 @@ class HostileRound(Round):
 
 def overstate(peer: Peer, factor: int) -> Callable[[], None]:
     """It enters with so many times its weight. Returns what makes it honest again."""
-    enter = peer._training.enter
+    enter = peer._island_control.enter
 
     async def lying(call: Call) -> tuple[Member, Snapshot]:
         member, snapshot = await enter(call)
         return msgspec.structs.replace(member, weight=member.weight * factor), snapshot
 
     def stop() -> None:
-        peer._training.enter = enter  # type: ignore[method-assign]
+        peer._island_control.enter = enter  # type: ignore[method-assign]
 
-    peer._training.enter = lying  # type: ignore[method-assign]
+    peer._island_control.enter = lying  # type: ignore[method-assign]
     return stop
 
 

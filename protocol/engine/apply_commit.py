@@ -74,16 +74,16 @@ class CommitApplier:
         *,
         arrived: Callable[[], Awaitable[None]],
     ) -> None:
-        self._core = core
-        self._training = training
-        self._handing = handing
-        self._saving = saving
-        self._keeping = keeping
-        self._succession = succession
-        self._timing = timing
-        self._incoming = incoming
-        self._restoring = restoring
-        self._ends = ends
+        self._context = core
+        self._island_control = training
+        self._island_update = handing
+        self._checkpoint_saver = saving
+        self._progress_saver = keeping
+        self._election = succession
+        self._trigger = timing
+        self._inbox = incoming
+        self._restorer = restoring
+        self._recent_commits = ends
         self._arrived = arrived
         self._transport = core.transport
         self._me = core.me
@@ -100,36 +100,38 @@ class CommitApplier:
     async def apply(self, commit_id: bytes, commit: Commit, chunks: list[bytes], stake: Stake, seconds: float) -> None:
         """Validate, log and apply a commit, then resume training. ``seconds`` is the round's duration, for the log."""
         body = commit.body
-        await self._saving.done()
+        await self._checkpoint_saver.done()
         checked = await self._check(commit_id, commit, chunks)
         if checked is None:
             return
         try:
-            await self._transport.offload(self._core.store.append, commit, chunks)
+            await self._transport.offload(self._context.store.append, commit, chunks)
         except REFUSED as error:
             self._events("warning", message=f"the commit was not logged: {error}")
-        way = await self._handing.prepare(body, stake)
-        self._core.moving = True
+        way = await self._island_update.prepare(body, stake)
+        self._context.moving = True
         try:
             # ``me`` also matches an earlier incarnation of this peer, whose contribution included the residual that it
             # saved.
             applied = await self._transport.offload(
-                self._core.replica.apply, body, commit_id, chunks, me=number_of(self._me, body.seal), rule=way.rule,
+                self._context.replica.apply, body, commit_id, chunks, me=number_of(self._me, body.seal), rule=way.rule,
                 frozen=stake.frozen if not isinstance(stake.frozen, Encoded) else None, local=way.local,
                 shift=way.shift, checked=checked,
             )  # fmt: skip
             self._note_members(body, stake.me)
             self._name_outsized(body, checked)
-            more = await self._handing.finish(commit_id, body, stake, way, applied)
+            more = await self._island_update.finish(commit_id, body, stake, way, applied)
         finally:
-            self._core.moving = False
+            self._context.moving = False
         self._log_commit(commit_id, commit, seconds, stake.me is not None, more)
-        self._core.link.applied(body)
-        self._ends.add(commit)
-        self._flights.pass_head(self._core.head)
+        self._context.link.applied(body)
+        self._recent_commits.add(commit)
+        self._flights.pass_head(self._context.head)
         await self._arrived()
-        if has_passed(body, self._manifest.state.checkpoint_every, self._manifest) or (chunks and self._core.finished):
-            self._saving.begin()
+        if has_passed(body, self._manifest.state.checkpoint_every, self._manifest) or (
+            chunks and self._context.finished
+        ):
+            self._checkpoint_saver.begin()
 
     async def _check(self, commit_id: bytes, commit: Commit, chunks: list[bytes]) -> list[Averaged] | None:
         """Validate a commit and return its averages, or None if it cannot be applied now.
@@ -138,51 +140,51 @@ class CommitApplier:
         """
         body, offload = commit.body, self._transport.offload
         try:
-            check_child(body, self._core.replica.position, self._manifest, self._layout)
-            checked = await offload(check_all, body, chunks, self._layout, self._core.codec, self._manifest.merging)
+            check_child(body, self._context.replica.position, self._manifest, self._layout)
+            checked = await offload(check_all, body, chunks, self._layout, self._context.codec, self._manifest.merging)
         except PeerMisbehaved as error:
             await self._spurn(commit_id, commit, str(error))
             return None
-        if await self._core.replica.digest(self._transport) != body.state:
-            if await self._restoring.recover(body.state):
+        if await self._context.replica.digest(self._transport) != body.state:
+            if await self._restorer.recover(body.state):
                 if self._island is not None:
-                    await self._training.reload()
-                self._incoming.again(commit_id, commit)
+                    await self._island_control.reload()
+                self._inbox.again(commit_id, commit)
             else:
                 # The state rebuilt from disk does not match the commit either, so the commit is wrong.
                 await self._spurn(commit_id, commit, "it attests a state that is not its parent's")
             return None
-        if body.seal.rank != (expected := self._core.replica.rank):
+        if body.seal.rank != (expected := self._context.replica.rank):
             await self._spurn(commit_id, commit, f"its rank is {body.seal.rank}, expected {expected}")
             return None
         return checked
 
     async def recall(self) -> None:
         """Conclude from the last logged commits what the previous process knew: the order, the batch and our link."""
-        head, store = self._core.head, self._core.store
+        head, store = self._context.head, self._context.store
         own: Member | None = None
         for entry in await self._transport.offload(store.chain, head.id, max(head.height - RECENT + 1, 1)):
             commit = await self._transport.offload(store.commit, entry.id)
             if commit is not None and commit.body.seal.run == self._manifest.run_id:
-                self._succession.note_slow(commit.body.seal)
-                self._succession.rosters.divide(commit.body)
+                self._election.note_slow(commit.body.seal)
+                self._election.rosters.divide(commit.body)
                 own = next((member for member in commit.body.seal.members if member.peer == self._me), own)
         if own is not None and self._manifest.round.pace == "majority":
-            self._core.rates.recall(own.upload, own.download)
+            self._context.rates.recall(own.upload, own.download)
 
     def _note_members(self, body: Body, me: int | None) -> None:
         """Update the records of the commit's members, and pass this peer's new leases to the island."""
-        self._succession.committed(PeerId(body.seal.coordinator))
-        self._succession.outvoted(body.seal)
-        self._succession.note_slow(body.seal)
-        self._succession.rosters.divide(body)
+        self._election.committed(PeerId(body.seal.coordinator))
+        self._election.outvoted(body.seal)
+        self._election.note_slow(body.seal)
+        self._election.rosters.divide(body)
         for member in body.seal.members:
             if member.weight:
-                self._timing.contributed(PeerId(member.peer))
+                self._trigger.contributed(PeerId(member.peer))
             if member.peer != self._me:
                 self._directory.heard(PeerId(member.peer))
         if self._island is not None and me is not None:
-            self._keeping.carried = False
+            self._progress_saver.carried = False
             self.contributed += averaged_of(body.seal, body.chunks, self._layout)[me]
             self._island.lease([lease.span for lease in body.leases if lease.member == me])
 
@@ -204,9 +206,9 @@ class CommitApplier:
         """Permanently reject a commit that is invalid despite a majority of signatures, and resume training."""
         body = commit.body
         self._refuse(PeerId(body.seal.coordinator), f"the commit of round {body.round}: {reason}")
-        self._incoming.refute(commit_id, commit)
+        self._inbox.refute(commit_id, commit)
         if self._island is not None:
-            await self._training.thaw(body.fragment)
+            await self._island_control.thaw(body.fragment)
 
     def _log_commit(self, commit_id: bytes, commit: Commit, seconds: float, member: bool, more: dict[str, Any]) -> None:
         body = commit.body
@@ -217,7 +219,7 @@ class CommitApplier:
         if self._manifest.protocol >= 5 and (counted := counted_of(body, self._manifest).get(self._me)):
             more = more | {"counted": counted.share, "limit": counted.limit}
         if self._manifest.batch and self._island is not None:
-            more = more | {"batch": round(self._succession.rosters.batch, 2)}
+            more = more | {"batch": round(self._election.rosters.batch, 2)}
         if body.seal.slow:
             more = more | {"slow": [names[member] for member in body.seal.slow]}
         if body.seal.helpers:
@@ -238,31 +240,31 @@ class CommitApplier:
         """Fetch and apply a commit on our head whose round we were not in, or had aborted."""
         body = commit.body
         try:
-            check_child(body, self._core.replica.position, self._manifest, self._layout)
+            check_child(body, self._context.replica.position, self._manifest, self._layout)
         except PeerMisbehaved as error:
             self._refuse(PeerId(body.seal.coordinator), str(error))
-            self._incoming.refute(commit_id, commit)
+            self._inbox.refute(commit_id, commit)
             return
         started = self._transport.now()
         try:
             wire = self._layout.wire(body.fragment, body.seal.rank)
             size = encoded_size(wire, self._manifest.codec.format, body.seal.members)
-            rate = self._core.rates.download or ASSUMED
+            rate = self._context.rates.download or ASSUMED
             # With more peers than fit in a group, each member serves more of them at once. The factor is capped,
             # because identities are free and must not make us wait much longer for a fake commit.
             crowd = min(max((len(self._directory.known) + 1) / self._manifest.round.max_group, 1.0), CROWD)
             delays = self._donors(body.seal, seconds := transfer_seconds(size, 2, rate))
             async with asyncio.timeout(
-                waits.FETCH(self._core.silence) + 4 * crowd * seconds + max(delays.values(), default=0)
+                waits.FETCH(self._context.silence) + 4 * crowd * seconds + max(delays.values(), default=0)
             ):
-                chunks = await self._core.fetcher.chunks(body, list(delays), self._flights.recent, delays)
+                chunks = await self._context.fetcher.chunks(body, list(delays), self._flights.recent, delays)
         except (TransportError, TimeoutError) as error:
             # Any peer at that head has the chunks, so ordinary catching up will get them.
             self._events("warning", message=f"round {body.round}: could not fetch a chunk of the commit: {error}")
             if fault_of(error) is not Fault.LOCAL and not (isinstance(error, Declined) and error.retry):
-                self._incoming.miss(commit_id, commit)
+                self._inbox.miss(commit_id, commit)
             return
-        self._incoming.found(commit)
+        self._inbox.found(commit)
         await self.apply_late(commit_id, commit, chunks, self._transport.now() - started)
 
     def _donors(self, seal: Seal, seconds: float) -> dict[PeerId, float]:
@@ -272,7 +274,7 @@ class CommitApplier:
         only a few members are called through the relay. Slow uplinks come last, because the download ends only with
         the last chunk. ``seconds`` is its ideal time.
         """
-        core, peers = self._core, [PeerId(peer) for peer in seal.peers if peer != self._me]
+        core, peers = self._context, [PeerId(peer) for peer in seal.peers if peer != self._me]
         direct = [peer for peer in peers if core.is_direct(peer)]
         relayed, neighbours = [peer for peer in peers if peer not in direct], list[PeerId]()
         if core.is_crowded:
@@ -299,16 +301,16 @@ class CommitApplier:
         All other local progress is carried over.
         """
         body = commit.body
-        me = place_in(body, self._me, self._core.nonce)
+        me = place_in(body, self._me, self._context.nonce)
         limbo = self._flights.limbo_of(hash_of(body.seal))
         frozen = limbo.theta if limbo is not None else None
         lost = averages(body, me) and frozen is None
         if lost:
             self._events("warning", message="progress since an aborted round that was committed after all is dropped")
-        elif self._keeping.was_handed_over(body) and self._island is not None:
+        elif self._progress_saver.was_handed_over(body) and self._island is not None:
             self._events("warning", message="the inner steps that were saved have been averaged; they are dropped")
             self._island.revoke()  # Some of the leased samples are in that average too.
-            lost, self._keeping.carried = True, False
+            lost, self._progress_saver.carried = True, False
         stake = Stake(me, None if lost else frozen, limbo.brought if limbo is not None else None, lost)
         await self.apply(commit_id, commit, chunks, stake, seconds)
 

@@ -29,8 +29,8 @@ class CallState:
     """Tracks the single matchmaking that a peer takes part in at a time."""
 
     def __init__(self, core: Context, succession: LeaderElection) -> None:
-        self._core = core
-        self._succession = succession
+        self._context = core
+        self._election = succession
         self._refuse = core.refuse
         self.calling: Calling | None = None
         """The matchmaking that this peer is coordinating, if any."""
@@ -50,7 +50,7 @@ class CallState:
 
     def begin_call(self, calling: Calling) -> None:
         """Record that this peer has started matchmaking as coordinator."""
-        self.calling, self.whose = calling, self._core.me
+        self.calling, self.whose = calling, self._context.me
 
     def end_call(self) -> None:
         """Stop accepting answers to this peer's invitation."""
@@ -89,7 +89,7 @@ class CallState:
         """Handle a coordinator that cannot run the round it invited to. It moves back in the leader order for this
         base."""
         if self.awaited is not None and self.awaited.call == call and peer == self.whose:
-            self._succession.void(peer)
+            self._election.void(peer)
             self._fail()
 
     def offer_seal(self, sender: PeerId, sealed: Sealed) -> None:
@@ -98,24 +98,24 @@ class CallState:
         if call is None or self.whose != seal.coordinator or seal.nonce != call.call:
             return
         coordinator = PeerId(seal.coordinator)
-        if not self._core.signer.verify(coordinator, seal_bytes(hash_of(seal)), sealed.signature):
+        if not self._context.signer.verify(coordinator, seal_bytes(hash_of(seal)), sealed.signature):
             # Keep waiting, because the coordinator's genuine seal may still arrive.
             self._refuse(sender, "a seal whose signature does not verify")
             return
         try:
-            check_seal(seal, self._core.manifest, self._core.layout)
+            check_seal(seal, self._context.manifest, self._context.layout)
             if (seal.round, seal.leases, seal.fragment) != (call.round, call.leases, call.fragment):
                 raise PeerMisbehaved("a seal that does not match the invitation")
             if len({part.reducer for part in seal.parts}) < len(seal.parts):
                 # Each partition needs a stream from every member, so honest members could exceed the reducer's stream
                 # quota.
                 raise PeerMisbehaved("a seal that gives one reducer several parts")
-            if seal.rank != self._core.replica.rank:
-                raise PeerMisbehaved(f"a seal with rank {seal.rank}, expected {self._core.replica.rank}")
+            if seal.rank != self._context.replica.rank:
+                raise PeerMisbehaved(f"a seal with rank {seal.rank}, expected {self._context.replica.rank}")
         except PeerMisbehaved as error:
             self._refuse(coordinator, str(error))
-            self._core.penalties.impose(coordinator, Role.COORDINATOR, "it has sealed an invalid roster")
-            self._succession.void(coordinator)
+            self._context.penalties.impose(coordinator, Role.COORDINATOR, "it has sealed an invalid roster")
+            self._election.void(coordinator)
             self._fail()
             return
         self.resolve(sealed)
@@ -131,8 +131,8 @@ class CallState:
         """End the wait for a sealed roster. None means that none will come."""
         if self.sealed is not None and not self.sealed.done():
             self.sealed.set_result(sealed)
-            if self._core.flights.several:
-                self._core.agenda.wake.set()
+            if self._context.flights.several:
+                self._context.agenda.wake.set()
 
 
 Engagement = CallState  # The released name.

@@ -63,18 +63,18 @@ class CatchUp:
         *,
         arrived: Callable[[], Awaitable[None]],
     ) -> None:
-        self._core = core
-        self._heads = heads
-        self._timing = timing
-        self._training = training
-        self._handing = handing
-        self._keeping = keeping
-        self._incoming = incoming
-        self._restoring = restoring
-        self._saving = saving
-        self._applying = applying
-        self._ends = ends
-        self._rounds = rounds
+        self._context = core
+        self._head_tracker = heads
+        self._trigger = timing
+        self._island_control = training
+        self._island_update = handing
+        self._progress_saver = keeping
+        self._inbox = incoming
+        self._restorer = restoring
+        self._checkpoint_saver = saving
+        self._applier = applying
+        self._recent_commits = ends
+        self._runner = rounds
         self._arrived = arrived
         self._transport = core.transport
         self._layout = core.layout
@@ -105,14 +105,14 @@ class CatchUp:
     def look(self) -> None:
         """Start a background task that verifies the better heads that peers claim."""
         ahead = sorted(
-            self._heads.ahead, key=lambda peer: (self._messenger.failing(peer), -self._messenger.heard(peer))
+            self._head_tracker.ahead, key=lambda peer: (self._messenger.failing(peer), -self._messenger.heard(peer))
         )
         if len(ahead) > MAX_DONORS:
             # Pick half at random. Otherwise only the most talkative peers are asked, and they could serve old heads for
             # ever.
             half = MAX_DONORS // 2
             ahead = [*ahead[:half], *self._transport.random.sample(ahead[half:], MAX_DONORS - half)]
-        self._heads.look(self._core.tasks.spawn(self._look_into(ahead)))
+        self._head_tracker.look(self._context.tasks.spawn(self._look_into(ahead)))
 
     async def _look_into(self, claimants: list[PeerId]) -> None:
         """Ask the peers that claim a better head for a verifiable sync plan.
@@ -123,14 +123,14 @@ class CatchUp:
             starts = await self._transport.offload(self._store.restorable)
             # The state in memory is a valid starting point, even if the disk had no room for the commits that led to
             # it.
-            starts = {**starts, self._core.head.id: self._core.head}
-            plan = await self._fetcher.plan(claimants, self._core.head, starts, self._store.download_cost)
-            if plan is not None and self._heads.split.postpones(plan, holders := _having(plan, plan.base)):
+            starts = {**starts, self._context.head.id: self._context.head}
+            plan = await self._fetcher.plan(claimants, self._context.head, starts, self._store.download_cost)
+            if plan is not None and self._head_tracker.split.postpones(plan, holders := _having(plan, plan.base)):
                 self._disbelieve(holders, longer=False)
                 plan, claimants = None, []  # The other claims have not been judged, so they remain.
             if plan is not None and plan.base == plan.head:
                 await self._guide.take(plan.lineage)  # The chain is already on this disk.
-            self._heads.show(plan)
+            self._head_tracker.show(plan)
         except (TransportError, *REFUSED) as error:
             self._events("warning", message=f"cannot catch up yet: {error}")
             if error.fault is Fault.LOCAL:
@@ -138,41 +138,43 @@ class CatchUp:
                 await asyncio.sleep(self._silence)
         for peer in claimants:
             if peer not in self._fetcher.mute:
-                self._heads.answered(peer)
-        if self._heads.plan is None:
+                self._head_tracker.answered(peer)
+        if self._head_tracker.plan is None:
             for peer in claimants:
-                if peer in self._heads.claimed and not better(self._heads.claimed[peer], self._core.head):
+                if peer in self._head_tracker.claimed and not better(
+                    self._head_tracker.claimed[peer], self._context.head
+                ):
                     # The peer's head is plausible, but it could not prove that the head descends from the anchor.
                     self._guide.doubt(peer)
-                    self._heads.ahead.pop(peer, None)
+                    self._head_tracker.ahead.pop(peer, None)
                 else:
                     # A peer that is heard but ignores the request does not count as unreachable.
                     away = self._messenger.silent_for(peer, float("-inf")) > self._silence
-                    self._heads.disbelieve(peer, mute=away and peer in self._fetcher.mute)
+                    self._head_tracker.disbelieve(peer, mute=away and peer in self._fetcher.mute)
         else:
             # A plan was found. Back off from peers that were slow or offered an invalid one, so that they cannot delay
             # every attempt.
             self._disbelieve(list(self._fetcher.vain))
-        self._heads.looked()
+        self._head_tracker.looked()
         self._wake.set()
 
     def found_on_disk(self, head: Head) -> None:
         """Switch to a head on our own disk if it is better, for example when the organiser anchors a chain that we
         left."""
-        if self._guide.surpasses(head, b"", self._core.head):
-            self._heads.show(Plan(head, head, None, [], []))
+        if self._guide.surpasses(head, b"", self._context.head):
+            self._head_tracker.show(Plan(head, head, None, [], []))
             self._wake.set()
 
     async def catch_up(self, plan: Plan) -> None:
         """Fetch what lies between our head and the plan's verified better head, and switch to it."""
-        self._heads.set_out()
+        self._head_tracker.set_out()
         await self._follow(plan)
-        self._heads.attempted()
+        self._head_tracker.attempted()
 
     async def _follow(self, plan: Plan) -> None:
-        before = self._core.state
-        if not self._guide.surpasses(plan.head, plan.anchored, self._core.head):
-            self._heads.look_again()  # The plan may have proved that our own head descends from the anchor.
+        before = self._context.state
+        if not self._guide.surpasses(plan.head, plan.anchored, self._context.head):
+            self._head_tracker.look_again()  # The plan may have proved that our own head descends from the anchor.
             return
         if (false := self._false_step(plan)) is not None:
             self._refute(plan, false)
@@ -180,9 +182,9 @@ class CatchUp:
             return
         steps = await self._transport.offload(self._leading_on, plan) or self._own_round(plan)
         if steps is None:
-            await self._rounds.ground("a better head than its base is known")
-        self._core.set_state("joining")
-        await self._saving.done()
+            await self._runner.ground("a better head than its base is known")
+        self._context.set_state("joining")
+        await self._checkpoint_saver.done()
         try:
             if steps is None:
                 await self._go_over(plan)
@@ -190,7 +192,7 @@ class CatchUp:
                 await self._guide.take(plan.lineage)
                 await self._walk(plan, steps)
         except (TransportError, *REFUSED) as error:
-            if self._core.stopping:
+            if self._context.stopping:
                 return
             waits = isinstance(error, Declined) and error.retry
             if not (waits and self._waits):  # Warn only once, because with many joiners the wait can take hours.
@@ -199,26 +201,26 @@ class CatchUp:
             if (false := self._false_step(plan)) is not None:
                 self._refute(plan, false)
             if error.fault is not Fault.HOSTILE:
-                self._timing.in_company()
+                self._trigger.in_company()
             if error.fault is Fault.LOCAL:
                 await asyncio.sleep(self._silence)
         else:
             self._waits = False
-            self._timing.in_company()  # Other peers are at the new head.
-            if self._core.head == plan.head:
+            self._trigger.in_company()  # Other peers are at the new head.
+            if self._context.head == plan.head:
                 for peer in _having(plan, plan.base):
                     if peer not in self._fetcher.vain:
-                        self._heads.believe(peer)
+                        self._head_tracker.believe(peer)
         finally:
-            self._core.moving = False
-        if self._core.state == "joining":
+            self._context.moving = False
+        if self._context.state == "joining":
             # The main loop checks next whether the run has finished on the new chain too.
             trains = "training" if before in ("joining", "finished") else before
-            self._core.set_state("observing" if self._island is None else trains)
+            self._context.set_state("observing" if self._island is None else trains)
 
     def _false_step(self, plan: Plan) -> Step | None:
         """Return the plan's first commit that is known to be invalid, if any."""
-        return next((step for step in plan.steps if self._incoming.spurned(step.position.head.id)), None)
+        return next((step for step in plan.steps if self._inbox.spurned(step.position.head.id)), None)
 
     def _refute(self, plan: Plan, false: Step) -> None:
         """Stop waiting for an invalid commit and its descendants, whose state nobody can have.
@@ -228,7 +230,7 @@ class CatchUp:
         """
         for step in plan.steps[plan.steps.index(false) :]:
             self._fetcher.refuted(step.position.head)
-        if self._core.head.outer_step == self._core.genesis.outer_step < (kept := self._store.best()).outer_step:
+        if self._context.head.outer_step == self._context.genesis.outer_step < (kept := self._store.best()).outer_step:
             self.found_on_disk(kept)
 
     def _leading_on(self, plan: Plan) -> list[Step] | None:
@@ -237,7 +239,7 @@ class CatchUp:
         The plan may start elsewhere: this peer may have applied some of its commits meanwhile, or the disk may hold
         commits that were never applied.
         """
-        own = self._core.head
+        own = self._context.head
         for at, step in enumerate(plan.steps):
             if step.commit.body.parent == own.id:
                 return plan.steps[at:]
@@ -254,10 +256,10 @@ class CatchUp:
         Applying it separately removes exactly that contribution, so the remaining local progress survives the
         fast-forward. Each commit is tried once.
         """
-        step = next((step for step in plan.leapt if step.commit.body.parent == self._core.head.id), None)
+        step = next((step for step in plan.leapt if step.commit.body.parent == self._context.head.id), None)
         if step is None or step.position.head.id == self._tried:
             return None
-        if not averages(step.commit.body, place_in(step.commit.body, self._core.me, self._core.nonce)):
+        if not averages(step.commit.body, place_in(step.commit.body, self._context.me, self._context.nonce)):
             return None
         self._tried = step.position.head.id
         return [step]
@@ -271,16 +273,16 @@ class CatchUp:
         """
         blobs = self._fetcher.blobs
         try:
-            async with asyncio.timeout(0 if self._core.stopping else None) as self._patience:
+            async with asyncio.timeout(0 if self._context.stopping else None) as self._patience:
                 return await work
         except TimeoutError:
-            if not self._core.stopping:
+            if not self._context.stopping:
                 raise
             raise TransportError("this peer is leaving") from None
         except TransportError as error:
             busy = isinstance(error, Declined) and error.retry
-            is_idle = self._core.head == self._core.genesis and self._heads.owes()
-            waits = busy and is_idle and not self._heads.ahead.keys() - set(donors)
+            is_idle = self._context.head == self._context.genesis and self._head_tracker.owes()
+            waits = busy and is_idle and not self._head_tracker.ahead.keys() - set(donors)
             if error.fault is not Fault.LOCAL and not waits:
                 self._disbelieve(donors, longer=self._fetcher.blobs == blobs)
             raise
@@ -289,7 +291,7 @@ class CatchUp:
 
     def _disbelieve(self, peers: Sequence[PeerId], *, longer: bool = True) -> None:
         for peer in peers:
-            self._heads.disbelieve(peer, longer=longer)
+            self._head_tracker.disbelieve(peer, longer=longer)
 
     async def _fetch(self, plan: Plan, step: Step) -> list[bytes]:
         """Get the chunks of one commit, from the disk or from other peers."""
@@ -322,13 +324,13 @@ class CatchUp:
         """
         async with aclosing(self._fetched(plan, steps)) as fetched:
             async for step, chunks in fetched:
-                if step.commit.body.parent != self._core.head.id:
+                if step.commit.body.parent != self._context.head.id:
                     return
                 await self._take(step, chunks)
-                if self._incoming.spurned(step.position.head.id):
+                if self._inbox.spurned(step.position.head.id):
                     self._disbelieve(_having(plan, step.position.head))
                     raise PeerMisbehaved(f"the commit of round {step.commit.body.round} is invalid")
-                if self._core.head.id != step.position.head.id:
+                if self._context.head.id != step.position.head.id:
                     return  # The commit was not applied, so the prefetched one does not build on our head.
 
     async def _take(self, step: Step, chunks: list[bytes]) -> None:
@@ -336,15 +338,15 @@ class CatchUp:
         commit = step.commit
         flight = self._flights.of(hash_of(commit.body.seal))
         if flight is None:
-            if (rival := self._incoming.rival(commit)) is not None:
-                await self._rounds.ground("another roster committed on the same base", [rival])
-            await self._applying.apply_late(step.position.head.id, commit, chunks, 0.0)
+            if (rival := self._inbox.rival(commit)) is not None:
+                await self._runner.ground("another roster committed on the same base", [rival])
+            await self._applier.apply_late(step.position.head.id, commit, chunks, 0.0)
         else:
             if flight.task is not None:
                 flight.task.cancel()
                 await asyncio.wait([flight.task])
             flight.commit, flight.void = commit, None
-            await self._rounds.land(flight, chunks)
+            await self._runner.land(flight, chunks)
 
     async def _go_over(self, plan: Plan) -> None:
         """Build the state of another head next to our own, and then switch to it.
@@ -359,7 +361,7 @@ class CatchUp:
         if plan.checkpoint is not None:
             start = plan.checkpoint
             await self._bring(start.donors, self._fetcher.download(start, self._store))
-        replica = await self._restoring.rebuild(plan.base)
+        replica = await self._restorer.rebuild(plan.base)
         if replica is None or replica.position.head != plan.base:
             raise StateError(f"the state of round {plan.base.round} could not be loaded; fetching it again")
         async with aclosing(self._fetched(plan, plan.steps)) as fetched:
@@ -369,15 +371,15 @@ class CatchUp:
         progress = self._island.progress() if self._island is not None else Progress()
         if self._island is not None:
             try:
-                await self._training.freeze()
+                await self._island_control.freeze()
             except ResourceError as error:
                 self._events("warning", message=f"the island did not freeze: {error}")
-        before, params = self._core.head, self._core.replica.params
+        before, params = self._context.head, self._context.replica.params
         leapt = await self._kept_over(base) if self._island is not None else None
-        self._core.moving = True
-        self._core.replica.adopt(replica.state, replica.position, replica.rank, residual=leapt is not None)
-        self._ends.clear()
-        self._heads.split.switched()
+        self._context.moving = True
+        self._context.replica.adopt(replica.state, replica.position, replica.rank, residual=leapt is not None)
+        self._recent_commits.clear()
+        self._head_tracker.split.switched()
         self._above = {}
         try:
             # Record the head only if the disk can restore it, or a restart would wait for a state that it never had.
@@ -385,46 +387,46 @@ class CatchUp:
                 await self._transport.offload(self._store.see, plan.head)
         except REFUSED as error:
             self._events("warning", message=f"the head was not saved: {error}")
-        chain = [self._core.head, *plan.path, *(entry.head for entry in self._store.chain(self._core.head.id, 0))]
+        chain = [self._context.head, *plan.path, *(entry.head for entry in self._store.chain(self._context.head.id, 0))]
         lost = await self._transport.offload(
-            lost_between, before, chain, self._store.commit, self._core.me, self._layout
+            lost_between, before, chain, self._store.commit, self._context.me, self._layout
         )
         self._events(
-            "resync", round=self._core.head.round, outer_step=self._core.head.outer_step, left=before.id.hex(),
-            left_round=before.round, lost_tokens=0 if leapt is not None else self._training.accounts.unmerged(progress),
+            "resync", round=self._context.head.round, outer_step=self._context.head.outer_step, left=before.id.hex(),
+            left_round=before.round, lost_tokens=0 if leapt is not None else self._island_control.accounts.unmerged(progress),
             lost_commits=lost.commits, lost_averaged=lost.tokens, lost_more=lost.more, kept=leapt is not None,
         )  # fmt: skip
         if leapt is not None:
-            await self._handing.leap(params, leapt)
+            await self._island_update.leap(params, leapt)
         elif self._island is not None:
             self._island.revoke()
-            self._keeping.carried = False
-            await self._training.reload()
+            self._progress_saver.carried = False
+            await self._island_control.reload()
         del params
-        await self._restoring.settle()
-        self._flights.leave(self._core.head)
+        await self._restorer.settle()
+        self._flights.leave(self._context.head)
         await self._arrived()
 
     async def _extend(self, replica: Replica, plan: Plan, step: Step, chunks: list[bytes]) -> None:
         """Apply one commit of a plan to the state that is being built next to our own."""
         commit_id = step.position.head.id
         try:
-            await self._restoring.extend(replica, commit_id, step.commit, chunks)
+            await self._restorer.extend(replica, commit_id, step.commit, chunks)
         except PeerMisbehaved as error:
             own = plan.checkpoint is None and replica.position.head == plan.base
             if own and await self._transport.offload(self._store.checkpoints.taken, plan.base.id):
                 await self._give_up(plan.base)
             body = step.commit.body
-            self._core.refuse(PeerId(body.seal.coordinator), f"the commit of round {body.round}: {error}")
-            self._incoming.spurn(commit_id)
+            self._context.refuse(PeerId(body.seal.coordinator), f"the commit of round {body.round}: {error}")
+            self._inbox.spurn(commit_id)
             self._disbelieve(_having(plan, step.position.head))
             raise
 
     def _last_with_effect(self) -> Position:
         """Return our position without the last commits that only leased samples to others. Reads the disk."""
-        own = self._core.replica.position
+        own = self._context.replica.position
         entries = self._store.chain(own.head.id, max(own.head.height - RECENT, 1))
-        return last_with_effect(own, self._core.me, [entry.position for entry in entries], self._store.commit)
+        return last_with_effect(own, self._context.me, [entry.position for entry in entries], self._store.commit)
 
     async def _kept_over(self, base: Position) -> list[Body] | None:
         """Return the commits from ``base`` to the new head if our progress can survive them, and take their leases.
@@ -433,24 +435,24 @@ class CatchUp:
         if that is untrue or unknown.
         """
         assert self._island is not None
-        replica, bodies = self._core.replica, list(self._above.values())[::-1]
+        replica, bodies = self._context.replica, list(self._above.values())[::-1]
         if not bodies or bodies[0].parent != base.head.id:
             return None
         try:
-            check_child(bodies[0], base, self._core.manifest, self._layout)
+            check_child(bodies[0], base, self._context.manifest, self._layout)
         except PeerMisbehaved:
             return None  # That chain may have leased the samples that we used to other peers.
         if bodies[0].state != await replica.digest(self._transport):
             return None  # Our progress is relative to a state that the others do not have.
-        self._training.note_life()
+        self._island_control.note_life()
         # An earlier incarnation's contribution counts too. It included the residual, and perhaps steps that this
         # process restored.
-        if any(averages(body, number_of(self._core.me, body.seal)) for body in bodies):
+        if any(averages(body, number_of(self._context.me, body.seal)) for body in bodies):
             return None
-        if not self._handing.outlives(bodies):
+        if not self._island_update.outlives(bodies):
             return None
         for body in bodies:
-            me = place_in(body, self._core.me, self._core.nonce)
+            me = place_in(body, self._context.me, self._context.nonce)
             self._island.lease([lease.span for lease in body.leases if lease.member == me])
         return bodies
 

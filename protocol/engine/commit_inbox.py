@@ -26,9 +26,9 @@ class CommitInbox:
     """The inbox of received commits: those that build on our head, and a few further ahead."""
 
     def __init__(self, core: Context, heads: HeadTracker, engagement: CallState) -> None:
-        self._core = core
-        self._heads = heads
-        self._engagement = engagement
+        self._context = core
+        self._head_tracker = heads
+        self._call_state = engagement
         self._signer = core.signer
         self._manifest = core.manifest
         self._layout = core.layout
@@ -56,7 +56,7 @@ class CommitInbox:
         """
         body = commit.body
         commit_id = hash_of(body)
-        own = self._core.head
+        own = self._context.head
         if commit_id == own.id or commit_id in self._spurned or body.height <= 0:
             return
         if body.parent != own.id and not better(Head(commit_id, body.height, body.weight, 0, 0), own):
@@ -67,8 +67,8 @@ class CommitInbox:
         else:
             verify_commit(commit, self._manifest, self._layout, self._signer)
         head = Head(commit_id, body.height, body.weight, body.round, body.outer_step)
-        self._heads.learn(peer, head)
-        self._core.link.saw(body)
+        self._head_tracker.learn(peer, head)
+        self._context.link.saw(body)
         if (flight := self._flights.of(roster)) is not None:
             flight.round.committed(commit)
             return
@@ -83,13 +83,13 @@ class CommitInbox:
             rival = self.rival(commit)
             if rival is not None and self._waits(commit, rival):
                 return
-            calling, awaited = self._engagement.calling, self._engagement.awaited
+            calling, awaited = self._call_state.calling, self._call_state.awaited
             if calling is not None and self.takes(commit, calling.base, calling.fragment):
                 calling.changed.set()
             if rival is not None:
                 rival.end("another roster committed on the same base")
             if awaited is not None and self.takes(commit, awaited.base, awaited.fragment):
-                self._engagement.resolve(None)
+                self._call_state.resolve(None)
             self._wake.set()
 
     def _verified(self, commit_id: bytes, roster: bytes) -> Commit | None:
@@ -162,7 +162,7 @@ class CommitInbox:
             return True
         signers = _signers(commit)
         owing = self._owing if commit.body.chunks else ()
-        heard = [peer for peer in signers if peer == self._core.me or self._messenger.heard(peer) > float("-inf")]
+        heard = [peer for peer in signers if peer == self._context.me or self._messenger.heard(peer) > float("-inf")]
         return all(peer in self._false or peer in owing for peer in heard)
 
     def forget(self, peer: PeerId) -> None:
@@ -175,7 +175,9 @@ class CommitInbox:
 
     def new_head(self) -> None:
         """Drop the commits that neither build on the new head nor lie shortly ahead of it."""
-        self._keep(lambda _, body: body.parent == self._core.head.id or self._flights.ahead(body, self._core.head))
+        self._keep(
+            lambda _, body: body.parent == self._context.head.id or self._flights.ahead(body, self._context.head)
+        )
 
     def rosters(self) -> set[bytes]:
         """Return the roster ids of the commits in the inbox."""
@@ -204,9 +206,9 @@ class CommitInbox:
         if not self._flights.several:
             return True
         # A lease-only commit takes no slot.
-        if not commit.body.chunks or fragment is None or commit.body.parent != self._core.head.id:
+        if not commit.body.chunks or fragment is None or commit.body.parent != self._context.head.id:
             return False
-        return place(base, fragment, self._layout) == self._core.head.outer_step
+        return place(base, fragment, self._layout) == self._context.head.outer_step
 
     def rival(self, commit: Commit) -> Flight | None:
         """Return the round in flight that a commit on our head displaces, if any."""
@@ -219,7 +221,7 @@ class CommitInbox:
     def to_follow(self) -> tuple[bytes, Commit] | None:
         """Remove and return the next commit to apply. A round that it displaces is aborted and must finish first."""
         for commit_id, commit in self.commits:
-            if commit.body.parent != self._core.head.id:
+            if commit.body.parent != self._context.head.id:
                 continue
             if (rival := self.rival(commit)) is None:
                 self._forget(commit_id)
@@ -235,7 +237,7 @@ class CommitInbox:
             PeerMisbehaved: The votes or the completed commit are not valid.
         """
         body = ballot.body
-        if body.parent != self._core.head.id or hash_of(body.seal) != ballot.roster:
+        if body.parent != self._context.head.id or hash_of(body.seal) != ballot.roster:
             return False
         limbo = self._flights.limbo_of(ballot.roster)
         commit_id = hash_of(body)
@@ -254,7 +256,7 @@ class CommitInbox:
             if self._is_empty(commit_id, commit):
                 return False
             self.commits.append((commit_id, commit))
-            self._messenger.post_all(dict.fromkeys([*self._core.audience(), *_signers(commit)]), Committed(commit))
+            self._messenger.post_all(dict.fromkeys([*self._context.audience(), *_signers(commit)]), Committed(commit))
         self._wake.set()
         return True
 

@@ -52,16 +52,16 @@ class Coordinator:
         rounds: RoundRunner,
         catching_up: CatchUp,
     ) -> None:
-        self._core = core
-        self._heads = heads
-        self._succession = succession
-        self._reports = reports
-        self._timing = timing
-        self._training = training
-        self._engagement = engagement
-        self._incoming = incoming
-        self._rounds = rounds
-        self._catching_up = catching_up
+        self._context = core
+        self._head_tracker = heads
+        self._election = succession
+        self._peer_progress = reports
+        self._trigger = timing
+        self._island_control = training
+        self._call_state = engagement
+        self._inbox = incoming
+        self._runner = rounds
+        self._catch_up = catching_up
         self._transport = core.transport
         self._me = core.me
         self._signer = core.signer
@@ -78,13 +78,13 @@ class Coordinator:
 
     def answered(self, peer: PeerId, message: Enter | Busy | Refuse) -> None:
         """Handle a peer's answer to our current invitation or to an earlier one."""
-        calling = self._engagement.calling
+        calling = self._call_state.calling
         if not isinstance(message, Busy):
             self._penalties.excuse(peer, Role.MEMBER)
         if calling is None or calling.nonce != message.call:
             if isinstance(message, Enter):
                 if message.call == self._taken_back:
-                    self._messenger.post(peer, Refuse(message.call, self._core.head))
+                    self._messenger.post(peer, Refuse(message.call, self._context.head))
                 self._messenger.post(peer, Release(message.call))
             return
         match message:
@@ -104,7 +104,7 @@ class Coordinator:
                 calling.busy[peer] = PeerId(message.coordinator)
                 calling.changed.set()
             case Refuse():
-                self._heads.learn(peer, message.head)
+                self._head_tracker.learn(peer, message.head)
                 calling.entered.pop(peer, None)  # The peer may have joined and then given up waiting for the seal.
                 calling.helpers.pop(peer, None)
                 if message.head == calling.base and peer in calling.expected:
@@ -113,7 +113,7 @@ class Coordinator:
 
     def assisted(self, peer: PeerId, message: Assist) -> None:
         """Handle a helper's answer to our current invitation."""
-        calling = self._engagement.calling
+        calling = self._call_state.calling
         if calling is not None and calling.nonce == message.call and peer in calling.helpers:
             calling.helpers[peer] = message.rate
             calling.changed.set()
@@ -121,41 +121,41 @@ class Coordinator:
     async def call(self, due: Due) -> None:
         """Invite peers, collect their answers, seal the roster and take part in the round."""
         now = self._transport.now()
-        idle = self._timing.idle_before(self._me)
-        live = self._reports.live()
+        idle = self._trigger.idle_before(self._me)
+        live = self._peer_progress.live()
         live.pop(self._me, None)
         chosen = self._choose(due, live, now)
         calling, call = self._invite(chosen, live, leases=due is Due.LEASES)
         own: tuple[Member, Snapshot] | None = None
-        self._timing.rest(now)
+        self._trigger.rest(now)
         speaking = asyncio.get_running_loop().create_task(self._speak(calling))
         try:
-            own = await self._training.enter(call)
+            own = await self._island_control.enter(call)
             await self._collect(calling, call, own[0], live, now)
             await self._await_helpers(calling, now)
-            self._engagement.end_call()
+            self._call_state.end_call()
             if self._gives_way(calling, over=True):
                 return
             if self._is_unwanted(calling):
                 self._take_back(calling)
                 return
             # Only now, because if we had yielded, that would show that another peer did send invitations.
-            self._succession.pass_over(idle)
+            self._election.pass_over(idle)
             if await self._may_seal(calling, call, own[0], chosen):
                 sealed = self._seal(calling, own[0])
                 speaking.cancel()
                 snapshot, own = own[1], None
-                await self._rounds.run(sealed, snapshot)
+                await self._runner.run(sealed, snapshot)
         except ResourceError as error:
             self._take_back(calling)
-            await self._timing.stand_back(error)
+            await self._trigger.stand_back(error)
         finally:
             speaking.cancel()
-            self._engagement.end_call()
+            self._call_state.end_call()
             self._messenger.post_all(calling.entered, Release(calling.nonce))
             if own is not None:
-                await self._training.withdraw(call)
-            self._engagement.be_free()
+                await self._island_control.withdraw(call)
+            self._call_state.be_free()
 
     def _is_unwanted(self, calling: Calling) -> bool:
         """Return whether over a quarter of the peers at our head have refused our first invitation on this base.
@@ -165,49 +165,49 @@ class Coordinator:
         call has failed on this base, the fault is more likely theirs.
         """
         missing = set(calling.refused)
-        if not self._succession.voids:
+        if not self._election.voids:
             missing |= calling.unanswered
-        return 4 * len(missing) > len(calling.expected) + 1 and self._me not in self._succession.voids
+        return 4 * len(missing) > len(calling.expected) + 1 and self._me not in self._election.voids
 
     def _take_back(self, calling: Calling) -> None:
         """Move back in the order, and say so. The others would keep waiting for a peer that is alive and first."""
-        self._succession.void(self._me)
+        self._election.void(self._me)
         self._taken_back = calling.nonce
-        self._messenger.post_all(calling.entered, Refuse(calling.nonce, self._core.head))
+        self._messenger.post_all(calling.entered, Refuse(calling.nonce, self._context.head))
 
     def _choose(self, due: Due, live: dict[PeerId, Report], now: float) -> list[PeerId]:
         """Return the live peers whose turn it is, as many as fit in a group with us."""
         max_group = self._manifest.round.max_group
-        chosen = self._succession.rosters.in_turn(live, self._core.fragment)
+        chosen = self._election.rosters.in_turn(live, self._context.fragment)
         if due is Due.LEASES and not self._manifest.has_seats:
-            chosen.sort(key=lambda peer: (live[peer].leased > 0, not self._timing.may_call_for(peer, now)))
+            chosen.sort(key=lambda peer: (live[peer].leased > 0, not self._trigger.may_call_for(peer, now)))
         elif len(chosen) >= max_group and not self._manifest.has_seats:
             chosen = self._with_newcomers(chosen, live, now)
         chosen = chosen[: max_group - 1]
         if due is Due.LEASES:
-            for peer, report in [*((peer, live[peer]) for peer in chosen), (self._me, self._reports.own())]:
+            for peer, report in [*((peer, live[peer]) for peer in chosen), (self._me, self._peer_progress.own())]:
                 if not report.leased:
-                    self._timing.called_for(peer, now)
+                    self._trigger.called_for(peer, now)
         return chosen
 
     def _invite(self, chosen: list[PeerId], live: dict[PeerId, Report], *, leases: bool) -> tuple[Calling, Call]:
         """Invite the chosen peers, and offer the remaining seats to peers that have not reported."""
-        spare = [p for p in self._core.directory.candidates() if p not in live and not self._messenger.failing(p)]
-        fragment = self._layout.due(self._core.head.outer_step) if leases else self._core.fragment
-        nonce, head = self._transport.nonce(), self._core.head
+        spare = [p for p in self._context.directory.candidates() if p not in live and not self._messenger.failing(p)]
+        fragment = self._layout.due(self._context.head.outer_step) if leases else self._context.fragment
+        nonce, head = self._transport.nonce(), self._context.head
         seen = Shown(self._manifest, self._layout, self._signer)
         invited = [*chosen, *spare][: self._manifest.round.max_group - 1]
         # Peers that have passed us over send us no reports, so only their answers can tell us.
-        members = {member.peer for member in self._core.rosters.members}
-        expected = {peer for peer in invited if peer in live or (peer in members and self._heads.is_here(peer))}
-        calling = Calling(nonce, self._core.next_round, head, expected, leases, fragment=fragment, seen=seen)
-        self._engagement.begin_call(calling)
+        members = {member.peer for member in self._context.rosters.members}
+        expected = {peer for peer in invited if peer in live or (peer in members and self._head_tracker.is_here(peer))}
+        calling = Calling(nonce, self._context.next_round, head, expected, leases, fragment=fragment, seen=seen)
+        self._call_state.begin_call(calling)
         call = Call(nonce, calling.round, fragment, head, leases)
         self._messenger.post_all(invited, call)
-        if self._manifest.round.helpers and not leases and (offered := self._core.directory.helpers()):
+        if self._manifest.round.helpers and not leases and (offered := self._context.directory.helpers()):
             self._transport.random.shuffle(offered)
-            unfit = self._rounds.unfit()
-            calling.helpers = dict.fromkeys(self._rounds.ratings.choose(p for p in offered if p not in unfit))
+            unfit = self._runner.unfit()
+            calling.helpers = dict.fromkeys(self._runner.ratings.choose(p for p in offered if p not in unfit))
             self._messenger.post_all(calling.helpers, call)
         return calling, call
 
@@ -234,10 +234,10 @@ class Coordinator:
             else max(window, frozen + waits.REPEAT(self._silence))
         )
         repeat_at = frozen + waits.QUICK_POLL(self._silence)
-        while not calling.complete() and self._transport.now() < window and not self._core.stopping:
+        while not calling.complete() and self._transport.now() < window and not self._context.stopping:
             calling.changed.clear()
-            await self._rounds.land_beside()
-            if self._incoming.overtakes(call.base, call.fragment) or self._gives_way(calling):
+            await self._runner.land_beside()
+            if self._inbox.overtakes(call.base, call.fragment) or self._gives_way(calling):
                 return
             for peer in calling.expected - calling.answered:
                 # Silence counts from the peer's last message, which may predate the invitation.
@@ -248,7 +248,7 @@ class Coordinator:
                 # may never come. The round needs neither once it has a quorum.
                 step_time = live[peer].step_time if peer in live else slowest
                 is_late = self._transport.now() - frozen > waits.BRIEF(self._silence) + step_time
-                is_doubtful = peer in self._succession.slow or self._penalties.has(peer, Role.MEMBER)
+                is_doubtful = peer in self._election.slow or self._penalties.has(peer, Role.MEMBER)
                 is_doubtful = is_doubtful or peer not in live
                 if is_late and is_doubtful and self._is_quorum(calling, own):
                     calling.answer(peer)
@@ -264,7 +264,7 @@ class Coordinator:
         for peer in calling.expected - calling.answered - calling.busy.keys():
             # A peer that is heard but does not answer is still invited, but is not awaited for a while. One that fell
             # silent may be suspended or cut off, which is no fault.
-            if self._messenger.heard(peer) > (began + window) / 2 and peer not in self._succession.slow:
+            if self._messenger.heard(peer) > (began + window) / 2 and peer not in self._election.slow:
                 self._penalties.miss(peer, Role.MEMBER, "it has ignored an invitation")
                 calling.unanswered.add(peer)
 
@@ -272,18 +272,18 @@ class Coordinator:
         """Act on what the answers have shown, and return whether the peers that joined should have their round."""
 
         def is_outdated() -> bool:
-            return self._incoming.overtakes(call.base, call.fragment) or self._core.stopping
+            return self._inbox.overtakes(call.base, call.fragment) or self._context.stopping
 
-        self._succession.note_busy(calling)
-        calling.seen.add(self._core.flights.seen())
-        if any(self._incoming.merge(ballot) for ballot in calling.seen.ballots()):
+        self._election.note_busy(calling)
+        calling.seen.add(self._context.flights.seen())
+        if any(self._inbox.merge(ballot) for ballot in calling.seen.ballots()):
             return False
         if not self._is_quorum(calling, own) or is_outdated():
             # Peers that report tokens and then bring none must not keep their seats in the next call.
             for peer in chosen:
                 if peer not in calling.entered or not (call.leases or calling.entered[peer].weight):
-                    self._succession.rosters.had_turn(peer, call.fragment)
-            self._succession.void(self._me)
+                    self._election.rosters.had_turn(peer, call.fragment)
+            self._election.void(self._me)
             return False
         if self._would_be_rejected(calling.members(own, self._manifest)):
             return False
@@ -294,9 +294,9 @@ class Coordinator:
         members = calling.members(own, self._manifest, leases=calling.leases)
         seal = make_seal(
             calling, own, coordinator=self._me, manifest=self._manifest, layout=self._layout,
-            unfit=self._rounds.unfit(), leases=calling.leases, rank=self._core.replica.rank,
-            is_relayed=self._is_relayed, slack=self._timing.slack(), relay=self._core.relay_of(members),
-            helpers=self._rounds.ratings.believe(calling.helpers, members),
+            unfit=self._runner.unfit(), leases=calling.leases, rank=self._context.replica.rank,
+            is_relayed=self._is_relayed, slack=self._trigger.slack(), relay=self._context.relay_of(members),
+            helpers=self._runner.ratings.believe(calling.helpers, members),
         )  # fmt: skip
         sealed = Sealed(seal, self._signer.sign(seal_bytes(hash_of(seal))))
         inside = list(map(PeerId, seal.peers))
@@ -309,10 +309,10 @@ class Coordinator:
 
     def _would_be_rejected(self, members: list[Member]) -> bool:
         """Return whether members would object to a roster. They see it a little differently, so this is stricter."""
-        live, peers = self._reports.live(), (PeerId(member.peer) for member in members)
+        live, peers = self._peer_progress.live(), (PeerId(member.peer) for member in members)
         is_anyone_busy = any(peer in live and not live[peer].ready and live[peer].eta < PAUSED for peer in peers)
-        is_too_soon = is_anyone_busy and is_early(self._core, members, CAUTION * EARLY)
-        return (is_too_soon or is_narrow(self._core, members)) and not self._timing.is_overdue()
+        is_too_soon = is_anyone_busy and is_early(self._context, members, CAUTION * EARLY)
+        return (is_too_soon or is_narrow(self._context, members)) and not self._trigger.is_overdue()
 
     def _is_quorum(self, calling: Calling, own: Member) -> bool:
         """Return whether the peers that have joined make a valid roster with us."""
@@ -325,14 +325,14 @@ class Coordinator:
         Some peers first learn of a better head from the answers to their invitation. A claim counts only if a sync plan
         for it is found within half the failure timeout.
         """
-        if self._heads.plan is None and len(self._heads.ahead) >= here:
-            if self._heads.looking is None:
-                self._catching_up.look()
-            looking = self._heads.looking
+        if self._head_tracker.plan is None and len(self._head_tracker.ahead) >= here:
+            if self._head_tracker.looking is None:
+                self._catch_up.look()
+            looking = self._head_tracker.looking
             if looking is not None and looking is not self._waited_for:
                 self._waited_for = looking  # Wait only once per check, so that a slow peer cannot delay every round.
                 await asyncio.wait([looking], timeout=waits.BETTER_HEAD(self._silence))
-        return self._heads.plan is not None
+        return self._head_tracker.plan is not None
 
     def _with_newcomers(self, chosen: list[PeerId], live: dict[PeerId, Report], now: float) -> list[PeerId]:
         """Reserve seats for peers without samples when more peers are live than fit in a group.
@@ -342,17 +342,17 @@ class Coordinator:
         left out. If there is only one seat, they get it in half of the rounds.
         """
         most, random = self._manifest.round.max_group - 1, self._transport.random
-        idle = [peer for peer in chosen[most:] if not live[peer].leased and self._timing.may_call_for(peer, now)]
+        idle = [peer for peer in chosen[most:] if not live[peer].leased and self._trigger.may_call_for(peer, now)]
         places = max(most // 8, 1) if most > 1 or random.random() < 0.5 else 0
         first = random.sample(idle, min(places, len(idle)))
         for peer in first:
-            self._timing.called_for(peer, now)
+            self._trigger.called_for(peer, now)
         rest = [peer for peer in chosen if peer not in first]
         return [*first, *rest]
 
     def _gives_way(self, calling: Calling, *, over: bool = False) -> bool:
         """Return whether we should yield to a coordinator earlier in order, which invited us or which others report."""
-        return self._engagement.invitation is not None or self._succession.gives_way(calling, over=over)
+        return self._call_state.invitation is not None or self._election.gives_way(calling, over=over)
 
     async def _speak(self, calling: Calling) -> None:
         """Send keep-alives to the peers that joined, until the roster is sealed.
@@ -362,12 +362,12 @@ class Coordinator:
         """
         while True:
             await asyncio.sleep(waits.KEEP_ALIVE(self._silence))
-            self._messenger.post_all(calling.entered, Heard(self._core.head, self._core.last_round))
+            self._messenger.post_all(calling.entered, Heard(self._context.head, self._context.last_round))
 
     def _is_relayed(self, peer: PeerId) -> bool:
         if peer == self._me:
-            return has_relay(self._core.transport.addresses())
-        return self._core.directory.relayed(peer)
+            return has_relay(self._context.transport.addresses())
+        return self._context.directory.relayed(peer)
 
 
 Coordinating = Coordinator  # The released name.

@@ -20,7 +20,7 @@ class HeadTracker:
     """The heads that other peers claim, and how far this peer trusts each claim."""
 
     def __init__(self, core: Context) -> None:
-        self._core = core
+        self._context = core
         self._guide = core.guide
         self._flights = core.flights
         self._silence = core.silence
@@ -50,19 +50,19 @@ class HeadTracker:
 
     def look_again(self) -> None:
         """Recompute which claims are worth verifying, after our head or the organiser's anchor has changed."""
-        if self._core.replica is None:
+        if self._context.replica is None:
             return
         self.ahead = {
             peer: head for peer, head in self.claimed.items()
-            if self._guide.worth(peer, head, self._core.head) and peer not in self.doubts
+            if self._guide.worth(peer, head, self._context.head) and peer not in self.doubts
         }  # fmt: skip
-        self._guide.say(self._core.head)
+        self._guide.say(self._context.head)
         self._wake.set()
 
     def is_here(self, peer: PeerId) -> bool:
         """Return whether a peer last claimed our head or, with several rounds in flight, one of our recent heads."""
         head = self.claimed.get(peer)
-        return head is not None and self._flights.knows(head, self._core.head)
+        return head is not None and self._flights.knows(head, self._context.head)
 
     def told(self, peer: PeerId, record: Record) -> None:
         """Take the head and anchor from a peer's record.
@@ -80,7 +80,7 @@ class HeadTracker:
 
     def learn(self, peer: PeerId, head: Head) -> None:
         """Record the head that a peer claims."""
-        own = self._core.head
+        own = self._context.head
         if self.claimed.get(peer) == own != head:
             self._wake.set()  # The peer may have been ahead of us in the leader order.
         self.claimed[peer] = head
@@ -97,10 +97,10 @@ class HeadTracker:
         if not self.ahead:
             self.better_since = None
             return False
-        now = self._core.transport.now()
+        now = self._context.transport.now()
         self.better_since = self.better_since or now
         # Wait longer if one of our rounds in flight may be about to produce the next commit.
-        coming = self._flights.at(self._core.head.outer_step) is not None
+        coming = self._flights.at(self._context.head.outer_step) is not None
         return self._reached(
             self.better_since + (waits.COMING_COMMIT(self._silence) if coming else waits.BRIEF(self._silence))
         )
@@ -120,7 +120,7 @@ class HeadTracker:
         self.doubts.add(peer, longer=longer)
         if not mute:
             self._mute.pop(peer, None)
-        elif peer in self._core.directory.known:
+        elif peer in self._context.directory.known:
             self._mute.setdefault(peer, False)
 
     def spoke(self, peer: PeerId) -> None:
@@ -144,18 +144,18 @@ class HeadTracker:
         That is so if it once had a better head, or if it was shown an outer step while it had no head. In the second
         case any outer step will do, and the wait is bounded unless that step is proven to be no stranger's invention.
         """
-        if self.owed != GENESIS and self._core.store.prefers(self.owed, self._core.head):
+        if self.owed != GENESIS and self._context.store.prefers(self.owed, self._context.head):
             return True
-        return self._lacks_shown_state() and (self._core.fetcher.is_progress_proven or not self._gives_up())
+        return self._lacks_shown_state() and (self._context.fetcher.is_progress_proven or not self._gives_up())
 
     def _lacks_shown_state(self) -> bool:
-        return bool(self._core.fetcher.shown) and self._core.head.outer_step == self._core.genesis.outer_step
+        return bool(self._context.fetcher.shown) and self._context.head.outer_step == self._context.genesis.outer_step
 
     def _gives_up(self) -> bool:
         """Return whether the wait for an unproven state is over, and warn once when it is."""
         if not self._has_given_up and self._reached(self._gives_up_at):
             self._has_given_up = True
-            self._core.events(
+            self._context.events(
                 "warning",
                 message=f"nobody has delivered the state of the rounds that this peer was shown within "
                 f"{waits.UNPROVEN_LOG(self._silence):.0f} s, and in an open run without an anchor they may be "
@@ -170,7 +170,7 @@ class HeadTracker:
         A long download thus does not use up the wait, and further logs, from whichever identity, do not extend it.
         """
         if self._lacks_shown_state():
-            limit = self._core.transport.now() + waits.UNPROVEN_LOG(self._silence)
+            limit = self._context.transport.now() + waits.UNPROVEN_LOG(self._silence)
             self._gives_up_at = min(self._gives_up_at, limit)
 
     def owe(self, head: Head) -> None:

@@ -74,7 +74,7 @@ class Helping:
     """
 
     def __init__(self, core: Context, checks: Checks, surround: Callable[[Seal, bytes], Surroundings]) -> None:
-        self._core = core
+        self._context = core
         self._checks = checks
         self._surround = surround
         self._manifest = core.manifest
@@ -87,7 +87,7 @@ class Helping:
 
     def called(self, peer: PeerId, call: Call) -> None:
         """Answer an invitation with an offer, or decline it."""
-        core = self._core
+        core = self._context
         is_due = call.fragment < core.layout.fragments and not call.leases
         is_due = is_due and place(call.base, call.fragment, core.layout) >= core.head.outer_step
         if is_due and core.reachable and not core.stopping and self._has_place() and self._has_room(call.fragment):
@@ -102,7 +102,7 @@ class Helping:
 
     def _has_room(self, fragment: int) -> bool:
         """Return whether the evidence of a whole fragment fits. Without it, this peer would fail the checks."""
-        core, rules = self._core, self._manifest.round
+        core, rules = self._context, self._manifest.round
         group = (
             min(len(core.directory.candidates()), rules.max_group) * rules.in_flight * self._manifest.whole.stages.count
         )
@@ -116,7 +116,7 @@ class Helping:
 
     def offer_seal(self, sealed: Sealed) -> None:
         """Start the round of a seal that follows an offer. Raises :class:`PeerMisbehaved` if it is invalid."""
-        core, seal, coordinator = self._core, sealed.seal, PeerId(sealed.seal.coordinator)
+        core, seal, coordinator = self._context, sealed.seal, PeerId(sealed.seal.coordinator)
         if self._answered.get(coordinator) != seal.nonce or all(helper.peer != core.me for helper in seal.helpers):
             return
         roster_id = hash_of(seal)
@@ -132,7 +132,7 @@ class Helping:
             core.tasks.spawn(self._run(current))
 
     async def _run(self, current: HelperRound) -> None:
-        core, seal = self._core, current.seal
+        core, seal = self._context, current.seal
         try:
             with contextlib.suppress(RoundVoid):
                 await current.run()
@@ -153,13 +153,13 @@ class Helping:
         """End a round with its commit. Raises :class:`PeerMisbehaved` if that is invalid."""
         current = self._rounds.get(hash_of(commit.body.seal)) if self._rounds else None
         if current is not None and not current.outcome.done():
-            verify_commit(commit, self._manifest, self._core.layout, self._core.signer)
+            verify_commit(commit, self._manifest, self._context.layout, self._context.signer)
             current.committed(commit)
 
     def new_head(self) -> None:
         """Leave the rounds whose slot another commit has taken."""
         for current in self._rounds.values():
-            if current.place < self._core.head.outer_step:
+            if current.place < self._context.head.outer_step:
                 current.end()
 
     def forget(self, peer: PeerId) -> None:

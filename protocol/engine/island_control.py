@@ -38,7 +38,7 @@ class IslandControl:
     """Drives the island on behalf of rounds, and tracks whether it is frozen or training ahead of one."""
 
     def __init__(self, core: Context) -> None:
-        self._core = core
+        self._context = core
         self._transport = core.transport
         self._manifest = core.manifest
         self._layout = core.layout
@@ -69,18 +69,18 @@ class IslandControl:
     async def begin(self, theta: Floats | None) -> None:
         """Start training from the saved local weights ``theta``, or from the global weights if it is None."""
         assert self._island is not None
-        encoding = self._core.encoder is not None and await self._begin_encoding(self._core.encoder, theta)
+        encoding = self._context.encoder is not None and await self._begin_encoding(self._context.encoder, theta)
         if not encoding:
-            saved = theta if self._core.encoder is None else None
-            copy_into(self._island.local, self._core.replica.params if saved is None else saved)
+            saved = theta if self._context.encoder is None else None
+            copy_into(self._island.local, self._context.replica.params if saved is None else saved)
         self.frozen = False
-        self.accounts.inner_steps = self._manifest.inner_steps(self._core.replica.rank)
-        outer_step = self._core.head.outer_step
+        self.accounts.inner_steps = self._manifest.inner_steps(self._context.replica.rank)
+        outer_step = self._context.head.outer_step
         if theta is not None:
             ahead = self.may_step()
             await self._island.resume(reload=not encoding, spent=0.0, outer_step=outer_step, ahead=ahead)
         else:
-            self.accounts.clear(self._core.fragment)
+            self.accounts.clear(self._context.fragment)
             await self._island.resume(reload=not encoding, spent=1.0, outer_step=outer_step)
 
     async def _begin_encoding(self, encoder: Encoder, theta: Floats | None) -> bool:
@@ -89,10 +89,12 @@ class IslandControl:
         Returns False if the island died doing so. It then starts from the global weights.
         """
         residual = None
-        if self.lossy and (self._core.head != GENESIS or self._manifest.phase):
-            residual = await self._transport.offload(self._core.store.load_residual, self._core.head.id)
+        if self.lossy and (self._context.head != GENESIS or self._manifest.phase):
+            residual = await self._transport.offload(self._context.store.load_residual, self._context.head.id)
         try:
-            await encoder.begin(self._core.replica.params, commit_id=self._core.head.id, residual=residual, theta=theta)
+            await encoder.begin(
+                self._context.replica.params, commit_id=self._context.head.id, residual=residual, theta=theta
+            )
         except ResourceError as error:
             self._events("warning", message=f"the island could not load the saved state: {error}")
             return False
@@ -106,14 +108,14 @@ class IslandControl:
         if self._island is None or self._island.life == self._life:
             return
         self._life = self._island.life
-        self.accounts.clear(self._core.fragment)
-        if self.lossy and self._core.encoder is None and self._core.replica.residual is None:
-            self._core.replica.residual = self._core.store.vectors.zeros(self._layout.parameters, "residual")
+        self.accounts.clear(self._context.fragment)
+        if self.lossy and self._context.encoder is None and self._context.replica.residual is None:
+            self._context.replica.residual = self._context.store.vectors.zeros(self._layout.parameters, "residual")
 
     def complain(self, message: str) -> None:
         """Warn of an island failure, unless the island is waiting for a resource, which the peer's state already
         shows."""
-        if not self._core.lacks:
+        if not self._context.lacks:
             self._events("warning", message=message)
 
     async def enter(self, call: Call) -> tuple[Member, Snapshot]:
@@ -153,9 +155,9 @@ class IslandControl:
         total = self.accounts.total(snapshot, call.fragment)
         self._flights.entering = Entering(Brought(snapshot, total), self.ahead, self.frozen)
         member = Member(
-            peer=self._core.me, nonce=self._core.nonce, weight=weight,
-            steps=self._stated(snapshot, call.fragment)[1], want=want, upload=self._core.rates.upload,
-            download=self._core.rates.download, reachable=self._core.reachable,
+            peer=self._context.me, nonce=self._context.nonce, weight=weight,
+            steps=self._stated(snapshot, call.fragment)[1], want=want, upload=self._context.rates.upload,
+            download=self._context.rates.download, reachable=self._context.reachable,
         )  # fmt: skip
         return member, snapshot
 
@@ -165,14 +167,14 @@ class IslandControl:
         They would lower the median steps and tokens of the roster, to which the others' work is scaled down.
         """
         brought = self.accounts.snapshot(snapshot, fragment)
-        if not brought.leased or self._core.winding_up:
+        if not brought.leased or self._context.winding_up:
             return False  # It will take no more steps, and a quorum may be waiting for these.
-        return brought.tokens > 0 and brought.steps < self._core.rosters.fewest_steps
+        return brought.tokens > 0 and brought.steps < self._context.rosters.fewest_steps
 
     def _lease_for(self, brought: Snapshot) -> int:
         """Return how many sample units this peer wants to hold, given its work since the fragment's last round."""
         assert self._island is not None
-        rules, batch, now = self._manifest.round, self._core.rosters.batch, self._island.progress()
+        rules, batch, now = self._manifest.round, self._context.rosters.batch, self._island.progress()
         usual = brought.units if brought.units or brought.leased else rules.first_lease / 2
         target = max(2 * usual, rules.first_lease // 2)
         if self._manifest.trains_through:
@@ -187,14 +189,14 @@ class IslandControl:
     def _tokens_left(self) -> float:
         """Return this peer's share of the tokens that the run has yet to train."""
         assert self._island is not None
-        return self._core.rosters.tokens_left() - self.accounts.unmerged(self._island.progress())
+        return self._context.rosters.tokens_left() - self.accounts.unmerged(self._island.progress())
 
     def _steps_ahead(self) -> int:
         """Return how many inner steps the island may take while the round that it is entering is in flight."""
         assert self._island is not None
         if not self._manifest.trains_through:
             return self._manifest.round.overlap
-        done = self.accounts.progress(self._island.progress(), self._core.fragment)
+        done = self.accounts.progress(self._island.progress(), self._context.fragment)
         if not done.tokens:
             return ENDLESS
         # Only the end of the run stops it, because steps beyond the budget would be wasted.
@@ -226,7 +228,7 @@ class IslandControl:
 
     def _share(self, steps: int, fragment: int) -> float:
         """Return the share to which the pseudo-gradient of ``steps`` stale steps must be scaled down."""
-        if any(void.theta is not None and void.round.seal.fragment == fragment for void in self._core.flights.limbo):
+        if any(void.theta is not None and void.round.seal.fragment == fragment for void in self._context.flights.limbo):
             # The in-doubt round may still commit, and then its whole contribution is removed from the local weights.
             return 1.0
         rule = replace(self._manifest.stale, inner_steps=self.accounts.inner_steps)
@@ -250,15 +252,15 @@ class IslandControl:
 
         An on-device encoder also encodes it now.
         """
-        encoder = self._core.encoder
+        encoder = self._context.encoder
         if encoder is None:
             if share < 1:
                 assert self._island is not None
                 self.rewritten = True
                 for part in self._layout.fragment(fragment).stretches():
-                    theta, params = self._island.local[part], self._core.replica.params[part]
+                    theta, params = self._island.local[part], self._context.replica.params[part]
                     await self._transport.offload(shorten, theta, params, share)
-            return await self._transport.offload(self._core.replica.sendable, self._local(), fragment)
+            return await self._transport.offload(self._context.replica.sendable, self._local(), fragment)
         self.encoded = await encoder.encode(fragment, share)
         return self.encoded is not None
 
@@ -298,7 +300,7 @@ class IslandControl:
 
     async def _depart(self, fragment: int) -> None:
         """Copy a frozen island's weights for the round, and resume training from where the overlap rule says."""
-        island, encoder = self._island, self._core.encoder
+        island, encoder = self._island, self._context.encoder
         assert island is not None
         assert island.frozen is not None
         if encoder is not None:
@@ -308,11 +310,11 @@ class IslandControl:
             for part in self._layout.fragment(fragment).stretches():
                 await self._transport.offload(np.copyto, island.frozen[part], island.local[part])
             if self.rule.departs:
-                start = self._core.replica.start
+                start = self._context.replica.start
                 await self._transport.offload(start, self.rule, island.frozen, island.local, fragment)
         reload = self.take_rewritten() or self.rule.departs
         await island.resume(
-            reload=reload, spent=0.0, outer_step=self._core.head.outer_step, ahead=self._steps_ahead(),
+            reload=reload, spent=0.0, outer_step=self._context.head.outer_step, ahead=self._steps_ahead(),
             until=self._flights.until(),
         )  # fmt: skip
         self.frozen, self.ahead = False, True
@@ -332,7 +334,7 @@ class IslandControl:
 
     def theta(self) -> Floats | Encoded | None:
         """Return what the round averages: the local weights at the freeze, or the island's encoding of them."""
-        return self._local() if self._core.encoder is None else self.encoded
+        return self._local() if self._context.encoder is None else self.encoded
 
     def _local(self) -> Floats:
         assert self._island is not None
@@ -352,14 +354,14 @@ class IslandControl:
                 await self.freeze()
             except ResourceError as error:
                 self.complain(f"the island did not freeze: {error}")
-        copy_into(self._island.local, self._core.replica.params)
-        if self._core.replica.residual is not None and not residual:
-            self._core.replica.residual.fill(0)
+        copy_into(self._island.local, self._context.replica.params)
+        if self._context.replica.residual is not None and not residual:
+            self._context.replica.residual.fill(0)
         self._flights.ground()
         self.frozen = self.ahead = self.rewritten = False
         self.encoded = None
-        self.accounts.clear(self._core.fragment)
-        await self._island.resume(reload=True, spent=1.0, outer_step=self._core.head.outer_step)
+        self.accounts.clear(self._context.fragment)
+        await self._island.resume(reload=True, spent=1.0, outer_step=self._context.head.outer_step)
 
     async def thaw(self, fragment: int) -> None:
         """Resume normal training after a freeze, or after training ahead of a round of ``fragment`` that averaged
@@ -370,16 +372,20 @@ class IslandControl:
             reload = self.take_rewritten()
             self.frozen = self.ahead = False
             await self._island.resume(
-                reload=reload, spent=0.0, outer_step=self._core.head.outer_step, ahead=self.may_step(), until=until
+                reload=reload, spent=0.0, outer_step=self._context.head.outer_step, ahead=self.may_step(), until=until
             )  # fmt: skip
         elif self.ahead:
             self.ahead = False
             if self.rule.departs:
                 assert self._island.frozen is not None
-                runs = await self._transport.offload(self._core.replica.abort, self.rule, self._island.frozen, fragment)
+                runs = await self._transport.offload(
+                    self._context.replica.abort, self.rule, self._island.frozen, fragment
+                )
                 await self.move(runs, spent=0.0, of=None)
             else:
-                await self._island.resume(reload=False, spent=0.0, outer_step=self._core.head.outer_step, until=until)
+                await self._island.resume(
+                    reload=False, spent=0.0, outer_step=self._context.head.outer_step, until=until
+                )
 
     async def withdraw(self, call: Call) -> None:
         """Resume training after an accepted invitation led to no round."""
@@ -394,11 +400,11 @@ class IslandControl:
         The limit is 0 while the run is winding up and the island still has something to contribute. ``tokens``
         overrides the island's own token counter.
         """
-        if not self._core.winding_up:
+        if not self._context.winding_up:
             return None
         assert self._island is not None
         counted = self._island.progress() if tokens is None else Progress(tokens=tokens)
-        return 0 if self.accounts.progress(counted, self._core.fragment).tokens else None
+        return 0 if self.accounts.progress(counted, self._context.fragment).tokens else None
 
     async def move(self, runs: list[Run], *, spent: float, of: Snapshot | None) -> Snapshot | None:
         """Apply the shift in ``frozen`` to an island that is training, and return its counters at that moment.
@@ -410,7 +416,7 @@ class IslandControl:
         until = self._flights.until()
         try:
             moved = await self._island.move(
-                runs, spent=spent, outer_step=self._core.head.outer_step, of=of, until=until
+                runs, spent=spent, outer_step=self._context.head.outer_step, of=of, until=until
             )  # fmt: skip
         except ResourceError as error:
             self.frozen = True

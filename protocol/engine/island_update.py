@@ -72,8 +72,8 @@ class IslandUpdate:
     training."""
 
     def __init__(self, core: Context, training: IslandControl) -> None:
-        self._core = core
-        self._training = training
+        self._context = core
+        self._island_control = training
         self._layout = core.layout
         self._island = core.island
         self._flights = core.flights
@@ -88,20 +88,20 @@ class IslandUpdate:
 
     async def prepare(self, body: Body, stake: Stake) -> Way:
         """Decide how a commit will reach the island, and freeze the island if its weights will be written directly."""
-        island, training = self._island, self._training
+        island, training = self._island, self._island_control
         training.note_life()
-        encoder = self._core.encoder
+        encoder = self._context.encoder
         moving = island is not None and bool(body.chunks) and not training.frozen
         share = 1.0 if stake.lost else 0.0
         if stake.me is not None and not stake.lost:
             share = contributed(body.seal, body.chunks, self._layout)[stake.me]
         waiting = 0.0
-        if self._core.manifest.round.pace == "majority" and stake.frozen is not None and stake.me is not None:
+        if self._context.manifest.round.pace == "majority" and stake.frozen is not None and stake.me is not None:
             is_taken = share > 0 or (stake.me in body.seal.slow and body.seal.members[stake.me].weight > 0)
             waiting = 1.0 - share if is_taken else 0.0
         dropped = training.grow_old(body, 1.0 if waiting else share)
         here = encoder is None and island is not None and (island.frozen is None or stake.lost or bool(dropped))
-        if moving and (here or body.outer_step >= self._core.manifest.regular_steps):
+        if moving and (here or body.outer_step >= self._context.manifest.regular_steps):
             moving = False  # The island must not train while its weights are written.
             try:
                 await training.freeze()
@@ -126,7 +126,7 @@ class IslandUpdate:
     def outlives(self, bodies: Sequence[Body]) -> bool:
         """Age our uncommitted progress by commits that missed it, and return whether it is still young enough to
         keep."""
-        return not any(self._training.grow_old(body, 0.0) for body in bodies)
+        return not any(self._island_control.grow_old(body, 0.0) for body in bodies)
 
     async def leap(self, before: Floats, bodies: Sequence[Body]) -> None:
         """Carry our uncommitted progress over a fast-forward, and resume the island.
@@ -137,18 +137,18 @@ class IslandUpdate:
             before: The global weights before the fast-forward.
             bodies: The skipped commits. None of them averaged a contribution of this peer.
         """
-        island, training, replica = self._island, self._training, self._core.replica
+        island, training, replica = self._island, self._island_control, self._context.replica
         assert island is not None
         now = training.counted()
         for body in bodies:
             training.accounts.commit(body.fragment, 0.0, now, None, leases=not body.chunks)
-        encoder = self._core.encoder
+        encoder = self._context.encoder
         if encoder is None:
-            await self._core.transport.offload(_moved_along, island.local, before, replica.params)
+            await self._context.transport.offload(_moved_along, island.local, before, replica.params)
             training.rewritten = True
-            await training.thaw(self._core.fragment)
+            await training.thaw(self._context.fragment)
             return
-        ahead, head = training.may_step(), self._core.head
+        ahead, head = training.may_step(), self._context.head
         try:
             for fragment in range(self._layout.fragments):
                 others = range(self._layout.fragment(fragment).count)
@@ -163,7 +163,7 @@ class IslandUpdate:
             training.go_on(ahead=False)
 
     async def _go_on(self, island: Island, body: Body, stake: Stake, way: Way, applied: Applied) -> dict[str, Any]:
-        training, replica, held = self._training, self._core.replica, stake.held
+        training, replica, held = self._island_control, self._context.replica, stake.held
         more: dict[str, Any] = {}
         # Progress since the freeze counts towards the next round, except that the overwrite rule drops it for this
         # fragment.
@@ -189,7 +189,7 @@ class IslandUpdate:
                     share = (1.0 if way.waiting else applied.share) * (part.parameters / self._layout.parameters)
                     more["lost_tokens"] = round(max(moved.tokens - snapshot.tokens, 0) * share)
             more["stopped"] = moved.stopped if moved is not None else 0.0
-        elif training.frozen and not self._core.finished:  # Training does not resume after the last round.
+        elif training.frozen and not self._context.finished:  # Training does not resume after the last round.
             now = training.counted()
             training.accounts.commit(
                 body.fragment, spent, now, of, overwrite=overwrite, total=total, leases=not body.chunks,
@@ -209,9 +209,9 @@ class IslandUpdate:
 
     async def _tell(self, encoder: Encoder, commit_id: bytes, body: Body, stake: Stake, way: Way) -> dict[str, Any]:
         """Pass a commit to an island with an on-device encoder."""
-        island, training, part = self._island, self._training, self._layout.fragment(body.fragment)
+        island, training, part = self._island, self._island_control, self._layout.fragment(body.fragment)
         assert island is not None
-        if not body.chunks or self._core.finished:
+        if not body.chunks or self._context.finished:
             # The commit only granted leases, or it was the last one and training is over.
             if not body.chunks:
                 self._untold = commit_id, self.told_of(body.parent)
@@ -221,7 +221,7 @@ class IslandUpdate:
         brought = stake.frozen if isinstance(stake.frozen, Encoded) else None
         if brought is not None and brought.life != island.life:
             brought = None  # The commit includes the contribution, but the restarted island's weights no longer do.
-        mine, others = averaged(body, number_of(self._core.me, body.seal))
+        mine, others = averaged(body, number_of(self._context.me, body.seal))
         waiting = way.waiting if brought is not None else 0.0
         share = 1.0 if waiting else share_of(mine, part) if brought is not None else 0.0
         overwrite, moving = rule.merge is Merge.OVERWRITE, not training.frozen
@@ -239,7 +239,7 @@ class IslandUpdate:
         outcome = Outcome(body.fragment, commit_id, mine, others, brought, stake.lost, bool(way.dropped), rule)
         try:
             moved, known = await encoder.commit(
-                outcome, self._core.replica.params, spent=spent, of=of, outer_step=body.outer_step, ahead=ahead
+                outcome, self._context.replica.params, spent=spent, of=of, outer_step=body.outer_step, ahead=ahead
             )
         except ResourceError as error:
             training.complain(f"{error}; the inner steps since the last commit are lost")
@@ -251,12 +251,12 @@ class IslandUpdate:
                 "there was not enough memory to separate the averaged progress from later training; the "
                 "inner steps since the last commit are lost"
             )
-            self._core.events("warning", message=message)
+            self._context.events("warning", message=message)
             spent, of, waiting = 1.0, None, 0.0
         if moving:
             training.accounts.commit(body.fragment, spent, moved, of, overwrite=overwrite, waiting=waiting)
         elif not known:
-            training.accounts.clear(self._core.fragment)
+            training.accounts.clear(self._context.fragment)
         more: dict[str, Any] = {"stopped": moved.stopped} if moving else {}
         if way.dropped:
             more["stale_tokens"] = round(way.dropped * part.parameters / self._layout.parameters)

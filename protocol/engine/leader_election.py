@@ -29,8 +29,8 @@ class LeaderElection:
     """Orders the candidates for coordinator, and notes who has failed in that role."""
 
     def __init__(self, core: Context, heads: HeadTracker) -> None:
-        self._core = core
-        self._heads = heads
+        self._context = core
+        self._head_tracker = heads
         self._transport = core.transport
         self._me = core.me
         self._messenger = core.messenger
@@ -77,7 +77,7 @@ class LeaderElection:
     def contacts(self, count: int) -> list[PeerId]:
         """Return all other candidates, or in a crowd the first ``count`` with and without this peer's penalties."""
         ordered = self.ordered()
-        peers = [*ordered[:count], *self._ranked[2][:count]] if self._core.is_crowded else ordered
+        peers = [*ordered[:count], *self._ranked[2][:count]] if self._context.is_crowded else ordered
         return [peer for peer in dict.fromkeys(peers) if peer != self._me]
 
     @property
@@ -86,7 +86,7 @@ class LeaderElection:
 
         Using a newer value would give us a different order from theirs, and two peers could wait for each other.
         """
-        return self._core.reachable is (self._transport.now() >= self._core.told_at)
+        return self._context.reachable is (self._transport.now() >= self._context.told_at)
 
     def _place(self, peer: PeerId) -> tuple[bool, bool, bytes]:
         """Return a peer's sort key.
@@ -106,12 +106,12 @@ class LeaderElection:
     def _rank(self, peer: PeerId) -> bytes:
         known = self._ranks.get(peer)
         if known is None:
-            base = self._core.head.id
+            base = self._context.head.id
             if self._flights.several:
                 # Heads differ briefly while rounds overlap, so rank by slot to keep the order the same everywhere.
-                at = self._flights.next(self._core.head)
-                base = (self._core.head.outer_step if at is None else at).to_bytes(32, "big")
-            known = self._ranks[peer] = rank(self._core.manifest.run_id, base, peer)
+                at = self._flights.next(self._context.head)
+                base = (self._context.head.outer_step if at is None else at).to_bytes(32, "big")
+            known = self._ranks[peer] = rank(self._context.manifest.run_id, base, peer)
         return known
 
     def void(self, coordinator: PeerId) -> None:
@@ -120,7 +120,7 @@ class LeaderElection:
 
     def committed(self, coordinator: PeerId) -> None:
         """Record that a coordinator's round was committed. Those who said that they were busy with it were right."""
-        self._led[coordinator] = self._core.head.height
+        self._led[coordinator] = self._context.head.height
         self._held.pop(coordinator, None)
         for peer, (_, named) in self._busy.items():
             if named == coordinator:
@@ -140,7 +140,7 @@ class LeaderElection:
             self._deadline = seal.deadline
             peers = [PeerId(member.peer) for member in seal.members]
             self.slow = self.slow.difference(peers) | {peers[member] for member in seal.slow}
-            relayed = self._core.relay_of(seal.members).reserved
+            relayed = self._context.relay_of(seal.members).reserved
             awaited = (member for member in seal.members if member.peer not in self.slow)
             can_spare_them = any(member.reachable or member.peer in relayed for member in awaited)
             # A coordinator could otherwise move its rivals to the end by listing them as slow.
@@ -151,7 +151,7 @@ class LeaderElection:
 
     def lags(self, peer: PeerId) -> bool:
         """Return whether a peer is probably still downloading what led to our head, and is not to be waited for."""
-        if self._core.manifest.round.pace != "majority" or self._heads.is_here(peer):
+        if self._context.manifest.round.pace != "majority" or self._head_tracker.is_here(peer):
             return False
         known = self._directory.known.get(peer)
         return peer in self.slow or (known is not None and known.record is not None and known.record.state == "joining")
@@ -195,9 +195,9 @@ class LeaderElection:
 
     def _jumps_queue(self, caller: PeerId) -> bool:
         """Return whether a recent coordinator invites us although a candidate ahead of it is alive and at our head."""
-        if self._core.manifest.round.contributors == 1:
+        if self._context.manifest.round.contributors == 1:
             return False  # The members of such a run cannot outvote anybody, so it matters little who is left out.
-        if self._led.get(caller, -LED_RECENTLY) + LED_RECENTLY <= self._core.head.height:
+        if self._led.get(caller, -LED_RECENTLY) + LED_RECENTLY <= self._context.head.height:
             return False
         ahead = takewhile(lambda peer: peer != caller, self.ordered())
         return any(peer == self._me or self._should_call(peer) for peer in ahead if peer not in self.slow)
@@ -206,7 +206,7 @@ class LeaderElection:
         return self._is_present(peer) and not self._penalties.has(peer, Role.CANDIDATE)
 
     def _is_present(self, peer: PeerId) -> bool:
-        return self._heads.is_here(peer) and self._messenger.silent_for(peer, 0.0) <= self._silence
+        return self._head_tracker.is_here(peer) and self._messenger.silent_for(peer, 0.0) <= self._silence
 
     def neglected(self, coordinator: PeerId, seconds: float) -> None:
         """Penalise a coordinator that did nothing for its round for ``seconds``, which a slow link can make many."""
@@ -234,7 +234,7 @@ class LeaderElection:
         """Return the seconds for which this peer has been ready for a round on this base."""
         if self.ready_since is None:
             return 0.0
-        return self._transport.now() - max(self.ready_since, self._core.base_since, self._core.elsewhere_until)
+        return self._transport.now() - max(self.ready_since, self._context.base_since, self._context.elsewhere_until)
 
     def idle_before(self, coordinator: PeerId) -> list[PeerId]:
         """Return the live candidates ahead of ``coordinator`` that are to blame for a long wait on this base.
@@ -273,7 +273,7 @@ class LeaderElection:
 
         On slow links that round can take many failure timeouts, and a rival on the same base would only fork the run.
         """
-        if self._transport.now() >= self._core.base_since + self._deadline:
+        if self._transport.now() >= self._context.base_since + self._deadline:
             return False
         for other in dict.fromkeys(calling.busy.values()):
             # That coordinator's own answer may be stuck behind its uploads.

@@ -52,7 +52,7 @@ class PastRosters:
     """Knows each peer's allowance and last turn, so that reported tokens neither start rounds nor win seats."""
 
     def __init__(self, core: _Core) -> None:
-        self._core = core
+        self._context = core
         self._manifest = core.manifest
         self._rules = core.manifest.round
         self._speeds: dict[PeerId, int] = {}
@@ -90,9 +90,9 @@ class PastRosters:
         return replace(schedule, every=schedule.every * self._stretch()) if self._rules.by == "tokens" else schedule
 
     def _stretch(self) -> float:
-        if self._manifest.protocol < 5 or self._core.replica is None:
+        if self._manifest.protocol < 5 or self._context.replica is None:
             return 1.0  # Older runs keep the size of their rounds.
-        position = self._core.replica.position
+        position = self._context.replica.position
         return stretch_of(position.head.outer_step, position.tokens - self._disbelieved, self._manifest)
 
     def note(self, seal: Seal) -> None:
@@ -109,7 +109,7 @@ class PastRosters:
             self._speeds[PeerId(member.peer)] = token_speed(member, self._manifest)
             if member.weight:
                 self.had_turn(PeerId(member.peer), seal.fragment)
-                if member.peer == self._core.me:
+                if member.peer == self._context.me:
                     size = attrgetter("steps" if self._rules.nodes else "weight")
                     usual = median_high(size(other) for other in seal.members if other.weight)
                     self._warn_of_surplus(size(member) / max(usual, 1), speed_of(member))
@@ -117,7 +117,7 @@ class PastRosters:
     def _fewest_steps_after(self, seal: Seal) -> float:
         """Return a quarter of the others' steps if this peer had none in a roster, and they can do without it."""
         rules = self._rules
-        is_new = any(member.peer == self._core.me and not member.steps for member in seal.members)
+        is_new = any(member.peer == self._context.me and not member.steps for member in seal.members)
         training = [member.steps for member in seal.members if member.steps > rules.inner_steps]
         if not (is_new and self._manifest.is_elastic and len(training) >= rules.quorum):
             return 0.0
@@ -156,14 +156,14 @@ class PastRosters:
     def _resize(self, trainers: list[str]) -> None:
         """Give this peer its share of the batch, if the run divides it."""
         manifest = self._manifest
-        if not manifest.batch or self._core.island is None:
+        if not manifest.batch or self._context.island is None:
             return
-        trusted = (peer for peer in trainers if peer not in self._suspects or peer == self._core.me)
+        trusted = (peer for peer in trainers if peer not in self._suspects or peer == self._context.me)
         paces = {peer: self._paces.get(peer, 0.0) for peer in trusted}
-        self.share = share_of(self._core.me, paces, {peer: self._work[peer].arrived for peer in self._slow})
+        self.share = share_of(self._context.me, paces, {peer: self._work[peer].arrived for peer in self._slow})
         stretch = self._stretch() if self._rules.by == "steps" else 1.0  # Such rounds can change only by their batch.
         self.batch = min(max(self.share * stretch * manifest.batch, 1), GROWTH * self.batch)
-        self._core.island.set_batch(self.batch)
+        self._context.island.set_batch(self.batch)
 
     def _note_work(self, body: Body) -> None:
         manifest, members = self._manifest, body.seal.members
@@ -200,7 +200,7 @@ class PastRosters:
         """Take tokens out of the budget's count, and say so once when they can make the run overshoot it."""
         limit = OVERSHOOT * self._manifest.round_tokens * self._manifest.budget.rounds
         if self._disbelieved < limit <= self._disbelieved + tokens:
-            self._core.events(
+            self._context.events(
                 "warning",
                 message=f"the run may train over {OVERSHOOT:.0%} more tokens than its budget, and repeat some "
                 "data, because the work of members that are clipped or exceed their allowance does not count. "
@@ -214,7 +214,7 @@ class PastRosters:
         planned = rounds - start.head.outer_step / rules.fragments
         excess = (tokens - start.tokens - self._disbelieved) / rules.every - planned
         if excess > max(OVERSHOOT * rounds, 1 / rules.inner_steps):
-            self._core.events(
+            self._context.events(
                 "warning",
                 message=f"the run has trained {excess / rounds:.0%} more tokens than its budget, probably because "
                 "nodes keep training while a round forms. Raise round.inner_steps to make rounds longer",
@@ -224,11 +224,11 @@ class PastRosters:
         """Return this peer's share of the tokens that the chain has yet to count, or infinity if that is unknown."""
         if not (self._manifest.is_elastic and self.share):
             return math.inf
-        position = self._core.replica.position
+        position = self._context.replica.position
         return self.share * tokens_left(position.head.outer_step, position.tokens, self._manifest)
 
     def had_turn(self, peer: PeerId, fragment: int) -> None:
-        self._turns.setdefault(peer, {})[fragment] = self._core.transport.now()
+        self._turns.setdefault(peer, {})[fragment] = self._context.transport.now()
 
     def in_turn(self, live: Mapping[PeerId, Report], fragment: int) -> list[PeerId]:
         """Return the live peers in the order in which they get seats: those with tokens first, the longest waiting
@@ -282,13 +282,13 @@ class PastRosters:
         wanted = min(round(times), self._manifest.most_speed)
         if speed == self._manifest.most_speed:
             remedy = "No run allows more; with several GPUs, run one node on each"
-        elif self._core.manifest.access.admit == "ticket":
+        elif self._context.manifest.access.admit == "ticket":
             remedy = f"Ask the organiser for an invitation from `atoll ticket issue --speed {wanted}`"
         else:
             remedy = f"An organiser who trusts all peers can raise it with `atoll run set round.allowance={wanted}`"
         if self._rules.nodes:  # It also happens if most members cannot take a round's steps even with a batch of one.
             remedy += ". If this is a loop of your own, take `run.batch_size` samples in each step instead"
-        self._core.events(
+        self._context.events(
             "warning",
             message=f"this node trains {times:.1f} times as much as the median member, but its allowance is "
             f"{speed}, so its updates are scaled down. {remedy}",

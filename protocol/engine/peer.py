@@ -174,7 +174,7 @@ class Peer:
         )  # fmt: skip
         self.guide = Guide(
             transport, signer, manifest, store, events=self._events, others=lambda: list(self.directory.known),
-            changed=lambda: self._heads.look_again(), found=lambda head: self._catching_up.found_on_disk(head),
+            changed=lambda: self._head_tracker.look_again(), found=lambda head: self._catch_up.found_on_disk(head),
             publish=self.directory.publish_anew, refused=self._refuse,
         )  # fmt: skip
         self.clock = ClockWatch(
@@ -188,7 +188,7 @@ class Peer:
             report=self._refuse,
             progress=self._transferred,
             guide=self.guide,
-            joins=lambda: self.head == self._core.genesis,
+            joins=lambda: self.head == self._context.genesis,
         )
         self._prober = Prober(
             transport, rates, room=self._room, partners=self._partners,
@@ -201,7 +201,7 @@ class Peer:
         self._tasks = Tasks()
         self._is_at_chore = False
         self._chore: Callable[[], Awaitable[None]] | None = None
-        self._core = core = Context(
+        self._context = core = Context(
             transport=transport, signer=signer, manifest=manifest, layout=self.layout,
             codec=get_codec(manifest.codec.format), store=store, island=island, reachable=reachable,
             events=self._events, nonce=nonce, messenger=self.messenger, directory=self.directory, guide=self.guide,
@@ -209,100 +209,100 @@ class Peer:
             flights=self._flights, rates=rates, tasks=self._tasks, agenda=agenda, witnesses=witnesses,
         )  # fmt: skip
         self._agenda = agenda
-        self._heads = heads = HeadTracker(core)
-        self._succession = succession = LeaderElection(core, heads)
-        self._training = training = IslandControl(core)
-        self._reports = reports = PeerProgress(core, training)
-        self._timing = timing = RoundTrigger(core, heads, succession, reports, training)
-        self._reporting = reporting = ProgressReporter(core, heads, reports, succession, timing)
-        self._keeping = keeping = ProgressSaver(core, training, timing, every=keep_every)
-        self._engagement = engagement = CallState(core, succession)
-        self._incoming = incoming = CommitInbox(core, heads, engagement)
-        self._restoring = restoring = StateRestorer(core, heads, theta0)
+        self._head_tracker = heads = HeadTracker(core)
+        self._election = succession = LeaderElection(core, heads)
+        self._island_control = training = IslandControl(core)
+        self._peer_progress = reports = PeerProgress(core, training)
+        self._trigger = timing = RoundTrigger(core, heads, succession, reports, training)
+        self._reporter = reporting = ProgressReporter(core, heads, reports, succession, timing)
+        self._progress_saver = keeping = ProgressSaver(core, training, timing, every=keep_every)
+        self._call_state = engagement = CallState(core, succession)
+        self._inbox = incoming = CommitInbox(core, heads, engagement)
+        self._restorer = restoring = StateRestorer(core, heads, theta0)
         self.donor.initial = InitialOffer(transport, restoring.fresh, store.reaches_start)
-        self._ends = ends = RecentCommits(core)
+        self._recent_commits = ends = RecentCommits(core)
         handing = IslandUpdate(core, training)
-        self._saving = saving = CheckpointSaver(core, handing, in_use=self.donor.in_use)
-        self._applying = applying = CommitApplier(
+        self._checkpoint_saver = saving = CheckpointSaver(core, handing, in_use=self.donor.in_use)
+        self._applier = applying = CommitApplier(
             core, training, handing, saving, keeping, succession, timing, incoming, restoring, ends,
             arrived=self._new_head,
         )  # fmt: skip
-        self._rounds = rounds = RoundRunner(
+        self._runner = rounds = RoundRunner(
             core, training, heads, succession, reports, timing, reporting, engagement, incoming, applying, ends,
             landed=self._prober.poke,
         )  # fmt: skip
         self.on_proof: Callable[[bytes], None] = lambda proof: None
         """Called with this peer's first proof that a reducer has lied (:mod:`atoll.protocol.averaging.proofs`)."""
         rounds.checks.on_proof = lambda proof: self.on_proof(proof)
-        self._entering = RoundMember(core, heads, succession, timing, training, engagement, rounds)
-        self._catching_up = CatchUp(
+        self._member = RoundMember(core, heads, succession, timing, training, engagement, rounds)
+        self._catch_up = CatchUp(
             core, heads, timing, training, handing, keeping, incoming, restoring, saving, applying, ends, rounds,
             arrived=self._new_head,
         )  # fmt: skip
-        self._coordinating = Coordinator(
-            core, heads, succession, reports, timing, training, engagement, incoming, rounds, self._catching_up
+        self._coordinator = Coordinator(
+            core, heads, succession, reports, timing, training, engagement, incoming, rounds, self._catch_up
         )  # fmt: skip
 
     # --- public state
 
     @property
     def replica(self) -> Replica:
-        return self._core.replica
+        return self._context.replica
 
     @property
     def rates(self) -> Rates:
-        return self._core.rates
+        return self._context.rates
 
     @property
     def state(self) -> State:
-        return self._core.state
+        return self._context.state
 
     @property
     def head(self) -> Head:
         """The newest commit that this peer has applied."""
-        return self._core.head
+        return self._context.head
 
     @property
     def finished(self) -> bool:
         """Whether the run has taken all its outer steps at this head."""
-        return self._core.finished
+        return self._context.finished
 
     @property
     def is_reachable(self) -> bool:
         """Whether this peer announces that others can connect to it."""
-        return self._core.reachable
+        return self._context.reachable
 
     @property
     def is_in_round(self) -> bool:
         """Whether others count on this peer now, for a round in flight or one that is being formed."""
-        return bool(self._flights) or self._engagement.whose is not None
+        return bool(self._flights) or self._call_state.whose is not None
 
     @property
     def standby(self) -> str:
         """Why this peer should stand by (:mod:`atoll.protocol.membership.seats`), or an empty string."""
-        return self._core.standby
+        return self._context.standby
 
     @property
     def may_coordinate(self) -> bool:
         """Whether this peer is among the first candidates to coordinate the next round."""
-        return self.replica is not None and self.transport.peer_id in self._succession.ordered()[:FIRST]
+        return self.replica is not None and self.transport.peer_id in self._election.ordered()[:FIRST]
 
     @property
     def fragment(self) -> int:
         """The fragment of the next round."""
-        return self._core.fragment
+        return self._context.fragment
 
     @property
     def contributed(self) -> int:
         """This peer's tokens that commits have averaged since the process started."""
-        return self._applying.contributed
+        return self._applier.contributed
 
     @property
     def progress(self) -> Progress:
         """The island's progress since its last contribution to the fragment that is due next."""
         if self.island is None:
             return Progress()
-        return self._training.accounts.progress(self.island.progress(), self._core.fragment)
+        return self._island_control.accounts.progress(self.island.progress(), self._context.fragment)
 
     @property
     def company(self) -> int:
@@ -318,26 +318,26 @@ class Peer:
         """Take part until the run ends or :meth:`stop` is called. Raises AtollError if the peer cannot continue."""
         spawn = self._tasks.spawn
         try:
-            await self._restoring.load(residual=self._training.lossy and self._core.encoder is None)
-            if self.head != self._core.genesis:
+            await self._restorer.load(residual=self._island_control.lossy and self._context.encoder is None)
+            if self.head != self._context.genesis:
                 self._resumed_at = self.transport.now()
-                if not self._core.finished:
-                    await self._applying.recall()
+                if not self._context.finished:
+                    await self._applier.recall()
             self._flights.leave(self.head)
             await self._new_head(restored=True)
             self.transport.guard(self._standing)
             await self.messenger.start()
-            await self.transport.serve(REDUCE, self._rounds.serve)
+            await self.transport.serve(REDUCE, self._runner.serve)
             if self.manifest.round.is_checked:
-                await self.transport.serve(EVIDENCE, self._rounds.checks.evidence.serve)
+                await self.transport.serve(EVIDENCE, self._runner.checks.evidence.serve)
             await self.donor.start()
             await self.guide.anchors.start()
             await self.clock.start()
             await self._prober.start()
             if self.island is not None:
                 spawn(self._prober.run())
-                await self._training.begin(await self._keeping.restore())
-            tasks = self.directory.publish(), self.directory.read(), self._reporting.run()
+                await self._island_control.begin(await self._progress_saver.restore())
+            tasks = self.directory.publish(), self.directory.read(), self._reporter.run()
             for work in (*tasks, self.guide.keep(), self.clock.run()):
                 spawn(work)
             if self.manifest.access.admit == "ticket":
@@ -357,9 +357,9 @@ class Peer:
 
     def set_reachable(self, reachable: bool) -> None:
         """Set whether others can connect to this peer. Its record and its roster entries announce this."""
-        if reachable != self._core.reachable:
-            self._core.reachable = reachable
-            self._core.told_at = self.transport.now() + self.directory.spreads_in
+        if reachable != self._context.reachable:
+            self._context.reachable = reachable
+            self._context.told_at = self.transport.now() + self.directory.spreads_in
             self.directory.publish_anew()
 
     def exclude(self, liars: Collection[str]) -> None:
@@ -367,7 +367,7 @@ class Peer:
         box_of, passes = self.manifest.box_of, self.transport.passes
         for peer in [*liars, *(peer for peer in self.directory.known if box_of(peer, passes) in liars)]:
             if peer != self.transport.peer_id:
-                self._rounds.checks.exclude(PeerId(peer))
+                self._runner.checks.exclude(PeerId(peer))
 
     def stop(self) -> None:
         """Ask the peer to leave as soon as its current step allows. Uncommitted progress is not averaged."""
@@ -387,31 +387,31 @@ class Peer:
 
     def never_start(self) -> None:
         """Join no round until some commit of the chain has been fetched, because it has finished elsewhere."""
-        self._core.has_ended = True
-        self._heads.owe(LOST)
+        self._context.has_ended = True
+        self._head_tracker.owe(LOST)
 
     def leave_chain(self) -> None:
         """Like :meth:`stop`, for a process that goes on running and so has time to save its progress."""
-        self._core.stopping = True
-        self._catching_up.stop()
+        self._context.stopping = True
+        self._catch_up.stop()
         for flight in self._flights:
             flight.end("this peer is leaving")
-        self._engagement.resolve(None)
+        self._call_state.resolve(None)
         self._wake.set()
 
     async def _leave(self) -> None:
-        self._core.set_state("leaving")
+        self._context.set_state("leaving")
         self._hold_ups.stop()
         await self._tasks.end()  # This also ends the stream clean-up that an interrupted round leaves behind.
-        await self._saving.leave()
+        await self._checkpoint_saver.leave()
         if self._tasks.failure is None:
             await self.directory.part()
         await self.messenger.close()
-        if self.replica is not None and self._training.lossy and self._tasks.failure is None:
-            await self._saving.save_residual()
+        if self.replica is not None and self._island_control.lossy and self._tasks.failure is None:
+            await self._checkpoint_saver.save_residual()
 
     async def _main(self) -> None:
-        core, heads = self._core, self._heads
+        core, heads = self._context, self._head_tracker
         if self.island is None:
             core.set_state("observing")
         else:  # A new peer gets its first samples from a commit.
@@ -427,25 +427,25 @@ class Peer:
             self._agenda.begin(self._silence)
             if self._flights:
                 if lost := self._flights.lost(core.head, self._agenda.reached):
-                    await self._rounds.ground("another roster committed in its place", lost)
+                    await self._runner.ground("another roster committed in its place", lost)
                     continue
                 if (flight := self._flights.landing(core.head)) is not None:
-                    await self._rounds.land(flight)
+                    await self._runner.land(flight)
                     continue
             if self._chore is not None and not (self.is_in_round or self._flights.limbo):
                 self._is_at_chore = True
                 await self._chore()
                 self._chore, self._is_at_chore = None, False
-                if self._training.lossy and core.encoder is None and core.replica.residual is None:
+                if self._island_control.lossy and core.encoder is None and core.replica.residual is None:
                     core.replica.residual = self.store.vectors.zeros(self.layout.parameters, "residual")
-            if (following := self._incoming.to_follow()) is not None:
-                await self._applying.follow(*following)
+            if (following := self._inbox.to_follow()) is not None:
+                await self._applier.follow(*following)
                 continue
             if heads.plan is not None:
-                await self._catching_up.catch_up(heads.plan)
+                await self._catch_up.catch_up(heads.plan)
                 continue
             if heads.looking is None and heads.must_catch_up():
-                self._catching_up.look()
+                self._catch_up.look()
             if core.finished:
                 now = self.transport.now()
                 finished_at = finished_at or now
@@ -454,25 +454,25 @@ class Peer:
                 if self._linger < float("inf") and (self._everyone_knows() or now - finished_at > self._linger):
                     return
             elif self.island is not None and not heads.owes() and not core.lacks:
-                if (invitation := self._engagement.take_invitation()) is not None:
-                    await self._entering.take_part(invitation)
+                if (invitation := self._call_state.take_invitation()) is not None:
+                    await self._member.take_part(invitation)
                     continue
-                rested = self._agenda.reached(self._timing.rests_until)
-                if rested and (due := self._timing.due()) is not None:
-                    await self._coordinating.call(due)
+                rested = self._agenda.reached(self._trigger.rests_until)
+                if rested and (due := self._trigger.due()) is not None:
+                    await self._coordinator.call(due)
                     continue
-                if self._agenda.reached(self._keeping.at):
-                    await self._keeping.keep()
+                if self._agenda.reached(self._progress_saver.at):
+                    await self._progress_saver.keep()
                     continue
             await self._agenda.wait()
-        await self._rounds.ground("this peer is leaving")
-        if self._keeping.every and self.island is not None and not core.finished:
-            if self._keeping.saving is not None:
+        await self._runner.ground("this peer is leaving")
+        if self._progress_saver.every and self.island is not None and not core.finished:
+            if self._progress_saver.saving is not None:
                 # The save in progress has fewer steps, so a new one follows it.
-                await asyncio.wait([self._keeping.saving])
-            await self._keeping.keep()
-            if self._keeping.saving is not None:
-                await asyncio.wait([self._keeping.saving])
+                await asyncio.wait([self._progress_saver.saving])
+            await self._progress_saver.keep()
+            if self._progress_saver.saving is not None:
+                await asyncio.wait([self._progress_saver.saving])
 
     def _everyone_knows(self) -> bool:
         """Return whether every recently heard peer has reached our head.
@@ -488,88 +488,90 @@ class Peer:
             if (messenger.heard(peer) >= since or messenger.silent_for(peer, float("-inf")) <= self._silence)
             and (known.record is None or known.record.state != "leaving")
         ]  # fmt: skip
-        waited = self.transport.now() - self._core.base_since
-        return waited > waits.REPEAT(self._silence) and all(self._heads.claimed.get(peer) == self.head for peer in live)
+        waited = self.transport.now() - self._context.base_since
+        return waited > waits.REPEAT(self._silence) and all(
+            self._head_tracker.claimed.get(peer) == self.head for peer in live
+        )
 
     def _held_up(self, seconds: float) -> None:
         """Recover from a process stall: reset the failure timers, and report to other peers to learn their heads."""
         self._events("warning", message=f"this process was held up for {seconds:.1f} s; asking for the current head")
         self.messenger.forgive()
-        self._core.base_since = self.transport.now()
-        self._timing.held_up()
+        self._context.base_since = self.transport.now()
+        self._trigger.held_up()
         if self.island is not None:
-            peers = self._succession.contacts(FIRST + 1) if self._core.is_crowded else self.directory.known
-            self.messenger.post_all(peers, self._reports.own())
+            peers = self._election.contacts(FIRST + 1) if self._context.is_crowded else self.directory.known
+            self.messenger.post_all(peers, self._peer_progress.own())
 
     # --- incoming records and messages
 
     def _told(self, peer: PeerId, record: Record) -> None:
         """Handle a new record of a peer."""
-        self._heads.told(peer, record)
-        trains = self.island is not None and not self._core.lacks
-        if record.reachable and not self._core.reachable and trains and self.messenger.failing(peer):
+        self._head_tracker.told(peer, record)
+        trains = self.island is not None and not self._context.lacks
+        if record.reachable and not self._context.reachable and trains and self.messenger.failing(peer):
             # The peer is alive but cannot connect to us. Contact it, because after its restart we may be the only one
             # with the run's state.
-            self.messenger.post(peer, self._reports.own())
+            self.messenger.post(peer, self._peer_progress.own())
 
     def _receive(self, peer: PeerId, message: Control) -> None:
         self.directory.heard(peer)
         if peer not in self.directory.known and not self._flights.has(peer):
             return  # The directory is full, so nothing is stored about this peer.
-        self._heads.spoke(peer)
+        self._head_tracker.spoke(peer)
         match message:
             case Report():
-                self._reports.hear(peer, message)
-                self._heads.learn(peer, message.head)
-                self._core.hear_round(message)
-                self.messenger.post(peer, Heard(self._core.head, self._core.last_round))
-                self._timing.note_readiness(message)
+                self._peer_progress.hear(peer, message)
+                self._head_tracker.learn(peer, message.head)
+                self._context.hear_round(message)
+                self.messenger.post(peer, Heard(self._context.head, self._context.last_round))
+                self._trigger.note_readiness(message)
             case Heard():
-                self._heads.learn(peer, message.head)
-                self._core.hear_round(message)
-            case Call() if self._rounds.helping.is_offered:
-                self._rounds.helping.called(peer, message)
+                self._head_tracker.learn(peer, message.head)
+                self._context.hear_round(message)
+            case Call() if self._runner.helping.is_offered:
+                self._runner.helping.called(peer, message)
             case Assist():
-                self._coordinating.assisted(peer, message)
+                self._coordinator.assisted(peer, message)
             case Relayed() if peer in self.directory.known:
                 self.directory.known[peer].relayed_share = message.share
             case Call():
-                self._entering.called(peer, message)
+                self._member.called(peer, message)
             case Enter() | Busy() | Refuse():
                 if isinstance(message, Refuse):
-                    self._engagement.taken_back(peer, message.call)
-                self._coordinating.answered(peer, message)
+                    self._call_state.taken_back(peer, message.call)
+                self._coordinator.answered(peer, message)
             case Release():
-                self._engagement.release(peer, message.call)
+                self._call_state.release(peer, message.call)
             case Sealed():
-                self._rounds.offer_seal(peer, message)
+                self._runner.offer_seal(peer, message)
             case Ping() | Receipt() | Reassign() | Doubt() | Ballot() | Voided():
-                self._rounds.receive(peer, message)
+                self._runner.receive(peer, message)
             case Committed():
-                self._rounds.helping.committed(message.commit)
-                self._incoming.offer(peer, message.commit)
+                self._runner.helping.committed(message.commit)
+                self._inbox.offer(peer, message.commit)
 
     async def _new_head(self, *, restored: bool = False) -> None:
         """Reset everything that belonged to the previous head. ``restored`` marks the head that this process starts
         at."""
-        core = self._core
+        core = self._context
         core.new_head()
-        self._timing.next_place()
-        self._succession.new_head()
-        self._entering.new_head()
-        self._rounds.new_head()
-        self._keeping.new_head()
-        self._heads.look_again()
-        self._reporting.soon.set()
-        self._training.accounts.inner_steps = self.manifest.inner_steps(core.replica.rank)
+        self._trigger.next_place()
+        self._election.new_head()
+        self._member.new_head()
+        self._runner.new_head()
+        self._progress_saver.new_head()
+        self._head_tracker.look_again()
+        self._reporter.soon.set()
+        self._island_control.accounts.inner_steps = self.manifest.inner_steps(core.replica.rank)
         self._flights.new_head(core.head)
-        self._heads.new_head()
-        self._incoming.new_head()
+        self._head_tracker.new_head()
+        self._inbox.new_head()
         digest, head = core.replica.start_digest(self.transport), core.head
         digest.add_done_callback(lambda task: self._log_digest(head, task, **({"restored": True} if restored else {})))
         for flight in self._flights:
             flight.round.news()
-        self._entering.unpark()
+        self._member.unpark()
         self._wake.set()
         if self._on_head is not None:
             await self._on_head(core.replica.position)
@@ -583,14 +585,22 @@ class Peer:
 
     def _forget(self, peer: PeerId) -> None:
         """Drop all state about a peer that has been gone for a long time."""
-        parts = self._heads, self._succession, self._reports, self._timing, self._rounds, self._entering, self._incoming
+        parts = (
+            self._head_tracker,
+            self._election,
+            self._peer_progress,
+            self._trigger,
+            self._runner,
+            self._member,
+            self._inbox,
+        )
         for part in (*parts, self.guide, self.messenger):
             part.forget(peer)
 
     def _transferred(self, done: int, total: int) -> None:
         now = self.transport.now()
         self.rates.transferred(done, total, now)
-        self._core.link.fetching(done, total)
+        self._context.link.fetching(done, total)
         if total > 1 << 20 and (now - self._transfer_told > 1.0 or done >= total):
             self._transfer_told = now
             self._events("transfer", done=done, total=total)
@@ -599,12 +609,12 @@ class Peer:
 
     def _record(self, expires: float) -> Record:
         progress = self.island.progress() if self.island is not None else Progress()
-        return (HelperRecord if self._rounds.helping.is_offered else Record)(
+        return (HelperRecord if self._runner.helping.is_offered else Record)(
             run=self.manifest.run_id, peer=self.transport.peer_id, issued=self.transport.wall(), expires=expires,
             addresses=tuple(self.transport.addresses()), state=self.state, head=self.head,
             step_time=progress.step_time, tokens=self.contributed,
             upload=self.transport.caps.relay or self.rates.upload, download=self.rates.download,
-            version=self.version, reachable=self._core.reachable, name=self.name, anchor=self.guide.anchors.sealed,
+            version=self.version, reachable=self._context.reachable, name=self.name, anchor=self.guide.anchors.sealed,
             anchored=self.guide.holds(self.head.id),
         )  # fmt: skip
 
@@ -613,7 +623,7 @@ class Peer:
         return self.manifest.admits(peer, self.transport.passes) or self._is_member(peer)
 
     def _is_member(self, peer: PeerId) -> bool:
-        return self._flights.has(peer) or self._ends.has(peer)
+        return self._flights.has(peer) or self._recent_commits.has(peer)
 
     def _standing(self, peer: PeerId) -> Standing:
         if not self._admits(peer):
@@ -626,12 +636,12 @@ class Peer:
 
     def _room(self) -> float:
         """Return the seconds for which no round is expected to need this peer's link, or 0 if one may need it now."""
-        engaged = self._engagement.whose is not None or self._engagement.invitation is not None
+        engaged = self._call_state.whose is not None or self._call_state.invitation is not None
         if engaged or self.finished or self._flights.busy:
             return 0.0
         if self.state not in ("training", "waiting", "observing"):
             return 0.0
-        return self._reports.own().eta if self.island is not None else float("inf")
+        return self._peer_progress.own().eta if self.island is not None else float("inf")
 
     def _partners(self) -> list[PeerId]:
         """Return peers for a bandwidth probe in random order, with reachable and recently heard peers first."""

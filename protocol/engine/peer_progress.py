@@ -16,8 +16,8 @@ class PeerProgress:
     """Stores the latest report of each peer, and builds this peer's own."""
 
     def __init__(self, core: Context, training: IslandControl) -> None:
-        self._core = core
-        self._training = training
+        self._context = core
+        self._island_control = training
         self._transport = core.transport
         self._layout = core.layout
         self._island = core.island
@@ -30,8 +30,8 @@ class PeerProgress:
     def own(self) -> Report:
         """Build this peer's current report."""
         assert self._island is not None
-        core, accounts = self._core, self._training.accounts
-        self._training.note_life()
+        core, accounts = self._context, self._island_control.accounts
+        self._island_control.note_life()
         head = core.head
         at, outer_step = self._flights.next(head), head.outer_step
         fragment = self._layout.due(outer_step if at is None else at)
@@ -54,14 +54,14 @@ class PeerProgress:
 
     def live(self) -> dict[PeerId, Report]:
         """Return the fresh reports of the peers at our head, including our own."""
-        head, now, silence = self._core.head, self._transport.now(), self._silence
+        head, now, silence = self._context.head, self._transport.now(), self._silence
         live = {
             peer: report for peer, (report, at) in self.heard.items()
             if (report.head == head or self._flights.knows(report.head, head))
             and (now < at + silence or now < self.gone_at(peer, at))
         }  # fmt: skip
         if self._island is not None:
-            live[self._core.me] = self.own()
+            live[self._context.me] = self.own()
         return live
 
     def gone_at(self, peer: PeerId, since: float) -> float:

@@ -36,11 +36,11 @@ class ProgressReporter:
     def __init__(
         self, core: Context, heads: HeadTracker, reports: PeerProgress, succession: LeaderElection, timing: RoundTrigger
     ) -> None:
-        self._core = core
-        self._heads = heads
-        self._reports = reports
-        self._succession = succession
-        self._timing = timing
+        self._context = core
+        self._head_tracker = heads
+        self._peer_progress = reports
+        self._election = succession
+        self._trigger = timing
         self._transport = core.transport
         self._me = core.me
         self._manifest = core.manifest
@@ -67,7 +67,7 @@ class ProgressReporter:
         The next two candidates get every second report, since they only need to know who is alive if the first dies. An
         observer sends no reports. It only warns if it is the last peer with a state that it cannot serve.
         """
-        while self._core.island is None:
+        while self._context.island is None:
             await asyncio.sleep(self._silence)
             self._say_what_it_alone_has()
         told: tuple[Head, bool, int | None, bool] | None = None
@@ -75,34 +75,34 @@ class ProgressReporter:
         every = min(REPORT_EVERY, waits.REPORT(self._silence))
         while True:
             self.soon.clear()
-            if self._core.lacks and not self._core.finished:
+            if self._context.lacks and not self._context.finished:
                 # Follow the run like an observer, so that nobody counts on this peer or waits for it.
                 self._say_what_is_lacking(self._transport.now())
                 self._say_that_it_waits()
                 self._say_what_it_alone_has()
-                self._succession.ready_since = told = None
+                self._election.ready_since = told = None
                 await self.soon.wait(every)
                 continue
-            report = self._reports.own()
+            report = self._peer_progress.own()
             now = self._transport.now()
-            self._succession.ready_since = (self._succession.ready_since or now) if report.ready else None
+            self._election.ready_since = (self._election.ready_since or now) if report.ready else None
             self._idle_since = None if report.leased else (self._idle_since or now)
-            self._timing.note_readiness(report)
+            self._trigger.note_readiness(report)
             self._say_what_is_lacking(now)
             self._say_whether_it_trains(report)
-            saying = report.head, report.ready, self._flights.next(self._core.head), self._core.moving
+            saying = report.head, report.ready, self._flights.next(self._context.head), self._context.moving
             news = saying != told
             if news or now >= told_at + every:
-                ordered = self._succession.ordered()
+                ordered = self._election.ordered()
                 beat = 0 if news else beat + 1
                 # After a long wait, report more widely, because peers may disagree on the leader order.
-                patient = self._core.finished or self._succession.waited_long() or self._overlooked(now)
+                patient = self._context.finished or self._election.waited_long() or self._overlooked(now)
                 count = 1 if beat % 2 else FIRST
                 others = [peer for peer in ordered[: count + 1] if peer != self._me][:count]
                 if patient:
-                    others = self._succession.contacts(FIRST + 1)
-                if self._core.finished and self._core.is_crowded:  # Those in contact wait for this peer's head.
-                    others = list(dict.fromkeys([*others, *self._core.audience()]))
+                    others = self._election.contacts(FIRST + 1)
+                if self._context.finished and self._context.is_crowded:  # Those in contact wait for this peer's head.
+                    others = list(dict.fromkeys([*others, *self._context.audience()]))
                 self._messenger.post_all(others, report)
                 told, told_at = saying, now
                 if patient:
@@ -119,41 +119,41 @@ class ProgressReporter:
         After a network partition, a peer may still consider all real candidates unreachable. It then reports to peers
         that do not lead, until somebody contacts it.
         """
-        ready_since = self._succession.ready_since
+        ready_since = self._election.ready_since
         since = self._idle_since if ready_since is None else ready_since
         if since is None:
             return False
         long = waits.OVERLOOKED(self._silence)
-        if ready_since is None and now - self._core.base_since > long:
+        if ready_since is None and now - self._context.base_since > long:
             return True
         # With several groups most peers are waiting for their turn, and each one's traffic must not grow with the
         # swarm.
-        groups = math.ceil(len(self._succession.ordered()) / self._manifest.round.max_group)
+        groups = math.ceil(len(self._election.ordered()) / self._manifest.round.max_group)
         return now - since > groups * long and now - self._told_all_at >= (groups - 1) * long
 
     def _say_that_it_waits(self) -> None:
         """Switch to the ``starting`` state while the island waits for a resource, so that others do not count on us."""
-        if self._core.state in TRAINS and not (self._flights and not self._flights.several):
-            self._core.set_state("starting", f"the trainer waits for {self._core.lacks}")
+        if self._context.state in TRAINS and not (self._flights and not self._flights.several):
+            self._context.set_state("starting", f"the trainer waits for {self._context.lacks}")
 
     def _say_whether_it_trains(self, report: Report) -> None:
         """Set the state to ``training`` or ``waiting``, with a reason. A peer without samples must not appear to
         train."""
-        if self._core.state not in TRAINS or (self._flights and not self._flights.several):
+        if self._context.state not in TRAINS or (self._flights and not self._flights.several):
             return
-        missing, since = "", self._transport.now() - self._core.base_since
+        missing, since = "", self._transport.now() - self._context.base_since
         if since > self._silence:
             quorum, here = self._manifest.round.quorum, self._here()
             missing = below_quorum(here, quorum) if here < quorum else ""
             if missing:
                 self._say_what_it_cannot_give()
             self._say_how_to_get_a_quorum(here)
-            if self._heads.owes():
+            if self._head_tracker.owes():
                 missing = f"for {self._lacked()}, from a peer that has it"
         if report.leased:
-            self._core.set_state("training", missing)
+            self._context.set_state("training", missing)
         elif since > self._silence:
-            self._core.set_state("waiting", missing or "for a round")
+            self._context.set_state("waiting", missing or "for a round")
 
     def _say_how_to_get_a_quorum(self, here: int) -> None:
         """Warn once if a run that expects many peers has had too few for a long time."""
@@ -173,8 +173,8 @@ class ProgressReporter:
 
         A peer that does not train makes no quorum, so the run can end with it once the others at its head are gone.
         """
-        head, since = self._core.head, self._transport.now() - self._core.base_since
-        if since > self._silence and all(better(head, other) for other in self._heads.claimed.values()):
+        head, since = self._context.head, self._transport.now() - self._context.base_since
+        if since > self._silence and all(better(head, other) for other in self._head_tracker.claimed.values()):
             self._say_what_it_cannot_give()
 
     def _say_what_it_cannot_give(self) -> None:
@@ -183,7 +183,7 @@ class ProgressReporter:
         Below the quorum no new checkpoint will close the gap. Only the user can decide to give up a state that exists
         only in this peer's memory.
         """
-        store, head = self._core.store, self._core.head
+        store, head = self._context.store, self._context.head
         if head == self._warned_of or store.gives(head):
             return
         self._warned_of = head
@@ -200,22 +200,22 @@ class ProgressReporter:
     def _here(self) -> int:
         """Estimate how many peers, including this one, could form a round. The count stops at the quorum."""
         quorum = self._manifest.round.quorum
-        here = 1 + self._core.directory.present(quorum - 1, self._messenger.unreachable())
-        if here >= quorum and self._me in self._succession.ordered()[:FIRST]:
+        here = 1 + self._context.directory.present(quorum - 1, self._messenger.unreachable())
+        if here >= quorum and self._me in self._election.ordered()[:FIRST]:
             # Everyone reports to the first candidates, so for them a silent peer is gone. Other peers get few reports
             # even when they are not alone.
-            live = list(self._reports.live().values())
+            live = list(self._peer_progress.live().values())
             if self._manifest.round.contributors > 1:
                 live = [report for report in live if report.tokens or report.eta < PAUSED]
             here = min(here, len(live))
         return here
 
     def _lacked(self) -> str:
-        owed = self._heads.owed
-        if owed == LOST and self._core.has_ended:
+        owed = self._head_tracker.owed
+        if owed == LOST and self._context.has_ended:
             return "the final state of the run, which has finished"
         if owed == GENESIS:
-            shown = max(head.round for head in self._core.fetcher.shown.values())
+            shown = max(head.round for head in self._context.fetcher.shown.values())
             return f"the state of round {shown}, which it could not fetch"
         what = f"the state of round {owed.round}" if owed != LOST else "the state"
         return f"{what}, which this disk has lost"
@@ -226,20 +226,20 @@ class ProgressReporter:
         A peer that has seen a head never restarts from the initial weights. If nobody has that state any more it waits
         for ever, so the user must decide.
         """
-        if not self._heads.owes() or self._core.has_ended:
+        if not self._head_tracker.owes() or self._context.has_ended:
             self._lacking, self._patience = None, waits.ADVICE(self._silence)
             return
         self._lacking = self._lacking if self._lacking is not None else now
-        if now - self._lacking < self._patience or self._heads.ahead or self._heads.plan is not None:
+        if now - self._lacking < self._patience or self._head_tracker.ahead or self._head_tracker.plan is not None:
             return
         self._patience *= 4
         heard = sum(
-            self._messenger.silent_for(peer, float("-inf")) <= self._silence for peer in self._core.directory.known
+            self._messenger.silent_for(peer, float("-inf")) <= self._silence for peer in self._context.directory.known
         )
         anew = "stop all peers, delete the folder store/ in the state folder of each, and start them"
-        if self._heads.owed == GENESIS:
+        if self._head_tracker.owed == GENESIS:
             anew = "restart the peers that show this warning"
-            if not self._core.fetcher.is_progress_proven:
+            if not self._context.fetcher.is_progress_proven:
                 anew += f", or wait until they give up after {waits.UNPROVEN_LOG(self._silence):.0f} s"
         self._events(
             "warning",

@@ -16,7 +16,7 @@ class RecentCommits:
     """The newest commits that this process applied. It keeps as many as rounds may be in flight."""
 
     def __init__(self, core: Context) -> None:
-        self._core = core
+        self._context = core
         self._transport = core.transport
         self._flights = core.flights
         self._ended: dict[bytes, tuple[Commit, float]] = {}
@@ -49,14 +49,14 @@ class RecentCommits:
     def tell(self, peer: PeerId, roster: bytes) -> None:
         """Send the commit to a member that still pings its roster, unless the ping may just be late."""
         commit, ended = self._ended[roster]
-        now, pause = self._transport.now(), waits.BRIEF(self._core.silence)
-        since = ended if self._flights.several else self._core.base_since
+        now, pause = self._transport.now(), waits.BRIEF(self._context.silence)
+        since = ended if self._flights.several else self._context.base_since
         if now - max(since, self._told.get(peer, since)) <= pause:
             return
         # A commit is much larger than a ping, so only members get one, and at a limited rate.
         if any(member.peer == peer for member in commit.body.seal.members):
             self._told[peer] = now
-            self._core.messenger.post(peer, Committed(commit))
+            self._context.messenger.post(peer, Committed(commit))
 
 
 Ends = RecentCommits  # The released name.

@@ -32,8 +32,8 @@ class StateRestorer:
     """
 
     def __init__(self, core: Context, heads: HeadTracker, theta0: Callable[[], Floats | GlobalState]) -> None:
-        self._core = core
-        self._heads = heads
+        self._context = core
+        self._head_tracker = heads
         self._theta0 = theta0
         self._transport = core.transport
         self._manifest = core.manifest
@@ -54,7 +54,7 @@ class StateRestorer:
         Raises:
             StateError: The initial weights do not match the manifest.
         """
-        self._core.guide.restore()
+        self._context.guide.restore()
         loaded = await self._transport.offload(self._store.load)
         state = loaded.state if loaded is not None else None
         position = loaded.position if loaded is not None else self._manifest.start
@@ -63,7 +63,7 @@ class StateRestorer:
         left = self._store.vectors.zeros(self._layout.parameters, "residual") if residual else None
         rank = await self.rank_of(state, position)
         replica = Replica(self._manifest, self._layout, self._codec, state, position, residual=left, rank=rank)
-        self._core.replica = replica
+        self._context.replica = replica
         await self.settle()
         await self.replay(replica, loaded.replay if loaded is not None else [])
         head = replica.position.head
@@ -75,10 +75,10 @@ class StateRestorer:
         if self._store.prefers(owed, head):
             # The disk has lost a state that this peer once had. Fetch it from others, because continuing from an older
             # one would fork the run.
-            self._heads.owe(owed)
+            self._head_tracker.owe(owed)
             what = f"the state of round {owed.round}" if owed != LOST else "the state and the record of its head"
             self._events("warning", message=f"the disk has lost {what}; fetching it from other peers")
-        if head != self._core.genesis:
+        if head != self._context.genesis:
             self._events("resumed", round=head.round, outer_step=head.outer_step, height=head.height)
 
     async def settle(self) -> None:
@@ -87,7 +87,7 @@ class StateRestorer:
         Call this after the last reference to the previous state is gone, so that RAM never holds both. The values do
         not change, so other threads may go on reading.
         """
-        state, vectors = self._core.replica.state, self._store.vectors
+        state, vectors = self._context.replica.state, self._store.vectors
         try:
             if not vectors.is_placed(state.params, "weights"):
                 state.params = await self._transport.offload(vectors.place, state.params, "weights")
@@ -182,9 +182,9 @@ class StateRestorer:
             changes.
         """
         head, digest = self._on_disk
-        if head == self._core.head.id and digest not in (b"", attested):
+        if head == self._context.head.id and digest not in (b"", attested):
             return False
-        mine, scratch = self._core.replica, await self.rebuild(self._core.head)
+        mine, scratch = self._context.replica, await self.rebuild(self._context.head)
         if scratch is None or scratch.position != mine.position:
             return False
         self._on_disk = scratch.position.head.id, await scratch.digest(self._transport)

@@ -95,17 +95,17 @@ class RoundRunner:
         *,
         landed: Callable[[], None],
     ) -> None:
-        self._core = core
-        self._training = training
-        self._heads = heads
-        self._succession = succession
-        self._reports = reports
-        self._timing = timing
-        self._reporting = reporting
-        self._engagement = engagement
-        self._incoming = incoming
-        self._applying = applying
-        self._ends = ends
+        self._context = core
+        self._island_control = training
+        self._head_tracker = heads
+        self._election = succession
+        self._peer_progress = reports
+        self._trigger = timing
+        self._reporter = reporting
+        self._call_state = engagement
+        self._inbox = incoming
+        self._applier = applying
+        self._recent_commits = ends
         self._landed = landed
         self._transport = core.transport
         self._me = core.me
@@ -133,32 +133,32 @@ class RoundRunner:
         self._attempts = _Attempts(-1, 0.0)
 
     def _strike(self, peer: PeerId) -> None:
-        self._core.penalties.impose(peer, Role.REDUCER, "it has failed to average its partition")
+        self._context.penalties.impose(peer, Role.REDUCER, "it has failed to average its partition")
 
     def _next_place(self) -> None:
         """Move on to the next outer-step slot after a round has started or been aborted."""
         if not self._flights.several:
             return
-        self._timing.next_place()
-        self._succession.next_place()
-        self._reporting.soon.set()
+        self._trigger.next_place()
+        self._election.next_place()
+        self._reporter.soon.set()
 
     def receive(self, peer: PeerId, message: RoundMessage) -> None:
         """Route a message to its round, which may be running, finished or not yet sealed here."""
         if (current := self._round_of(message.roster)) is not None:
             current.receive(peer, message)
             return
-        if message.roster in self._ends:
+        if message.roster in self._recent_commits:
             if isinstance(message, Ping):
-                self._ends.tell(peer, message.roster)
+                self._recent_commits.tell(peer, message.roster)
             return
         if isinstance(message, Ballot) and self._flights.limbo_of(message.roster) is not None:
-            self._incoming.merge(message)
+            self._inbox.merge(message)
             return
-        is_outside = not self._has_run and self._engagement.whose is None and self._island is not None
+        is_outside = not self._has_run and self._call_state.whose is None and self._island is not None
         if isinstance(message, Ping) and is_outside:
             # The roster names an earlier process of this peer. Ours is not silent, so the members would wait for it.
-            self._core.messenger.post(peer, Voided(message.roster, "this peer has restarted"))
+            self._context.messenger.post(peer, Voided(message.roster, "this peer has restarted"))
         self._keep_early(self._transport.now(), peer, message)
 
     def _round_of(self, roster_id: bytes) -> Round | None:
@@ -170,7 +170,7 @@ class RoundRunner:
         if self.helping.is_offered:
             self.helping.offer_seal(sealed)
         else:
-            self._engagement.offer_seal(peer, sealed)
+            self._call_state.offer_seal(peer, sealed)
 
     def _keep_early(self, came: float, peer: PeerId, message: RoundMessage) -> None:
         """Buffer a message until its sealed roster arrives, for a limited time."""
@@ -230,16 +230,16 @@ class RoundRunner:
 
     def _obsolete(self, roster_id: bytes) -> bool:
         # Only verified heads count. Anybody can claim a head, and a claim must not stop a round.
-        flight, plan = self._flights.of(roster_id), self._heads.plan
+        flight, plan = self._flights.of(roster_id), self._head_tracker.plan
         if flight is None:
             return True
-        seal, head = flight.round.seal, self._core.head
+        seal, head = flight.round.seal, self._context.head
         if seal.parts and len(seal.members) > 1:
             # This round's commit will outweigh our head, so a head that is merely higher is no reason to abort.
             head = msgspec.structs.replace(head, weight=head.weight + 1)
-        if plan is not None and self._core.guide.surpasses(plan.head, plan.anchored, head):
+        if plan is not None and self._context.guide.surpasses(plan.head, plan.anchored, head):
             return True
-        return self._incoming.overtakes(seal.base, seal.fragment, flight)
+        return self._inbox.overtakes(seal.base, seal.fragment, flight)
 
     async def run(self, sealed: Sealed, snapshot: Snapshot) -> None:
         """Run a round from its sealed roster until it is applied or aborted.
@@ -266,53 +266,53 @@ class RoundRunner:
             return
         current.theta, flight.is_copied, flight.ahead, flight.paused = theta, True, False, False
         self._hold(theta)
-        await self._training.thaw(current.seal.fragment)
-        self._core.set_state("training")
+        await self._island_control.thaw(current.seal.fragment)
+        self._context.set_state("training")
 
     async def _kept(self, current: Round) -> Floats | Encoded | None:
         """Return a round's frozen weights in a form that training does not change, or None if there is no room."""
         if current.theta is None or isinstance(current.theta, Encoded):
             return current.theta
         part = self._layout.fragment(current.seal.fragment)
-        return await self._transport.offload(_copied, current.theta, part, self._core.store.vectors)
+        return await self._transport.offload(_copied, current.theta, part, self._context.store.vectors)
 
     def _hold(self, *more: Floats | Encoded | None) -> None:
         """Make an on-device encoder keep the frozen weights of the in-doubt rounds, and those of ``more``."""
-        if self._core.encoder is not None:
+        if self._context.encoder is not None:
             wanted = [*(limbo.theta for limbo in self._flights.limbo), *more]
-            self._core.encoder.hold([theta for theta in wanted if isinstance(theta, Encoded)])
+            self._context.encoder.hold([theta for theta in wanted if isinstance(theta, Encoded)])
 
     def _launch(self, sealed: Sealed, snapshot: Snapshot) -> Flight:
         assert self._island is not None
         seal, roster_id, several = sealed.seal, hash_of(sealed.seal), self._flights.several
-        if not several or self._training.frozen:
-            self._core.set_state("averaging")
-        self._core.last_round = max(self._core.last_round, seal.round)
-        self._core.rosters.anticipate(seal)
+        if not several or self._island_control.frozen:
+            self._context.set_state("averaging")
+        self._context.last_round = max(self._context.last_round, seal.round)
+        self._context.rosters.anticipate(seal)
         patience = self._flights.patience(place_of(seal, self._layout), self._silence)
-        if self._attempts.outer_step != self._core.head.outer_step and seal.parts:
-            self._attempts = _Attempts(self._core.head.outer_step, self._transport.now())
+        if self._attempts.outer_step != self._context.head.outer_step and seal.parts:
+            self._attempts = _Attempts(self._context.head.outer_step, self._transport.now())
         around = self._surround(seal, roster_id)
         # A quorum may really need a slow link. Each attempt therefore allows the next one more time.
         tried = self._transport.now() - self._attempts.since
-        around.usual = max(self._core.period.shorter(), self._timing.slack().overlap, tried)
+        around.usual = max(self._context.period.shorter(), self._trigger.slack().overlap, tried)
         deadline = times_of(seal, self._manifest, around.relay, around.usual).deadline
         self._events(
             "seal", round=seal.round, fragment=seal.fragment, roster=roster_id.hex(),
             members=[m.peer for m in seal.members], coordinator=seal.coordinator, deadline=deadline,
             bound=max(deadline, patience - self._transport.now()) + waits.AFTER_DEADLINE(self._silence),
             **({"helpers": [helper.peer for helper in seal.helpers]} if seal.helpers else {}),
-            **({"stopped": snapshot.stopped} if self._training.ahead else {}),
+            **({"stopped": snapshot.stopped} if self._island_control.ahead else {}),
             **({"rank": seal.rank} if seal.rank else {}),
-            **({"device_bytes": self._training.encoded.moved} if self._training.encoded is not None else {}),
+            **({"device_bytes": self._island_control.encoded.moved} if self._island_control.encoded is not None else {}),
         )  # fmt: skip
         entering, self._flights.entering = self._flights.entering, None
         assert entering is not None
-        if (witnesses := self._core.witnesses) is not None:
+        if (witnesses := self._context.witnesses) is not None:
             me = [member.peer for member in seal.members].index(self._me)
             steps, tokens, _ = entering.brought.total
             around.witness = witnesses(seal, roster_id, me, max(steps, 0), max(tokens, 0))
-        theta: Floats | Encoded | None = self._training.theta()
+        theta: Floats | Encoded | None = self._island_control.theta()
         if several:
             theta = self._island.frozen if entering.ahead else self._island.local
         current = Round(around, seal, sealed.signature, roster_id, theta)
@@ -323,9 +323,9 @@ class RoundRunner:
         )  # fmt: skip
         self._flights.add(flight)
         if several:
-            self._training.run_ahead(False)
-            self._reports.read_again(current.peers)
-            self._timing.call_at_once()
+            self._island_control.run_ahead(False)
+            self._peer_progress.read_again(current.peers)
+            self._trigger.call_at_once()
             self._next_place()
         began, self._began = self._began, asyncio.Event()
         began.set()
@@ -342,7 +342,7 @@ class RoundRunner:
         return flight
 
     def _surround(self, seal: Seal, roster_id: bytes) -> Surroundings:
-        core = self._core
+        core = self._context
         return Surroundings(
             self._transport, core.messenger, self._signer, self._manifest, self._layout, core.replica, self._events,
             fetch=core.fetcher.chunks, everyone=core.audience, obsolete=lambda: self._obsolete(roster_id),
@@ -353,7 +353,7 @@ class RoundRunner:
 
     def _previous(self, head: Head, fragment: int, index: int) -> bytes | None:
         """Read a chunk of a fragment's last commit up to ``head``, if that is recent and still in the log."""
-        store = self._core.store
+        store = self._context.store
         for entry in reversed(store.chain(head.id, max(head.height - RECENT * self._layout.fragments, 1))):
             if entry.hashes and self._layout.due(entry.head.outer_step - 1) == fragment:
                 return store.chunk(entry.hashes[32 * index : 32 * (index + 1)])
@@ -365,15 +365,15 @@ class RoundRunner:
         except RoundVoid as void:
             # The traceback would tie the round and this frame into a reference cycle.
             flight.void = void.with_traceback(None)
-        self._core.agenda.wake.set()
-        if self._engagement.calling is not None:
-            self._engagement.calling.changed.set()
+        self._context.agenda.wake.set()
+        if self._call_state.calling is not None:
+            self._call_state.calling.changed.set()
 
     async def land_beside(self) -> None:
         """Finish other rounds in flight during matchmaking. The contribution frozen for the new round is not
         affected."""
         if self._flights.several:
-            while (flight := self._flights.landing(self._core.head)) is not None:
+            while (flight := self._flights.landing(self._context.head)) is not None:
                 await self.land(flight)
 
     async def land(self, flight: Flight, chunks: list[bytes] | None = None) -> None:
@@ -386,7 +386,7 @@ class RoundRunner:
         current, island = flight.round, self._island
         assert island is not None
         if self._flights.several:
-            self._training.run_ahead(flight.ahead and not flight.grounded)
+            self._island_control.run_ahead(flight.ahead and not flight.grounded)
         flight.landing = True
         self._measure(flight)
         is_hindered = current.hindered()
@@ -399,37 +399,37 @@ class RoundRunner:
                 stake = Stake(current.me, None if flight.grounded else frozen, flight.brought)
                 seconds = self._transport.now() - flight.started
                 if commit.body.chunks:
-                    self._timing.note_round(seconds, current.times.ideal)
-                await self._applying.apply(hash_of(commit.body), commit, averaged, stake, seconds)
+                    self._trigger.note_round(seconds, current.times.ideal)
+                await self._applier.apply(hash_of(commit.body), commit, averaged, stake, seconds)
         finally:
             self._flights.remove(flight)
             if (entering := self._flights.entering) is not None:
-                self._training.run_ahead(entering.ahead and not entering.grounded)
+                self._island_control.run_ahead(entering.ahead and not entering.grounded)
             for peer in dict.fromkeys([*current.faulty, *current.spoilers]):
                 self._strike(peer)
             if is_hindered:
                 reason = "its own link has held up its round"
-                self._core.penalties.impose(PeerId(current.seal.coordinator), Role.COORDINATOR, reason)
+                self._context.penalties.impose(PeerId(current.seal.coordinator), Role.COORDINATOR, reason)
             if current.neglected():
                 waited = self._transport.now() - current.started
-                self._succession.neglected(PeerId(current.seal.coordinator), waited)
+                self._election.neglected(PeerId(current.seal.coordinator), waited)
             if self._flights.limbo_of(current.roster_id) is None:
                 current.release()
             self._landed()
-            if not self._core.stopping and (not self._flights.several or self._core.state == "averaging"):
-                self._core.set_state("training")
+            if not self._context.stopping and (not self._flights.several or self._context.state == "averaging"):
+                self._context.set_state("training")
 
     def _measure(self, flight: Flight) -> None:
         """Update the estimate of this peer's link from a finished round."""
         current, account, readings = flight.round, flight.round.account(), None
-        if current.me not in current.seal.slow and self._core.messenger.epoch <= current.started:
+        if current.me not in current.seal.slow and self._context.messenger.epoch <= current.started:
             self.ratings.note(current)
         if self._manifest.round.pace == "majority":
-            if not current.seal.parts or self._core.messenger.epoch > current.started:
+            if not current.seal.parts or self._context.messenger.epoch > current.started:
                 return  # Nothing was sent, or a process stall distorts the times.
             commit = current.outcome.result() if current.has_commit else None
             readings = current.meter.readings(account, commit, is_fruitless=current.is_fruitless)
-        self._core.rates.round(account, self._transport.now(), readings)
+        self._context.rates.round(account, self._transport.now(), readings)
 
     def _frozen_of(self, flight: Flight) -> Floats | Encoded | None:
         """Return this peer's frozen contribution to a round."""
@@ -437,7 +437,7 @@ class RoundRunner:
         if flight.is_copied or isinstance(flight.round.theta, Encoded):
             return flight.round.theta
         if not self._flights.several:
-            return self._training.theta()
+            return self._island_control.theta()
         return self._island.frozen if flight.ahead else self._island.local
 
     async def _come_to_nothing(self, flight: Flight) -> None:
@@ -447,10 +447,10 @@ class RoundRunner:
         self._events("void", round=seal.round, roster=current.roster_id.hex(), reason=str(flight.void))
         self._explain_aborts(seal, str(flight.void))
         coordinator = PeerId(seal.coordinator)
-        self._succession.void(coordinator)
+        self._election.void(coordinator)
         # Copy the frozen weights. If the round commits after all, exactly this pseudo-gradient has been averaged.
         theta = None if flight.grounded else current.theta if flight.is_copied else await self._kept(current)
-        committed = self._incoming.rosters()
+        committed = self._inbox.rosters()
         others = [limbo for limbo in self._flights.limbo if limbo.round.place != current.place]
         # A round without a contribution or votes, such as a lease-only one, must not displace one that has them.
         kept = [
@@ -465,13 +465,13 @@ class RoundRunner:
         self._unfit |= current.failed_reducers
         self._hold()
         self._next_place()
-        await self._training.thaw(seal.fragment)
+        await self._island_control.thaw(seal.fragment)
         for ballot in current.ballots():
-            self._incoming.merge(ballot)
+            self._inbox.merge(ballot)
 
     def _explain_aborts(self, seal: Seal, reason: str) -> None:
         attempts = self._attempts
-        attempts.aborted += bool(seal.parts) and not self._core.stopping
+        attempts.aborted += bool(seal.parts) and not self._context.stopping
         if attempts.aborted >= attempts.warns_at:
             attempts.warns_at *= 4
             message = (
@@ -492,7 +492,7 @@ class RoundRunner:
 
     def unfit(self) -> list[PeerId]:
         """Return the peers that get no partition to reduce in the next roster."""
-        return [*self._unfit, *self._core.penalties.of(Role.REDUCER), *self.checks.liars]
+        return [*self._unfit, *self._context.penalties.of(Role.REDUCER), *self.checks.liars]
 
     def new_head(self) -> None:
         """Forget the reducer failures of the previous base."""

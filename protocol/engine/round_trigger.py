@@ -56,11 +56,11 @@ class RoundTrigger:
         reports: PeerProgress,
         training: IslandControl,
     ) -> None:
-        self._core = core
-        self._heads = heads
-        self._succession = succession
-        self._reports = reports
-        self._training = training
+        self._context = core
+        self._head_tracker = heads
+        self._election = succession
+        self._peer_progress = reports
+        self._island_control = training
         self._transport = core.transport
         self._me = core.me
         self._rules = core.manifest.round
@@ -98,29 +98,29 @@ class RoundTrigger:
         """Wake the main loop if a report, ours or another peer's, may make a round due."""
         # Once a quorum is ready, the others' remaining time decides when the grace period ends.
         waiting = self.quorum_since is not None or report.ready or not (report.leased or report.tokens)
-        if (waiting or self._by_tokens) and report.head == self._core.head:
-            self._core.agenda.wake.set()
+        if (waiting or self._by_tokens) and report.head == self._context.head:
+            self._context.agenda.wake.set()
 
     def _leads(self, live: dict[PeerId, Report]) -> bool:
         """Return whether we should coordinate, because all candidates ahead of us have been silent or elsewhere too
         long."""
         now = self._transport.now()
-        for peer in self._succession.ordered():
+        for peer in self._election.ordered():
             if peer == self._me:
                 return True
-            if peer in self._heads.doubts:
+            if peer in self._head_tracker.doubts:
                 continue  # The peer claims another head that could not be verified.
-            if self._succession.lags(peer):
+            if self._election.lags(peer):
                 continue
             known = self._directory.known.get(peer)
-            since = max(self._core.base_since, known.since if known is not None else 0.0, self._messenger.epoch)
-            here = self._heads.is_here(peer) and not self._reached(self._reports.gone_at(peer, since))
+            since = max(self._context.base_since, known.since if known is not None else 0.0, self._messenger.epoch)
+            here = self._head_tracker.is_here(peer) and not self._reached(self._peer_progress.gone_at(peer, since))
             if here or not (self._messenger.failing(peer) or self._reached(since + self._silence)):
                 # The order must not block anyone: if a live candidate ahead of us stays idle this long, we take over.
-                starved = now if self._starved_since is None else max(self._starved_since, self._core.base_since)
+                starved = now if self._starved_since is None else max(self._starved_since, self._context.base_since)
                 ready = self.quorum_since if self.quorum_since is not None else starved
-                ready = max(ready, self._core.elsewhere_until)
-                if not self._core.penalties.has(peer, Role.CANDIDATE):
+                ready = max(ready, self._context.elsewhere_until)
+                if not self._context.penalties.has(peer, Role.CANDIDATE):
                     return self._reached(ready + waits.TAKE_OVER(self._silence) + self._grace(live))
                 if not self._reached(ready + waits.LATENCY(self._silence)):
                     return False
@@ -130,16 +130,18 @@ class RoundTrigger:
         """Return the grace period in seconds: how long a coordinator waits for late peers, as a share of a round's
         steps."""
         return (
-            self._rules.grace * (self._training.accounts.inner_steps / self._core.layout.fragments) * self._step(live)
+            self._rules.grace
+            * (self._island_control.accounts.inner_steps / self._context.layout.fragments)
+            * self._step(live)
         )
 
     def slack(self) -> Slack:
         """Return the seconds of training between two rounds and during one, at the usual speed of the live peers."""
-        rules, step = self._rules, self._step(self._reports.live())
-        steps = self._training.accounts.inner_steps / rules.fragments
+        rules, step = self._rules, self._step(self._peer_progress.live())
+        steps = self._island_control.accounts.inner_steps / rules.fragments
         interval = self._schedule.seconds if rules.by == "time" else steps * step
         window = 0.0
-        if self._core.manifest.trains_through:
+        if self._context.manifest.trains_through:
             # A slow member's first chunk leaves only when its stream has opened.
             window = window_of(interval, rules.fragments) + waits.LATENCY(self._silence)
         return Slack(interval, min(rules.overlap, steps) * step, window)
@@ -156,11 +158,11 @@ class RoundTrigger:
 
     def due(self) -> Due | None:
         """Return the kind of round that this peer should start now, or None."""
-        head, flights = self._core.head, self._flights
-        gap = self._core.last_round - head.round
+        head, flights = self._context.head, self._flights
+        gap = self._context.last_round - head.round
         if flights and (flights.next(head) is None or gap >= MAX_ROUND_GAP // 2):
             return None  # Wait until a round in flight has finished.
-        live = self._reports.live()
+        live = self._peer_progress.live()
         due = self._of_all(live)
         return due if due is not None and self._leads(live) else None
 
@@ -169,7 +171,7 @@ class RoundTrigger:
 
         It must then neither start nor join a round, which would fork the run at its beginning.
         """
-        if self._core.head != self._core.genesis or not self._directory.runs():
+        if self._context.head != self._context.genesis or not self._directory.runs():
             self._elsewhere_since = None
             return False
         if self._elsewhere_since is None:
@@ -183,12 +185,12 @@ class RoundTrigger:
         due when a peer has no samples and no regular round is imminent.
         """
         rules, now = self._rules, self._transport.now()
-        head, flights = self._core.head, self._flights
+        head, flights = self._context.head, self._flights
         starved_since, self._starved_since = self._starved_since, None
         if self.looks_for_the_run():
             return None
         # A peer that ignores invitations makes no round due, whatever it reports, unless there is no quorum without it.
-        failed = self._core.penalties.of(Role.MEMBER)
+        failed = self._context.penalties.of(Role.MEMBER)
         live = {peer: report for peer, report in everyone.items() if peer not in failed}
         if len(live) < rules.quorum:
             live = everyone
@@ -196,15 +198,17 @@ class RoundTrigger:
             self.in_company()
         else:
             # If others claim a better head, give catching up more time, because a commit made alone would be a fork.
-            patience = waits.LOOKING if self._heads.ahead or self._heads.looking is not None else waits.ALONE
+            patience = (
+                waits.LOOKING if self._head_tracker.ahead or self._head_tracker.looking is not None else waits.ALONE
+            )
             if not self._reached(self.alone_since + patience(self._silence)):
                 return None
         if len(live) < rules.quorum:
             self.quorum_since = None
             return None
-        rosters, manifest = self._succession.rosters, self._core.manifest
+        rosters, manifest = self._election.rosters, self._context.manifest
         if len(live) > rules.max_group and manifest.protocol >= 5:
-            seated = {peer: live[peer] for peer in rosters.in_turn(live, self._core.fragment)[: rules.max_group]}
+            seated = {peer: live[peer] for peer in rosters.in_turn(live, self._context.fragment)[: rules.max_group]}
             if not (manifest.has_seats or flights) and self._are_newcomers_many(live, now):
                 return Due.LEASES
             # Only the tokens that the round will average make it due.
@@ -213,7 +217,7 @@ class RoundTrigger:
             working = live
         working = {peer: report for peer, report in working.items() if report.leased or report.tokens}
         trainers = rosters.counted(working)
-        wait, elapsed = 0.0, self._core.elapsed()
+        wait, elapsed = 0.0, self._context.elapsed()
         if trainers:
             arriving = list(map(rosters.arriving, working, trainers))
             wait = rosters.schedule.wait(arriving, outer_step=head.outer_step, elapsed=elapsed)
@@ -228,7 +232,7 @@ class RoundTrigger:
             ]  # fmt: skip
             # Lease rounds are cheap, but a peer that claims to have no samples must not trigger them back to back.
             near = wait <= waits.IMMINENT(self._silence) or not self._reached(
-                self._core.base_since + waits.LEASE_CALL(self._silence)
+                self._context.base_since + waits.LEASE_CALL(self._silence)
             )
             near = near or len(flights) > 0
             if not without or near:
@@ -254,8 +258,8 @@ class RoundTrigger:
             if (report.leased or report.tokens) and not report.ready and (report.eta or over - now) <= over - now
         ]  # fmt: skip
         for peer in late:
-            if peer in self._reports.heard:  # Our own report is not in ``heard``, and never expires.
-                self._reached(self._reports.gone_at(peer, self._reports.heard[peer][1]))
+            if peer in self._peer_progress.heard:  # Our own report is not in ``heard``, and never expires.
+                self._reached(self._peer_progress.gone_at(peer, self._peer_progress.heard[peer][1]))
         if late and not self._reached(over):
             return None
         return Due.LEASES if self._needs_leases_first(live) else Due.ROUND
@@ -265,10 +269,10 @@ class RoundTrigger:
 
         A round for leases takes no transfer time, and the others train meanwhile.
         """
-        manifest = self._core.manifest
+        manifest = self._context.manifest
         if not manifest.is_elastic or self._flights:
             return False
-        if self._core.head.outer_step + self._rules.fragments >= manifest.regular_steps > self._rules.fragments:
+        if self._context.head.outer_step + self._rules.fragments >= manifest.regular_steps > self._rules.fragments:
             return False  # Near the end, peers run out of samples because the budget does.
         if self._fruitless:
             return False  # Calls on this base have failed, and the regular round must not wait for more of them.
@@ -278,7 +282,7 @@ class RoundTrigger:
     def _awaits_majority(self, live: dict[PeerId, Report]) -> bool:
         """Return whether a due round would omit so many peers that its members would still object to it."""
         bringing = {peer for peer, report in live.items() if report.tokens}
-        if not omits_most(self._core, bringing, live.keys() - bringing):
+        if not omits_most(self._context, bringing, live.keys() - bringing):
             return False
         self._reached(self._transport.now() + waits.QUICK_POLL(self._silence))
         return not self.is_overdue()
@@ -288,8 +292,8 @@ class RoundTrigger:
 
         The wait starts with the first call of this method on a base, and again when a further peer has become ready.
         """
-        ready = {peer for peer, report in self._reports.live().items() if report.ready}
-        head, now = self._core.head, self._transport.now()
+        ready = {peer for peer, report in self._peer_progress.live().items() if report.ready}
+        head, now = self._context.head, self._transport.now()
         base, seen, since = self._narrow or (None, set(), now)
         if base != head:
             seen, since = ready, now
@@ -306,7 +310,7 @@ class RoundTrigger:
         is_due = self.quorum_since is not None and self._transport.now() > self.quorum_since + waits.OVERLOOKED(
             self._silence
         )
-        return self._succession.idle_before(coordinator) if is_due or not self._by_tokens else []
+        return self._election.idle_before(coordinator) if is_due or not self._by_tokens else []
 
     def _awaits_late_peers(self, live: dict[PeerId, Report]) -> bool:
         """Return whether a due round should wait for peers that are still downloading the last commit.
@@ -316,14 +320,14 @@ class RoundTrigger:
         a commit in the planned time between two rounds, or in the time that a round takes if that is longer.
         It gets half as much again, and nobody can delay a round for longer.
         """
-        core, head = self._core, self._core.head
+        core, head = self._context, self._context.head
         if self._flights.several or not self._rules.nodes or len(live) >= self._rules.max_group:
             return False
         behind = CATCHING_UP if core.manifest.trains_through else LATE_COMMITS
         late = [
             peer
             for peer in self._directory.recent(self._messenger.unreachable())
-            if (claimed := self._heads.claimed.get(peer)) is not None
+            if (claimed := self._head_tracker.claimed.get(peer)) is not None
             and peer not in live
             and not self._messenger.failing(peer)
             and self._messenger.silent_for(peer, core.base_since) <= self._silence
@@ -357,9 +361,11 @@ class RoundTrigger:
 
     async def stand_back(self, error: ResourceError) -> None:
         """Let other peers coordinate while our dead or hung island restarts."""
-        self._core.events("warning", message=f"the island did not freeze: {error}")
+        self._context.events("warning", message=f"the island did not freeze: {error}")
         self.rests_until = self._transport.now() + self._silence
-        await self._training.thaw(self._core.fragment)  # The island remembers this request for its next incarnation.
+        await self._island_control.thaw(
+            self._context.fragment
+        )  # The island remembers this request for its next incarnation.
 
     def rest(self, now: float) -> None:
         """Set the pause before our next invitation, in case the current one fails."""

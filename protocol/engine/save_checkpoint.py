@@ -27,8 +27,8 @@ class CheckpointSaver:
     """
 
     def __init__(self, core: Context, handing: IslandUpdate, *, in_use: Callable[[int], InUse]) -> None:
-        self._core = core
-        self._handing = handing
+        self._context = core
+        self._island_update = handing
         self._in_use = in_use
         self._transport = core.transport
         self._store = core.store
@@ -43,7 +43,7 @@ class CheckpointSaver:
         It is skipped if a recent checkpoint delayed training, unless it is the last one of the run.
         """
         self._began = self._transport.now()
-        if self._began < self._rests_until and not self._core.finished:
+        if self._began < self._rests_until and not self._context.finished:
             return
         self._task = asyncio.get_running_loop().create_task(self._checkpoint())
 
@@ -55,7 +55,7 @@ class CheckpointSaver:
         await self._task
         self._task = None
         now = self._transport.now()
-        if now - since > self._core.silence:
+        if now - since > self._context.silence:
             self._rests_until = now + REST * (now - self._began)
             self._events("warning", message=(
                 f"training waited {now - since:.0f} s for the disk to take a checkpoint; the next one is written in "
@@ -70,11 +70,11 @@ class CheckpointSaver:
     async def _checkpoint(self) -> None:
         offload = self._transport.offload_writing
         try:
-            await self._core.replica.digest(self._transport)
-            position, state = self._core.replica.position, self._core.replica.state
+            await self._context.replica.digest(self._transport)
+            position, state = self._context.replica.position, self._context.replica.state
             await offload(self._store.save_checkpoint, position, state)
             # Ask only now, because writing can take minutes and downloads that started meanwhile count too.
-            in_use = self._in_use(position.head.outer_step - HELD * self._core.manifest.state.checkpoint_every)
+            in_use = self._in_use(position.head.outer_step - HELD * self._context.manifest.state.checkpoint_every)
             await offload(self._store.tidy, position.head, in_use.checkpoints, in_use.since)
         except REFUSED as error:
             self._events("warning", message=f"no checkpoint was written: {error}")
@@ -85,12 +85,12 @@ class CheckpointSaver:
 
     async def save_residual(self) -> None:
         """Save the residual of the head, from the replica or the on-device encoder, unless the run has finished."""
-        if self._core.finished:
+        if self._context.finished:
             return
-        commit_id, residual, encoder = self._core.head.id, self._core.replica.residual, self._core.encoder
+        commit_id, residual, encoder = self._context.head.id, self._context.replica.residual, self._context.encoder
         try:
             if encoder is not None:
-                residual = await encoder.residual(self._handing.told_of(commit_id))
+                residual = await encoder.residual(self._island_update.told_of(commit_id))
             if residual is not None:
                 await self._transport.offload_writing(self._store.save_residual, commit_id, residual)
         except REFUSED as error:

@@ -27,9 +27,9 @@ class ProgressSaver:
     """
 
     def __init__(self, core: Context, training: IslandControl, timing: RoundTrigger, *, every: float) -> None:
-        self._core = core
-        self._training = training
-        self._timing = timing
+        self._context = core
+        self._island_control = training
+        self._trigger = timing
         self._transport = core.transport
         self._store = core.store
         self._island = core.island
@@ -46,7 +46,7 @@ class ProgressSaver:
     async def restore(self) -> Floats | None:
         """Restore the progress that an earlier process saved at this head, and return its local weights, or None."""
         assert self._island is not None
-        kept = await self._transport.offload(self._store.load_progress, self._core.head.id) if self.every else None
+        kept = await self._transport.offload(self._store.load_progress, self._context.head.id) if self.every else None
         if kept is None:
             return None
         theta, told = kept
@@ -55,14 +55,14 @@ class ProgressSaver:
         except ValueError as error:
             self._events("warning", message=f"the saved inner steps cannot be restored: {error}")
             return None
-        self._events("restored", round=self._core.head.round, outer_step=self._core.head.outer_step)
+        self._events("restored", round=self._context.head.round, outer_step=self._context.head.outer_step)
         self.carried = True
         return theta
 
     def new_head(self) -> None:
         """Schedule the next save, because the saved progress belongs to the previous head."""
         if self.every and self._island is not None:
-            self.at = self._core.base_since + self._pause()
+            self.at = self._context.base_since + self._pause()
 
     def _pause(self) -> float:
         """Return the seconds until the next save.
@@ -70,23 +70,27 @@ class ProgressSaver:
         An invitation that arrives during a save waits for two freezes. If one freeze takes half the failure timeout,
         our answer comes too late for the coordinator, so saves must then be rare.
         """
-        took = self._training.took
-        return self.every if 2 * took < self._core.silence else max(self.every, 50 * took)
+        took = self._island_control.took
+        return self.every if 2 * took < self._context.silence else max(self.every, 50 * took)
 
     async def keep(self) -> None:
         """Save the progress since the last commit. Training pauses for a copy, but not until it is durable."""
         island, began = self._island, self._transport.now()
         assert island is not None
         self.at = began + self._pause()
-        if self._training.frozen or self._training.ahead or (self.saving is not None and not self.saving.done()):
+        if (
+            self._island_control.frozen
+            or self._island_control.ahead
+            or (self.saving is not None and not self.saving.done())
+        ):
             return
         try:
-            snapshot = await self._training.freeze()
+            snapshot = await self._island_control.freeze()
         except ResourceError as error:
-            await self._timing.stand_back(error)
+            await self._trigger.stand_back(error)
             return
         self.at = began + self._pause()
-        encoder, theta = self._core.encoder, None
+        encoder, theta = self._context.encoder, None
         try:
             if snapshot.steps:
                 copy = self._store.vectors.copy
@@ -95,8 +99,8 @@ class ProgressSaver:
             self._warn(error)
         if theta is not None:
             told = island.keep()
-            self.saving = self._core.tasks.spawn(self._save(self._core.head.id, theta, told))
-        await self._training.thaw(self._core.fragment)
+            self.saving = self._context.tasks.spawn(self._save(self._context.head.id, theta, told))
+        await self._island_control.thaw(self._context.fragment)
 
     async def _save(self, commit_id: bytes, theta: Floats, told: str) -> None:
         try:
@@ -119,8 +123,8 @@ class ProgressSaver:
         """
         if not self.carried:
             return False
-        count, mine = len(body.seal.members), self._core.me
-        earlier = {i for i, m in enumerate(body.seal.members) if m.peer == mine and m.nonce != self._core.nonce}
+        count, mine = len(body.seal.members), self._context.me
+        earlier = {i for i, m in enumerate(body.seal.members) if m.peer == mine and m.nonce != self._context.nonce}
         return any(not earlier.isdisjoint(members_in(entry.contributors, count)) for entry in body.chunks)
 
 

@@ -22,10 +22,10 @@ class SplitWatch:
     """Decides whether to postpone the switch to a better fork that no node within reach trains on."""
 
     def __init__(self, core: Context) -> None:
-        self._core = core
+        self._context = core
         self._other: tuple[Head, float] | None = None
         """The head of the fork that we stay away from, and the time at which we first saw that head."""
-        self._rounds = ROUNDS
+        self._runner = ROUNDS
 
     def switched(self) -> None:
         """Record that this peer has left its chain."""
@@ -38,7 +38,7 @@ class SplitWatch:
             plan: A verified sync plan.
             holders: The serving peers that claim a head on the plan's chain.
         """
-        core, period = self._core, self._core.period.longer()
+        core, period = self._context, self._context.period.longer()
         if core.island is None or period is None or not self._is_heavier_fork(plan) or self._is_decided(plan):
             return False
         if any(better(plan.offered[peer], core.head) and self._may_train(peer) for peer in holders):
@@ -46,13 +46,13 @@ class SplitWatch:
         if plan.head.weight == core.head.weight:
             return True  # That chain has only granted more leases, and switching would drop our steps for nothing.
         now, known = core.transport.now(), self._other
-        patience = self._rounds * period + waits.STOPPED_CHAIN(core.silence)
+        patience = self._runner * period + waits.STOPPED_CHAIN(core.silence)
         if core.elapsed() > patience:
             return False
         if known is None or known[0] != plan.head:
             self._other = plan.head, now
         elif now - known[1] > patience:
-            self._rounds *= 2  # The other side may only have longer rounds.
+            self._runner *= 2  # The other side may only have longer rounds.
             return False
         if known is None:
             core.events(
@@ -64,18 +64,18 @@ class SplitWatch:
         return True
 
     def _is_heavier_fork(self, plan: Plan) -> bool:
-        own, chain = self._core.head, (plan.base, *plan.path)
+        own, chain = self._context.head, (plan.base, *plan.path)
         # The verified part of a long fork may no longer reach down to our height.
         is_compared = self._other is not None or any(head.height <= own.height for head in chain)
         return is_compared and own not in chain and better(plan.head, own)
 
     def _is_decided(self, plan: Plan) -> bool:
         """Return whether one of the chains has ended, or the organiser has anchored another one than ours by hand."""
-        core, guide = self._core, self._core.guide
+        core, guide = self._context, self._context.guide
         if core.finished or plan.head.outer_step >= core.manifest.outer_steps:
             return True
         return guide.newest is not None and not guide.anchors.is_delegated and not guide.holds(core.head.id)
 
     def _may_train(self, peer: PeerId) -> bool:
-        known = self._core.directory.known.get(peer)
+        known = self._context.directory.known.get(peer)
         return known is None or known.record is None or known.record.state not in ("serving", "observing")

@@ -71,7 +71,7 @@ class StagePeer(Peer):
 
     @property
     def state(self) -> State:
-        state = self._core.state
+        state = self._context.state
         return "waiting" if state == "training" and self.member.is_paused else state
 
     async def run(self) -> None:
@@ -87,9 +87,9 @@ class StagePeer(Peer):
         return [peer for peer in super()._partners() if peer not in self._box_peers]  # They are not behind the link.
 
     def _is_current(self) -> bool:
-        heads = self._heads
+        heads = self._head_tracker
         is_catching_up = bool(heads.ahead) or heads.plan is not None or heads.looking is not None
-        return self.member.has_begun and not (is_catching_up or heads.owes() or self._timing.looks_for_the_run())
+        return self.member.has_begun and not (is_catching_up or heads.owes() or self._trigger.looks_for_the_run())
 
     async def _new_head(self, *, restored: bool = False) -> None:
         await self.member.note_head(self.head.outer_step)
@@ -101,7 +101,7 @@ class StagePeer(Peer):
 
     def _on_change(self) -> None:
         """Report readiness at once, and announce whether this peer is in a working lane."""
-        self._reporting.soon.set()
+        self._reporter.soon.set()
         lane = self.member.lane
         members = [mate.peer for mate in lane.members] if lane.is_complete else []
         if members != self._members:
@@ -109,7 +109,7 @@ class StagePeer(Peer):
             self._volunteer.look_again()
             if members:
                 self._events("lane", stage=lane.stage, members=members)
-            if self._core.state == "training":
+            if self._context.state == "training":
                 self._events("state", state="training")
         if self._is_stepping != (is_stepping := self.member.progress().step_time > 0):
             self._is_stepping = is_stepping

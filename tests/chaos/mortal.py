@@ -97,8 +97,8 @@ def instrument(fate: Fate, *, reachable: bool) -> None:
     from atoll.protocol.averaging.replica import Replica
     from atoll.protocol.averaging.roster_builder import Calling
     from atoll.protocol.averaging.round import Round
-    from atoll.protocol.engine.call_state import Engagement
-    from atoll.protocol.engine.member import EnteringCalls
+    from atoll.protocol.engine.call_state import CallState
+    from atoll.protocol.engine.member import RoundMember
 
     likely = "reducer" if reachable else "member"
 
@@ -127,14 +127,14 @@ def instrument(fate: Fate, *, reachable: bool) -> None:
         if not calling.leases:
             fate.meet("calling", "coordinator", calling.round)
 
-    def entered(entering: EnteringCalls, *_: Any) -> None:
-        call = entering._engagement.awaited
+    def entered(member: RoundMember, *_: Any) -> None:
+        call = member._call_state.awaited
         if call is not None and not call.leases:
             fate.meet("calling", likely, call.round)
 
-    def seal_comes(engagement: Engagement, sealed: Any) -> None:
+    def seal_comes(call_state: CallState, sealed: Any) -> None:
         if sealed is not None and sealed.seal.parts:
-            fate.meet("sealed", role_of(sealed.seal, _place(sealed.seal, engagement._core.me)), sealed.seal.round)
+            fate.meet("sealed", role_of(sealed.seal, _place(sealed.seal, call_state._context.me)), sealed.seal.round)
 
     def begins(current: Round) -> None:
         if current.seal.parts and role_of(current.seal, current.me) == "coordinator":
@@ -153,8 +153,8 @@ def instrument(fate: Fate, *, reachable: bool) -> None:
             fate.meet("applying", role_of(body.seal, me), body.seal.round)
 
     after(Calling, "enter", somebody_enters)
-    before(EnteringCalls, "_await_seal", entered)
-    after(Engagement, "resolve", seal_comes)
+    before(RoundMember, "_await_seal", entered)
+    after(CallState, "resolve", seal_comes)
     before(Round, "run", begins)
     after(Round, "_hold", average_comes)
     before(Round, "_count", vote_counts)

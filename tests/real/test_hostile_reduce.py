@@ -132,7 +132,7 @@ class RealSwarm(Swarm):
         for name in self.lives:
             # Of the cases before. For strikes it would get no part for many commits; and on a fast machine the cases
             # of a minute are more than what is logged of one peer.
-            self.life(name).peer._core.penalties.imposed.clear()
+            self.life(name).peer._context.penalties.imposed.clear()
             self.life(name).peer._events.forget()
         attack.rosters, attack.rounds, attack.case = [], [], case
         first = len(self.events)

@@ -369,7 +369,7 @@ class Accounts:
         never, due = dict[tuple[str, int, int], set[int]](), dict[tuple[str, int, int], int]()
         total, complaints = 0, list[str]()
         numbers = {
-            (name, life.peer._core.nonce): number for name, lives in swarm.lives.items()
+            (name, life.peer._context.nonce): number for name, lives in swarm.lives.items()
             for number, life in enumerate(lives)
         }  # fmt: skip
         applied: dict[str, set[bytes]] = {}

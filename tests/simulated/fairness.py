@@ -13,7 +13,7 @@ BUDGET = 0.03
 
 def penalties_of(peer):
     """Return every penalty that a peer has imposed, as the penalised peer, its kind and a value that tells it apart."""
-    imposed = peer._core.penalties.imposed
+    imposed = peer._context.penalties.imposed
     return {(other, penalty.reason, penalty.repeats) for (other, _), penalty in imposed.items()}
 
 

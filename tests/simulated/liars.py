@@ -101,9 +101,9 @@ class Dishonest(Swarm):
 
     def _life(self, name, *args, **more):
         life = super()._life(name, *args, **more)
-        launch = life.peer._rounds._launch
+        launch = life.peer._runner._launch
         if self.hides_rate and name in self.conduct:
-            life.peer._core.rates.round = lambda *_: None
+            life.peer._context.rates.round = lambda *_: None
 
         def launched(sealed, snapshot):
             flight = launch(sealed, snapshot)
@@ -112,7 +112,7 @@ class Dishonest(Swarm):
                 self._corrupt(name, flight.round)
             return flight
 
-        life.peer._rounds._launch, life.peer.on_proof = launched, self._proven
+        life.peer._runner._launch, life.peer.on_proof = launched, self._proven
         if "bootstrap" in self.network.hosts and life.island is not None and name not in self.conduct:
             self._share_proofs(name, life.peer)
         return life

@@ -351,7 +351,7 @@ class Swarm:
     def theta_of(self, life: Life, fragment: int) -> np.ndarray:
         """The parameters that a peer was last frozen with for a round of that fragment, shortened where the rules say
         so."""
-        island, training = life.island, life.peer._training
+        island, training = life.island, life.peer._island_control
         assert island is not None
         theta = (island.local if training.rewritten else island.brought[0]).copy()
         if training.ahead and island.encoder is None:
@@ -394,7 +394,7 @@ class Swarm:
         life = Life(peer, island, self.hosts[name], handed=[0] * self.layout.fragments)
         life.blank_at = None if self.disks[name].files.keys() - {RUN_FILE} else self.network.loop.time()
         self.lives[name].append(life)
-        launch = peer._rounds._launch
+        launch = peer._runner._launch
 
         def launched(sealed: Sealed, snapshot: Snapshot) -> Flight:
             seal, due = sealed.seal, round_seconds(sealed.seal, self.manifest)
@@ -405,17 +405,17 @@ class Swarm:
             self.sealed_at.setdefault(hash_of(seal), self.network.loop.time())
             return launch(sealed, snapshot)
 
-        peer._rounds._launch = launched  # type: ignore[method-assign]
+        peer._runner._launch = launched  # type: ignore[method-assign]
         if island is not None:
             self._watch_wishes(life, island)
         if island is not None and self.layout.fragments > 1:
-            forget = peer._training.accounts.clear
+            forget = peer._island_control.accounts.clear
 
             def clear(due: int) -> None:
                 life.handed = [island.count] * self.layout.fragments
                 forget(due)
 
-            enter = peer._training.enter
+            enter = peer._island_control.enter
 
             async def note(call: Call) -> tuple[Member, Snapshot]:
                 entered = await enter(call)
@@ -425,14 +425,14 @@ class Swarm:
                 life.frozen = theta, island.units(before, count), count, island.steps_in(before, count)
                 return entered
 
-            peer._training.accounts.clear = clear  # type: ignore[method-assign]
-            peer._training.enter = note  # type: ignore[method-assign]
+            peer._island_control.accounts.clear = clear  # type: ignore[method-assign]
+            peer._island_control.enter = note  # type: ignore[method-assign]
         return life
 
     def _watch_wishes(self, life: Life, island: SimulatedIsland) -> None:
         """Check what a peer asks for when it enters a call: that its lease is what the rule gives, what it holds
         included. And note when it asked: the roster may be committed though it never sees the seal."""
-        enter, rules = life.peer._training.enter, self.manifest.round
+        enter, rules = life.peer._island_control.enter, self.manifest.round
 
         async def note(call: Call) -> tuple[Member, Snapshot]:
             member, snapshot = await enter(call)
@@ -446,8 +446,10 @@ class Swarm:
             rounds = 4 if self.manifest.trains_through and self.layout.fragments == 1 else 2
             target = rounds * used if used > rounded or snapshot.leased else rounds * rules.first_lease // 2
             if self.manifest.trains_through and (step_time := island.progress().step_time):
-                target += math.ceil(life.peer._core.rosters.batch * 8 * rules.silence / step_time)  # A stalled round.
-            two_steps = math.ceil(2 * life.peer._core.rosters.batch)
+                target += math.ceil(
+                    life.peer._context.rosters.batch * 8 * rules.silence / step_time
+                )  # A stalled round.
+            two_steps = math.ceil(2 * life.peer._context.rosters.batch)
             most = rules.max_lease * (4 if self.manifest.is_elastic else 1)
             target = min(max(target, rules.first_lease // 2, two_steps), most)
             life.due[call.call] = max(target, snapshot.leased)
@@ -460,7 +462,7 @@ class Swarm:
                 )
             return member, snapshot
 
-        life.peer._training.enter = note  # type: ignore[method-assign]
+        life.peer._island_control.enter = note  # type: ignore[method-assign]
 
     def crash(self, name: str, *, power_cut: bool = False) -> None:
         host = self.hosts[name]

@@ -72,7 +72,7 @@ async def claim_a_better_head(swarm: Swarm, peer: Peer) -> None:
 
 
 async def be_slow_beyond_reason(swarm: Swarm, peer: Peer) -> None:
-    peer._entering.called = lambda *_: None  # type: ignore[method-assign]
+    peer._member.called = lambda *_: None  # type: ignore[method-assign]
     for step_time in (float("inf"), 3600.0):
         for _ in range(20):
             peer.messenger.post_all(OTHERS, Report(peer.head, 0, 0, 100, False, 0.0, step_time, 0))
@@ -80,13 +80,13 @@ async def be_slow_beyond_reason(swarm: Swarm, peer: Peer) -> None:
 
 
 async def enter_with(swarm: Swarm, peer: Peer, **fields: Any) -> None:
-    enter = peer._training.enter
+    enter = peer._island_control.enter
 
     async def lying(call: Call) -> Any:
         member, snapshot = await enter(call)
         return msgspec.structs.replace(member, **fields), snapshot
 
-    peer._training.enter = lying  # type: ignore[method-assign]
+    peer._island_control.enter = lying  # type: ignore[method-assign]
 
 
 async def enter_with_endless_bandwidth(swarm: Swarm, peer: Peer) -> None:
@@ -163,8 +163,8 @@ async def enter_leases_with_weight(swarm: Swarm, peer: Peer) -> None:
 
 
 async def say_that_there_are_no_samples(swarm: Swarm, peer: Peer) -> None:
-    report = peer._reports.own
-    peer._reports.own = lambda: msgspec.structs.replace(  # type: ignore[method-assign]
+    report = peer._peer_progress.own
+    peer._peer_progress.own = lambda: msgspec.structs.replace(  # type: ignore[method-assign]
         report(), leased=0, tokens=0, steps=0, ready=False, eta=0.0
     )
 
@@ -194,8 +194,8 @@ async def flood_with_bodies(swarm: Swarm, peer: Peer) -> None:
 async def claim_heads_and_let_wait(swarm: Swarm, peer: Peer) -> None:
     """Claims the best head, and answers every question about it with "wait"."""
     claimed = Head(b"\1" * 32, 99, 2**62, 99, 99)
-    report = peer._reports.own
-    peer._reports.own = lambda: msgspec.structs.replace(report(), head=claimed)  # type: ignore[method-assign]
+    report = peer._peer_progress.own
+    peer._peer_progress.own = lambda: msgspec.structs.replace(report(), head=claimed)  # type: ignore[method-assign]
 
     async def wait_for_ever(stream: Stream) -> None:
         while True:
@@ -222,7 +222,7 @@ async def say_that_a_round_goes_on(swarm: Swarm, peer: Peer) -> None:
     """It leads and does not call, and keeps others from standing in for it by a round of which nobody else knows, over
     the slowest of links."""
     await take_no_part(swarm, peer)
-    peer._core.rates._up.stated = peer._core.rates._down.stated = 1.0
+    peer._context.rates._up.stated = peer._context.rates._down.stated = 1.0
 
     async def tell() -> None:
         while not peer.finished:
@@ -240,8 +240,8 @@ async def say_that_somebody_else_has_called(swarm: Swarm, peer: Peer) -> None:
         first = min(names, key=lambda name: rank(peer.manifest.run_id, call.base.id, name))
         peer.messenger.post(coordinator, Busy(call.call, first))
 
-    peer._entering.called = called  # type: ignore[method-assign]
-    peer._timing.due = lambda: None  # type: ignore[method-assign]
+    peer._member.called = called  # type: ignore[method-assign]
+    peer._trigger.due = lambda: None  # type: ignore[method-assign]
 
 
 async def say_that_an_earlier_one_has_called(swarm: Swarm, peer: Peer) -> None:
@@ -251,15 +251,15 @@ async def say_that_an_earlier_one_has_called(swarm: Swarm, peer: Peer) -> None:
         first = min([*OTHERS, peer.transport.peer_id], key=lambda p: rank(peer.manifest.run_id, call.base.id, p))
         peer.messenger.post(coordinator, Busy(call.call, first))
 
-    peer._entering.called = called  # type: ignore[method-assign]
-    peer._timing.due = lambda: None  # type: ignore[method-assign]
+    peer._member.called = called  # type: ignore[method-assign]
+    peer._trigger.due = lambda: None  # type: ignore[method-assign]
 
 
 async def call_and_give_up_again_and_again(swarm: Swarm, peer: Peer) -> None:
     """It holds all who enter its calls for nearly as long as they wait for a seal."""
-    peer._timing.due = lambda: None  # type: ignore[method-assign]
-    peer._entering.called = lambda *_: None  # type: ignore[method-assign]
-    peer._coordinating.answered = lambda *_: None  # type: ignore[method-assign]
+    peer._trigger.due = lambda: None  # type: ignore[method-assign]
+    peer._member.called = lambda *_: None  # type: ignore[method-assign]
+    peer._coordinator.answered = lambda *_: None  # type: ignore[method-assign]
     silence = peer.manifest.round.silence
 
     async def hold() -> None:
@@ -275,7 +275,7 @@ async def call_and_give_up_again_and_again(swarm: Swarm, peer: Peer) -> None:
 
 
 def _call_at_any_moment(peer: Peer) -> None:
-    peer._timing.due = lambda: Due.ROUND if len(peer._reports.live()) > 1 else None  # type: ignore[method-assign]
+    peer._trigger.due = lambda: Due.ROUND if len(peer._peer_progress.live()) > 1 else None  # type: ignore[method-assign]
 
 
 async def lead_and_never_sign(swarm: Swarm, peer: Peer, *, proposes: bool = False) -> None:
@@ -305,14 +305,14 @@ async def lead_one_alone_and_only_propose(swarm: Swarm, peer: Peer) -> None:
 
 async def lead_one_alone_and_never_sign(swarm: Swarm, peer: Peer, *, proposes: bool = False) -> None:
     """The same, of rosters with one other at a time: there is no majority without it."""
-    live, turn = peer._reports.live, [0]
+    live, turn = peer._peer_progress.live, [0]
 
     def one() -> dict[PeerId, Report]:
         turn[0] += 1
         found, wanted = live(), OTHERS[turn[0] // 50 % 3]
         return {p: report for p, report in found.items() if p in (wanted, peer.transport.peer_id)}
 
-    peer._reports.live = one  # type: ignore[method-assign]
+    peer._peer_progress.live = one  # type: ignore[method-assign]
     peer.directory.candidates = list  # type: ignore[method-assign]
     await lead_and_never_sign(swarm, peer, proposes=proposes)
 
@@ -324,10 +324,10 @@ async def call_at_any_moment(swarm: Swarm, peer: Peer) -> None:
 async def seal_another_roster_for_each_with_the_last_number(swarm: Swarm, peer: Peer) -> None:
     """All of them come to nothing, and no higher number is left for a call on this base."""
     _call_at_any_moment(peer)
-    due, send_all = peer._timing.due, peer.messenger.post_all
+    due, send_all = peer._trigger.due, peer.messenger.post_all
 
     def call() -> Due | None:
-        peer._core.last_round = peer.head.round + MAX_ROUND_GAP - 1
+        peer._context.last_round = peer.head.round + MAX_ROUND_GAP - 1
         return due()
 
     def lie(to: Any, message: Any) -> None:
@@ -338,7 +338,7 @@ async def seal_another_roster_for_each_with_the_last_number(swarm: Swarm, peer: 
             seal = msgspec.structs.replace(message.seal, limit=message.seal.deadline * (1 + (number + 1) / 1000))
             peer.messenger.post(other, Sealed(seal, peer.signer.sign(seal_bytes(hash_of(seal)))))
 
-    peer._timing.due = call  # type: ignore[method-assign]
+    peer._trigger.due = call  # type: ignore[method-assign]
     peer.messenger.post_all = lie  # type: ignore[method-assign]
 
 

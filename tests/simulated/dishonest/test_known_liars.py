@@ -41,7 +41,7 @@ def test_newcomers_and_restarted_peers_know_of_a_liar():
         assert len(swarm.lied["p3"]) == lied > 0
 
     swarm.network.run(main())
-    assert "sim-p3" in swarm.life("new").peer._rounds.checks.liars
+    assert "sim-p3" in swarm.life("new").peer._runner.checks.liars
     assert swarm.violations == []
 
 

@@ -310,7 +310,7 @@ def test_a_proof_stands_alone(proven):
 def test_no_proof_can_be_made_of_a_correct_average(proven):
     swarm, proof = proven
     current, false = swarm.rounds["p0"], decode(proof, Proof)
-    shelf = swarm.life("p0").peer._rounds.checks.evidence._shelves[current.roster_id]
+    shelf = swarm.life("p0").peer._runner.checks.evidence._shelves[current.roster_id]
     digest, kept = next(iter(shelf._chunks.items()))
     average = swarm.life("p0").peer.store.chunk(digest)
     signed = [bytes(data) + signature + bytes([len(signature)]) for data, signature in kept]
@@ -334,7 +334,7 @@ def test_no_proof_can_be_made_of_a_correct_average(proven):
 
 def test_only_members_get_evidence_and_not_for_ever():
     swarm = dishonest(3, {}).play(6)
-    current, shelves = swarm.rounds["p0"], swarm.life("p0").peer._rounds.checks.evidence._shelves
+    current, shelves = swarm.rounds["p0"], swarm.life("p0").peer._runner.checks.evidence._shelves
     shelf = shelves[current.roster_id]
     digest = next(iter(shelf._chunks))
     assert shelf.take("sim-stranger", digest) == []

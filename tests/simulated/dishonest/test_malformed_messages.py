@@ -57,7 +57,7 @@ def invented_head(swarm: Swarm, peer: Peer) -> None:
 
 
 def endless_step(swarm: Swarm, peer: Peer) -> None:
-    peer._entering.called = lambda *_: None  # type: ignore[method-assign]
+    peer._member.called = lambda *_: None  # type: ignore[method-assign]
 
     def change(message: Control) -> list[Control]:
         slow = {"step_time": 1e300, "ready": False, "eta": 0.0, "leased": 1}
@@ -161,7 +161,7 @@ def _false_contributors(peer: Peer, current: Round) -> None:
 
 def forged_seal(swarm: Swarm, peer: Peer) -> None:
     """Called like everyone, it sends the others a seal under another's name."""
-    called = peer._entering.called
+    called = peer._member.called
 
     def forge(coordinator: PeerId, call: Any) -> None:
         me = Member(coordinator, bytes(16), 0, 0, 0, 0.0, 0.0, True)
@@ -172,7 +172,7 @@ def forged_seal(swarm: Swarm, peer: Peer) -> None:
             )
         called(coordinator, call)
 
-    peer._entering.called = forge  # type: ignore[method-assign]
+    peer._member.called = forge  # type: ignore[method-assign]
 
 
 ATTACKS: dict[str, Any] = {
@@ -356,7 +356,7 @@ def test_messages_for_unknown_rosters_are_bounded_and_expire() -> None:
     kept = [0]
 
     def early(name: str) -> list[tuple[float, PeerId, Any]]:
-        return list(swarm.life(name).peer._rounds._early)
+        return list(swarm.life(name).peer._runner._early)
 
     async def main() -> None:
         while len(swarm.commits) < 4:

@@ -111,7 +111,7 @@ class Haunted(Swarm):
 
         def done() -> bool:
             for other in (self.life(name).peer for name in HONEST):
-                kept.append(sum(sender == peer for _, sender, _ in other._rounds._early))
+                kept.append(sum(sender == peer for _, sender, _ in other._runner._early))
                 streams.append(other.transport._quota._held[peer])  # type: ignore[attr-defined]
             return len(self.commits) >= before + 6
 
@@ -274,11 +274,11 @@ def test_invitations_that_are_withdrawn_at_once_do_not_block_rounds(whose: str) 
                 hostile.messenger.post_all(OTHERS, Call(hostile.transport.nonce(), head.round + 1, 0, head, False))
                 await asyncio.sleep(0.02)
 
-        hostile._coordinating.answered = release  # type: ignore[method-assign]
+        hostile._coordinator.answered = release  # type: ignore[method-assign]
         if whose == "its own":
             hostile._tasks.spawn(call())
         else:
-            hostile._entering.called = repeat  # type: ignore[method-assign]
+            hostile._member.called = repeat  # type: ignore[method-assign]
         await until(swarm, lambda: len(swarm.commits) >= 10, 100)
 
     swarm.network.run(main())

@@ -43,7 +43,9 @@ async def be_shown(swarm: Swarm, names: tuple[str, ...]) -> None:
     """Wait until these peers have verified the log. The bound on commits does not apply to their wait."""
     now = swarm.network.loop.time()
     swarm.network.faults.append(Fault(now, math.inf, frozenset(names)))
-    await until(swarm, lambda: all(swarm.lives[name] and swarm.life(name).peer._heads.owes() for name in names), 60)
+    await until(
+        swarm, lambda: all(swarm.lives[name] and swarm.life(name).peer._head_tracker.owes() for name in names), 60
+    )
 
 
 @pytest.mark.long_after(2)

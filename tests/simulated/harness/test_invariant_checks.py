@@ -14,8 +14,8 @@ import pytest
 
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.replica import Replica
-from atoll.protocol.engine.island_control import Training
-from atoll.protocol.engine.island_update import HandingOver, Stake, Way
+from atoll.protocol.engine.island_control import IslandControl
+from atoll.protocol.engine.island_update import IslandUpdate, Stake, Way
 from atoll.protocol.engine.round_trigger import LOOKING
 from atoll.protocol.sim.network import Cut
 from atoll.protocol.wire.control_messages import Call
@@ -237,7 +237,7 @@ def test_a_surviving_quorum_that_never_commits_is_detected(planted: bool) -> Non
         swarm.crash("p2")
         if planted:
             for name in ("p0", "p1"):
-                swarm.life(name).peer._timing.due = lambda: None  # type: ignore[method-assign]
+                swarm.life(name).peer._trigger.due = lambda: None  # type: ignore[method-assign]
         await asyncio.sleep(30)
 
     swarm.network.run(main())
@@ -428,13 +428,13 @@ def cut_off(seed: int) -> tuple[Life, str, Accounts, list[Body]]:
 
 def test_a_request_for_more_than_one_lease_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a peer holds is not taken off what it asks for: a death then costs more than a lease."""
-    enter = Training.enter
+    enter = IslandControl.enter
 
-    async def greedy(self: Training, call: Call) -> tuple[Member, Snapshot]:
+    async def greedy(self: IslandControl, call: Call) -> tuple[Member, Snapshot]:
         member, snapshot = await enter(self, call)
         return msgspec.structs.replace(member, want=member.want + snapshot.leased), snapshot
 
-    monkeypatch.setattr(Training, "enter", greedy)
+    monkeypatch.setattr(IslandControl, "enter", greedy)
     with pytest.raises(AssertionError, match="it asks for"):
         run(build(3, seed=6, budget={"rounds": 3}))
 
@@ -526,13 +526,13 @@ def test_progress_lost_without_a_cause_is_detected(monkeypatch: pytest.MonkeyPat
     """Whoever was not in a commit drops what it has, and says nothing."""
     args = churn.parse(["--protocol=3", "--peers=4", "--rounds=12", "--step-time=0.5", "--faults=freeze"])
     assert churn.simulate(args, 1).violations == []
-    prepare = HandingOver.prepare
+    prepare = IslandUpdate.prepare
 
-    async def careless(self: HandingOver, body: Body, stake: Stake) -> Way:
+    async def careless(self: IslandUpdate, body: Body, stake: Stake) -> Way:
         stake.lost = True
         return await prepare(self, body, stake)
 
-    monkeypatch.setattr(HandingOver, "prepare", careless)
+    monkeypatch.setattr(IslandUpdate, "prepare", careless)
     assert any("units that were trained on are lost" in what for what in churn.simulate(args, 1).violations)
 
 

@@ -108,7 +108,7 @@ def test_a_peer_with_a_full_disk_serves_commits_that_it_could_not_write(other: s
             swarm.disks["full"].capacity = None
             await asyncio.sleep(5)
         peer = swarm.life("other").peer
-        peer._applying.apply = lambda *_: asyncio.Event().wait()
+        peer._applier.apply = lambda *_: asyncio.Event().wait()
         await until(swarm, lambda: swarm.best.height > peer.head.height)
         swarm.crash("other")
         if other == "is replaced":

@@ -75,19 +75,19 @@ def test_only_the_coordinators_own_release_counts_as_abandoning_a_round() -> Non
     swarm = build(2, budget={"rounds": 2})
     run(swarm)
     peer, caller = swarm.life("p0").peer, swarm.life("p1").peer.transport.peer_id
-    engagement, call = peer._engagement, Call(b"n" * 16, 9, 0, peer.head, False)
+    call_state, call = peer._call_state, Call(b"n" * 16, 9, 0, peer.head, False)
 
     async def end(by: Callable[[], None]) -> bool:
-        engagement.enter(caller, call)
+        call_state.enter(caller, call)
         by()
-        assert engagement.sealed is not None
-        assert engagement.sealed.result() is None
-        engagement.release(caller, call.call)  # it comes all the same, too late
-        return engagement.given_up
+        assert call_state.sealed is not None
+        assert call_state.sealed.result() is None
+        call_state.release(caller, call.call)  # it comes all the same, too late
+        return call_state.given_up
 
-    assert asyncio.run(end(lambda: engagement.release(caller, call.call)))
-    assert not asyncio.run(end(lambda: engagement.resolve(None)))
-    assert not asyncio.run(end(lambda: engagement.taken_back(caller, call.call)))
+    assert asyncio.run(end(lambda: call_state.release(caller, call.call)))
+    assert not asyncio.run(end(lambda: call_state.resolve(None)))
+    assert not asyncio.run(end(lambda: call_state.taken_back(caller, call.call)))
 
 
 def test_an_invitation_that_arrives_while_its_base_commit_is_applied_is_kept() -> None:
@@ -96,9 +96,9 @@ def test_an_invitation_that_arrives_while_its_base_commit_is_applied_is_kept() -
     run(swarm)
     peer, caller = swarm.life("p0").peer, swarm.life("p1").peer.transport.peer_id
     for base, kept in ((peer.head, True), (GENESIS, False)):
-        peer._engagement.invite(Invitation(caller, Call(b"n" * 16, base.round + 1, 0, base, False)))
-        peer._entering.new_head()
-        assert (peer._engagement.take_invitation() is not None) == kept
+        peer._call_state.invite(Invitation(caller, Call(b"n" * 16, base.round + 1, 0, base, False)))
+        peer._member.new_head()
+        assert (peer._call_state.take_invitation() is not None) == kept
 
 
 @pytest.mark.slow
@@ -438,7 +438,7 @@ def test_a_coordinator_that_never_starts_a_round_is_skipped() -> None:
     async def main() -> None:
         while len(swarm.commits) < 2:
             await asyncio.sleep(0.1)
-        swarm.life("p0").peer._timing.due = lambda: None  # type: ignore[method-assign]
+        swarm.life("p0").peer._trigger.due = lambda: None  # type: ignore[method-assign]
         while not all(swarm.life(f"p{i}").done for i in range(3)) and swarm.network.loop.time() < 200:
             await asyncio.sleep(0.5)
 
@@ -614,7 +614,7 @@ def test_peers_without_a_place_in_a_long_round_wait_for_its_end() -> None:
 
         def look(name: str, event: str, fields: dict[str, Any]) -> None:
             if event == "seal":
-                wrongly.extend((name, peer) for peer in swarm.life(name).peer._core.penalties.of(Role.COORDINATOR))
+                wrongly.extend((name, peer) for peer in swarm.life(name).peer._context.penalties.of(Role.COORDINATOR))
 
         async def main() -> None:
             while sum(bool(commit.body.chunks) for commit in swarm.commits.values()) < 5:
@@ -646,7 +646,7 @@ def test_pings_for_an_old_roster_get_rate_limited_answers_for_members_only() -> 
             post(to, message)
 
         peer.messenger.post = count  # type: ignore[method-assign]
-        roster = list(peer._ends)[-1]
+        roster = list(peer._recent_commits)[-1]
         for _ in range(20):
             peer._receive(outsider.peer_id, Ping(roster))
             peer._receive(swarm.hosts["p1"].peer_id, Ping(roster))
@@ -671,7 +671,7 @@ def test_per_peer_tables_stay_within_their_size_limits(monkeypatch: pytest.Monke
     swarm.network.run(main())
     for name in swarm.hosts:
         peer = swarm.life(name).peer
-        for table in (peer._heads.claimed, peer._heads.ahead, peer._reports.heard):
+        for table in (peer._head_tracker.claimed, peer._head_tracker.ahead, peer._peer_progress.heard):
             assert set(table) <= set(peer.directory.known)
         assert len(peer.directory.known) == 2
         assert len(peer.messenger._last_heard) <= 3
@@ -692,8 +692,8 @@ def test_peers_that_all_act_as_coordinator_still_commit() -> None:
         if event == "digest" and fields["outer_step"] > 1:
             peer = swarm.life(name).peer
             for other in peer.directory.known:
-                peer._core.penalties.impose(other, Role.COORDINATOR, "views differ")
-            peer._succession.voids = {
+                peer._context.penalties.impose(other, Role.COORDINATOR, "views differ")
+            peer._election.voids = {
                 other: rng.randint(0, 2) for other in [*peer.directory.known, peer.transport.peer_id]
             }
 

@@ -66,7 +66,7 @@ def test_a_coordinator_that_others_have_penalised_seals_no_roster_without_them(j
     async def main():
         await until(lambda: swarm.best.outer_step >= 2)
         for name in judges:
-            swarm.life(name).peer._core.penalties.impose("sim-p0", Role.COORDINATOR, "a test", wasted=100)
+            swarm.life(name).peer._context.penalties.impose("sim-p0", Role.COORDINATOR, "a test", wasted=100)
         await until(lambda: swarm.best.height >= 16)
 
     seals = [seal for seal in play(swarm, main())[4:] if seal.parts]
@@ -79,7 +79,7 @@ def test_a_peer_that_alone_has_penalised_a_coordinator_misses_only_one_of_its_ro
 
     async def main():
         await until(lambda: swarm.best.outer_step >= 2)
-        swarm.life("p1").peer._core.penalties.impose("sim-p0", Role.COORDINATOR, "a test", wasted=100)
+        swarm.life("p1").peer._context.penalties.impose("sim-p0", Role.COORDINATOR, "a test", wasted=100)
         await until(lambda: [seal.coordinator for seal in swarm.seals.values()].count("sim-p0") >= 5)
 
     seals = [seal for seal in play(swarm, main()) if seal.parts]
@@ -92,7 +92,7 @@ def test_a_peer_whose_trainer_died_between_rounds_still_calls_in_its_turn():
     async def main():
         for height in range(3, 9):
             await until(lambda height=height: all(swarm.life(name).peer.head.height >= height for name in swarm.steps))
-            first = swarm.life("p0").peer._succession.ordered()[0]
+            first = swarm.life("p0").peer._election.ordered()[0]
             swarm.life(swarm.name_of(first)).island.fail_next = True
         await until(lambda: swarm.best.height >= 10)
 
@@ -123,7 +123,7 @@ def test_a_peer_that_restarts_keeps_its_batch_and_its_rates():
     before, after = [], []
 
     def note(found):
-        core = swarm.life("p0").peer._core
+        core = swarm.life("p0").peer._context
         found += [core.rosters.batch, core.rates.upload]
 
     async def main():
@@ -189,7 +189,7 @@ def test_a_coordinator_whose_calls_do_not_arrive_lets_another_call():
             lambda: all(swarm.life(name).peer.head.outer_step >= 3 for name in swarm.steps) if swarm.commits else False
         )
         await asyncio.sleep(0.5)
-        first = swarm.name_of(swarm.life("p0").peer._succession.ordered()[0])
+        first = swarm.name_of(swarm.life("p0").peer._election.ordered()[0])
         deaf = [name for name in swarm.steps if name != first][:2]
         swarm.network.cut(first, deaf, one_way=True)
         height = swarm.best.height
@@ -233,7 +233,7 @@ def test_a_coordinator_that_restarts_during_its_call_is_not_penalised(monkeypatc
         await until(lambda: swarm.best.height > height)
 
     play(swarm, main())
-    assert [name for name in swarm.steps if swarm.life(name).peer._core.penalties.of(Role.COORDINATOR)] == []
+    assert [name for name in swarm.steps if swarm.life(name).peer._context.penalties.of(Role.COORDINATOR)] == []
 
 
 def test_a_round_waits_only_briefly_for_a_late_peer_that_is_dead():

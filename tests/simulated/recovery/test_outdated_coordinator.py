@@ -83,8 +83,8 @@ def test_an_unproven_claim_of_a_better_head_does_not_delay_matchmaking(slow: boo
 
         if slow:
             liar.donor._respond = put_off  # type: ignore[method-assign]
-        liar._entering.called = called  # type: ignore[method-assign]
-        liar._timing.due = lambda: None  # type: ignore[method-assign]
+        liar._member.called = called  # type: ignore[method-assign]
+        liar._trigger.due = lambda: None  # type: ignore[method-assign]
         await asyncio.sleep(50 * swarm.manifest.round.silence)
 
     swarm.network.run(main())

@@ -56,7 +56,7 @@ def test_a_peer_left_out_of_rounds_reports_to_all_although_the_head_advances(sta
         await asyncio.sleep(20)
         assert not peer.island.leased
         height = peer.head.height
-        peer._core.messenger.post_all = lambda peers, said: isinstance(said, Report) and told.append(len(peers))
+        peer._context.messenger.post_all = lambda peers, said: isinstance(said, Report) and told.append(len(peers))
         await asyncio.sleep(10)
         assert peer.head.height > height + 2
 

@@ -143,11 +143,11 @@ def test_members_leave_a_roster_that_omits_most_of_them():
 
     async def main():
         await reach(swarm, 1)
-        liar = swarm.life("p0").peer._coordinating
+        liar = swarm.life("p0").peer._coordinator
         choose = liar._choose
         liar._choose = lambda *arguments: choose(*arguments)[:1]
         liar._would_be_rejected = lambda members: False
-        liar._succession._rank = lambda peer: b"" if peer == liar._me else peer.encode()
+        liar._election._rank = lambda peer: b"" if peer == liar._me else peer.encode()
         await reach(swarm, 8)
 
     bodies = play(swarm, main())

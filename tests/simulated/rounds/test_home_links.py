@@ -149,8 +149,8 @@ def test_a_round_that_is_called_far_too_early_is_not_committed():
     swarm.ignored.add("p4")
 
     def hurry():
-        timing = swarm.life("p4").peer._timing
-        timing.due = lambda: Due.ROUND if timing._reached(timing._core.base_since + 1) else None
+        trigger = swarm.life("p4").peer._trigger
+        trigger.due = lambda: Due.ROUND if trigger._reached(trigger._context.base_since + 1) else None
 
     rounds(swarm, 3, hurry)
     assert all(sorted(member.steps for member in body.seal.members)[1] >= 40 for body in swarm.bodies())

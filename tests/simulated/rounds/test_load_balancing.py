@@ -44,7 +44,7 @@ class Links(Swarm):
         async def main() -> None:
             await asyncio.sleep(0.001)
             for name, claim in self.claims.items():
-                self.life(name).peer._core.rates = Stated(claim)
+                self.life(name).peer._context.rates = Stated(claim)
             while not all(lives[-1].done for lives in self.lives.values()) and self.network.loop.time() < limit:
                 await asyncio.sleep(0.5)
 
@@ -222,7 +222,7 @@ def test_newcomers_do_not_abort_a_long_round_by_starting_their_own(seed: int) ->
     async def main() -> None:
         await asyncio.sleep(0.001)
         for name in ("p0", "p1"):
-            swarm.life(name).peer._core.rates = Stated(SLOW / 25)  # else D is too short for them
+            swarm.life(name).peer._context.rates = Stated(SLOW / 25)  # else D is too short for them
         while (current := round_of(swarm.life("p0").peer)) is None or not current.seal.parts:
             await asyncio.sleep(0.5)
         await asyncio.sleep(1)

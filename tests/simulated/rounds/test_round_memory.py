@@ -87,7 +87,7 @@ def test_a_failed_catch_up_frees_the_state_that_it_built(monkeypatch):
             await asyncio.sleep(0.1)
         swarm.add("late")
         await asyncio.sleep(0.01)
-        catching_up = swarm.life("late").peer._catching_up
+        catching_up = swarm.life("late").peer._catch_up
         fetch = catching_up._fetch
 
         async def fail_once(plan, step):

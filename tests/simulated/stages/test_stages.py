@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from atoll.protocol.base.errors import StreamClosed
-from atoll.protocol.engine.leader_election import Succession
+from atoll.protocol.engine.leader_election import LeaderElection
 from atoll.protocol.pipeline.frames import PROTOCOL, Apply, Backward, Beat, Cancel, Forward, Hello, Mate
 from atoll.protocol.watch.stage_poller import StagePoller
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
@@ -120,8 +120,10 @@ def test_an_empty_stage_is_named_and_resumes_from_a_follower_when_a_node_joins()
 
 
 def test_a_new_first_stage_gets_its_lease_although_every_peer_expects_another_to_coordinate(monkeypatch):
-    ordered = Succession.ordered
-    monkeypatch.setattr(Succession, "ordered", lambda self: sorted(ordered(self), key=lambda peer: peer == self._me))
+    ordered = LeaderElection.ordered
+    monkeypatch.setattr(
+        LeaderElection, "ordered", lambda self: sorted(ordered(self), key=lambda peer: peer == self._me)
+    )
     run = StagedRun(staged_manifest(rounds=1000))
 
     async def scenario():

@@ -19,8 +19,8 @@ OTHERS = [PeerId(f"sim-{name}") for name in HONEST]
 
 async def take_no_part(swarm: Swarm, peer: Peer) -> None:
     """It lives, reports that it is ready, and neither calls nor answers a call."""
-    peer._timing.due = lambda: None  # type: ignore[method-assign]
-    peer._entering.called = lambda *_: None  # type: ignore[method-assign]
+    peer._trigger.due = lambda: None  # type: ignore[method-assign]
+    peer._member.called = lambda *_: None  # type: ignore[method-assign]
 
 
 def rewrite_messages(peer: Peer, change: Callable[[Control], list[Control]]) -> None:

@@ -39,14 +39,14 @@ def leap(
         while signed and not any(flight.round.signed for flight in peer._flights):
             await asyncio.sleep(0.001)
         cut = swarm.network.cut("p2", ["p0", "p1"])
-        along = peer._catching_up._handing.leap
+        along = peer._catch_up._island_update.leap
 
         async def watched(before: np.ndarray, bodies: list[Body]) -> None:
             was = before - island.local
             await along(before, bodies)
             moved.append((was, peer.replica.params - island.local))
 
-        peer._catching_up._handing.leap = watched  # type: ignore[method-assign]
+        peer._catch_up._island_update.leap = watched  # type: ignore[method-assign]
         await until(swarm, lambda: swarm.life("p0").peer.head.outer_step >= 2 * every + 2)
         when_back(peer)
         cut.heal()

@@ -15,7 +15,7 @@ from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.staleness import Stale, shorten
-from atoll.protocol.engine.island_control import Training
+from atoll.protocol.engine.island_control import IslandControl
 from atoll.protocol.rules.manifest import Manifest
 
 
@@ -107,9 +107,9 @@ def test_what_is_late_is_shortened_to_the_round_length_in_force_and_not_while_a_
     void = SimpleNamespace(theta=None, round=SimpleNamespace(seal=SimpleNamespace(fragment=0)))
     core = SimpleNamespace(flights=SimpleNamespace(limbo=[void]))
     manifest = SimpleNamespace(stale=Stale("shorten", inner_steps=100))
-    training: Any = SimpleNamespace(_core=core, _manifest=manifest, accounts=accounts)
-    assert Training._share(training, 100, 0) == 0.25
+    training: Any = SimpleNamespace(_context=core, _manifest=manifest, accounts=accounts)
+    assert IslandControl._share(training, 100, 0) == 0.25
     void.theta = object()
-    assert Training._share(training, 100, 0) == 1.0
+    assert IslandControl._share(training, 100, 0) == 1.0
     void.round.seal.fragment = 1
-    assert Training._share(training, 100, 0) == 0.25
+    assert IslandControl._share(training, 100, 0) == 0.25

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from atoll.protocol.engine.catch_up import _having
-from atoll.protocol.engine.head_tracker import Heads
+from atoll.protocol.engine.head_tracker import HeadTracker
 from atoll.protocol.membership.backoff import PutOff
 from atoll.protocol.sync.fetcher import Plan
 from atoll.protocol.wire.messages import Head
@@ -29,14 +29,14 @@ def test_who_is_let_off_is_put_off_for_longer_the_next_time_all_the_same() -> No
     put.lift(PeerId("nobody"))
 
 
-def heads() -> Heads:
+def heads() -> HeadTracker:
     core: Any = SimpleNamespace(
         transport=SimpleNamespace(now=lambda: 0.0), store=None, silence=1.0, flights=None,
         guide=SimpleNamespace(worth=lambda peer, head, own: True), head=Head(bytes(32), 0, 0, 0, 0),
         agenda=SimpleNamespace(wake=SimpleNamespace(set=lambda: None), reached=None),
         directory=SimpleNamespace(known={PEER: None}),
     )  # fmt: skip
-    return Heads(core)
+    return HeadTracker(core)
 
 
 def test_who_did_not_answer_gets_one_more_chance_when_it_speaks_until_it_has_answered() -> None:
